@@ -3,7 +3,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 READY := .venv/.ready
 
-.PHONY: setup demo test test-long chaos mutants bench bench-quick lint format lock
+.PHONY: setup servers demo test test-long chaos mutants bench bench-quick lint format lock
 .DELETE_ON_ERROR:
 
 # Without bytecode each of the hundreds of processes that tests start would compile every module anew.
@@ -24,21 +24,29 @@ $(READY): pyproject.toml requirements.lock
 # DEMO_INPUT=file takes other deliveries, DEMO=stay leaves the stack running.
 demo: export DEMO_INPUT := $(DEMO_INPUT)
 demo: export DEMO := $(DEMO)
-demo: $(READY)
+demo: servers
 	@$(BIN)/python -m examples.demo
 
-# A good part of the tests waits, for ticks and leases: twice two cores' worth of processes keeps two cores busy.
+# Downloads MongoDB and Valkey on first use, unless they are on PATH.
+servers: $(READY)
+	@$(BIN)/python -m outbox_core.embedded
+
+# Many tests wait for a server, so four processes keep two cores busy.
 TEST_PROCESSES ?= 4
+PYTEST = $(BIN)/pytest -n $(TEST_PROCESSES)
 
-test: lint
-	$(BIN)/pytest -n $(TEST_PROCESSES) --dist worksteal
+test: lint servers
+	OUTBOX_TEST_LONG= PYTHONHASHSEED=0 $(PYTEST) -m "not long" --dist loadfile --no-loadscope-reorder \
+		--randomly-seed=0 --randomly-dont-reorganize
 
-# With what every run leaves out for its length.
-test-long: lint
-	OUTBOX_TEST_LONG=1 $(BIN)/pytest -n $(TEST_PROCESSES) --dist worksteal
+# Every test, in random order and with random inputs. The seed is printed; SEED=7 repeats a run.
+test-long: lint servers
+	seed=$(or $(SEED),$$(date +%s)); OUTBOX_TEST_LONG=1 PYTHONHASHSEED=$$seed $(PYTEST) --dist worksteal \
+		--randomly-seed=$$seed --hypothesis-seed=$$seed
 
-# Breaks promises on purpose, in a copy of the tree, and tells which breakage no test notices: minutes.
-mutants: $(READY)
+# Applies each deliberate fault to a copy of the tree and reports those that no test detects.
+mutants: servers
+	$(BIN)/pytest -q tests/mutants/check_catalogue.py
 	@$(BIN)/python -m tests.mutants
 
 # Real faults at real processes: SECONDS=3600 for a soak, SEED=7 to replay a plan, FAULTS=kill-worker,step-down for some.

@@ -1,16 +1,24 @@
-"""Servers that the tests share: one of each for every pytest-xdist worker."""
+"""Common fixtures. Each pytest-xdist worker has one MongoDB server; each test gets an empty database."""
 
 from __future__ import annotations
 
+import gc
 import os
+import shutil
 import signal
 import uuid
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis
+from outbox_core.domain import secrecy
+from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, EmbeddedServerError
+from outbox_core.embedded.download import cached_package
+from outbox_core.embedded.programs import MONGODB_BUILDS
 from tests.cluster.replica_set import ReplicaSet
 from tests.harness.on_mongo import (
     MongoDatabases,
@@ -21,14 +29,17 @@ from tests.harness.on_mongo import (
 from tests.harness.twin import TwinHarness
 from tests.promises import pytest_configure  # noqa: F401 - pytest calls it
 from tests.simulation.crash.summary import pytest_terminal_summary  # noqa: F401 - pytest calls it
+from tests.tiers import LONG
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from tests.harness.base import Harness
 
-# How long an example takes says how busy the machine is, and nothing of what is tried.
-settings.register_profile("tests", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# The duration of an example depends on the machine's load, so it is not checked.
+settings.register_profile(
+    "tests", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not LONG, database=None
+)
 settings.load_profile("tests")
 
 # What a shell starts in the background ignores Ctrl-C, and so would every program that a test starts and interrupts.
@@ -36,27 +47,72 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Leave out what is too long for every run: a run that is asked for it takes it in."""
-    if os.environ.get("OUTBOX_TEST_LONG"):
-        return
+# The shell's own deployment must not reach the tests.
+for variable in list(os.environ):
+    if variable.startswith(("OUTBOX_", "CELERY_", "OTEL_")) and not variable.startswith(
+        ("OUTBOX_TEST_", "OUTBOX_DEV_")
+    ):
+        del os.environ[variable]
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_sessionstart():
+    """Put the MongoDB series that OUTBOX_TEST_MONGODB selects first on PATH, for subprocesses too."""
+    if series := os.environ.get("OUTBOX_TEST_MONGODB"):
+        if series not in MONGODB_BUILDS:
+            raise pytest.UsageError(f"OUTBOX_TEST_MONGODB is {series!r}; use one of {', '.join(MONGODB_BUILDS)}")
+        try:
+            programs = cached_package("mongodb", MONGODB_BUILDS[series])
+        except EmbeddedServerError as error:
+            raise pytest.UsageError(f"OUTBOX_TEST_MONGODB is {series!r}, but {error}") from None
+        os.environ["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
     for item in items:
-        if item.get_closest_marker("long") is not None:
-            item.add_marker(pytest.mark.skip(reason="long: set OUTBOX_TEST_LONG=1"))
+        on_mongo = hasattr(item, "callspec") and item.callspec.params.get("harness") == "mongo"
+        if on_mongo and (item.path.parent.name == "simulation" or item.get_closest_marker("long_on_mongo")):
+            item.add_marker(pytest.mark.long)
+
+
+def pytest_collection_finish():
+    """Keep the garbage collector from scanning thousands of collected tests again and again."""
+    gc.freeze()
+
+
+def pytest_report_header():
+    return f"mongod: {shutil.which('mongod') or 'the default build'}"
+
+
+@pytest.fixture(autouse=True)
+def _restore_process_state():
+    """Undo a test's changes to the environment and to the set of redacted secrets."""
+    environment = dict(os.environ)
+    with mock.patch.dict(vars(secrecy._known)):
+        yield
+    for name in os.environ.keys() - environment.keys():
+        del os.environ[name]
+    os.environ.update(environment.items() - os.environ.items())
 
 
 @pytest.fixture(scope="session")
 def mongo_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmbeddedMongo]:
     """A replica set of one, in which failCommand may place faults, and what is past its time leaves within seconds."""
-    folder = tmp_path_factory.mktemp("mongo")
-    with EmbeddedMongo(folder, extra_parameters={"enableTestCommands": "1", "ttlMonitorSleepSecs": "1"}) as server:
+    # No test kills this server, so it can live in memory, where a busy disk cannot stall it.
+    memory = Path("/dev/shm")  # noqa: S108 - only the parent of a private temporary folder
+    roomy = os.access(memory, os.W_OK) and shutil.disk_usage(memory).free > 4 * 2**30
+    with (
+        TemporaryDirectory(prefix="outbox-tests-", dir=memory if roomy else tmp_path_factory.getbasetemp()) as folder,
+        EmbeddedMongo(Path(folder), extra_parameters={"enableTestCommands": "1", "ttlMonitorSleepSecs": "1"}) as server,
+    ):
         acknowledge_before_the_journal(server.url)
         yield server
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture
 def redis_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EmbeddedRedis]:
-    """A broker; a test that empties or kills it must not share it with a test that minds."""
+    """A broker of the test's own."""
     with EmbeddedRedis(tmp_path_factory.mktemp("redis")) as server:
         yield server
 
@@ -94,9 +150,12 @@ def twin() -> TwinHarness:
 
 
 @pytest.fixture
-def mongo_harness(harness_databases: MongoDatabases) -> MongoHarness:
-    """The real store alone."""
-    return MongoHarness(harness_databases.empty())
+def mongo_harness(request, harness_databases: MongoDatabases) -> MongoHarness:
+    """The MongoDB store. In fast tests the process clock is frozen, so a slow machine cannot end a slice early."""
+    harness = MongoHarness(harness_databases.empty())
+    if not request.node.get_closest_marker("long"):
+        harness.local_clock.freeze()
+    return harness
 
 
 @pytest.fixture(params=["memory", "mongo"])

@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from outbox_core.adapters.mongo.replica_set import await_primary
-from outbox_core.embedded.programs import check_mongod, find_mongod, runnable
+from outbox_core.embedded.programs import DEFAULT_MONGODB, check_mongod, find_mongod, runnable
 from outbox_core.embedded.server import HOST, START_WITHIN, EmbeddedServer, port_is_open
 
 if TYPE_CHECKING:
@@ -25,9 +25,11 @@ OPLOG_MB = 64
 # mongod looks for itself there for half a minute before it takes its new address.
 _PRIMARY_WITHIN = timedelta(seconds=90)
 
+_SERIES_BY_ENGINE = {"WiredTiger 10.0.": "6.0", "WiredTiger 11.2.": "7.0", "WiredTiger 11.3.": "8.0"}
+
 _EXITS = {
     48: "its port is taken",
-    62: "its data was written by another version of MongoDB",
+    62: "its data was written by another version of MongoDB; put that version on PATH, or remove mongod from PATH",
     100: "its folder is in use by another mongod, or holds data that it cannot read",
 }
 
@@ -66,9 +68,9 @@ class EmbeddedMongo(EmbeddedServer):
         return f"mongodb://{HOST}:{self.port}/?replicaSet={self.replica_set}"
 
     def _prepare(self) -> list[str]:
-        program = runnable(find_mongod(), self.folder)
-        check_mongod(program)
         data = self.folder / "data"
+        program = runnable(find_mongod(_series_of(data)), self.folder)
+        check_mongod(program)
         data.mkdir(exist_ok=True)
         parameters = {"diagnosticDataCollectionEnabled": "false", **self.extra_parameters}
         return [
@@ -99,3 +101,12 @@ class EmbeddedMongo(EmbeddedServer):
 
     def _explain_exit(self, code: int) -> str | None:
         return _EXITS.get(code)
+
+
+def _series_of(data: Path) -> str:
+    """Return the MongoDB release series that created a data folder: 8.0 cannot open the files of 6.0."""
+    try:
+        engine = (data / "WiredTiger").read_text("ascii", "replace")
+    except FileNotFoundError:
+        return DEFAULT_MONGODB
+    return next((series for name, series in _SERIES_BY_ENGINE.items() if name in engine), DEFAULT_MONGODB)

@@ -15,7 +15,7 @@ def hinting_outbox(broker_url: str) -> Outbox:
     transport.register()
     app = Celery("application", broker=broker_url)
     app.conf.update(
-        task_queues=[Queue("drain"), Queue("effects")],  # type: ignore[no-untyped-call]  # kombu's
+        task_queues=[Queue("drain"), Queue("effects")],
         task_default_queue="drain",
         task_routes={"outbox.drain_tenant": {"queue": "drain"}, "outbox.run_slice": {"queue": "effects"}},
     )

@@ -60,7 +60,7 @@ class Browser:
         """Go there."""
         self.command("Page.navigate", url=url)
 
-    def evaluate(self, expression: str) -> Any:  # noqa: ANN401 - what the page's script says
+    def evaluate(self, expression: str) -> Any:
         """Return a JavaScript expression's value."""
         return self.command("Runtime.evaluate", expression=expression, returnByValue=True)["result"].get("value")
 
@@ -75,11 +75,11 @@ class Browser:
         """Keep what is seen."""
         file.write_bytes(base64.b64decode(self.command("Page.captureScreenshot")["data"]))
 
-    def command(self, method: str, **params: object) -> Any:  # noqa: ANN401 - JSON
+    def command(self, method: str, **params: object) -> Any:
         """Send a command of the protocol, and return its answer."""
         return self._loop.run_until_complete(asyncio.wait_for(self._command(method, params), ANSWER_WITHIN_S))
 
-    async def _command(self, method: str, params: dict[str, object]) -> Any:  # noqa: ANN401 - JSON
+    async def _command(self, method: str, params: dict[str, object]) -> Any:
         self._sent += 1
         session = {"sessionId": self._session} if self._session else {}
         await self._socket.write_message(json.dumps({"id": self._sent, "method": method, "params": params, **session}))

@@ -90,5 +90,5 @@ def _spans_in(body: bytes) -> Iterator[Span]:
                 )
 
 
-def _value(value: Any) -> Any:  # noqa: ANN401 - one of several kinds
+def _value(value: Any) -> Any:
     return getattr(value, value.WhichOneof("value"))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import pytest
-import redis
 
 from outbox_core.embedded import EmbeddedRedis
 from tests.acceptance.stack import Stack, running_stack
@@ -26,8 +25,6 @@ def stack(
     database_name: str,
 ) -> Iterator[Stack]:
     """A deployment without a process yet, on a broker that is empty and stays."""
-    with redis.Redis.from_url(redis_server.url) as client:
-        client.flushall()
     with running_stack(
         tmp_path, monkeypatch, mongo_url=mongo_server.url, broker_url=redis_server.url, database=database_name
     ) as stack:

@@ -86,7 +86,7 @@ class Nursery:
         pid = self.ask(module=module, words=list(words), env=dict(env), cwd=str(cwd), log=str(log))
         return Born(self, pid)
 
-    def ask(self, **request: object) -> Any:  # noqa: ANN401 - as the request is
+    def ask(self, **request: object) -> Any:
         """Return the answer to a request."""
         if self._process.stdin is None or self._process.stdout is None:
             raise AssertionError("the nursery was started without its pipes")
@@ -121,7 +121,7 @@ def _wait_for_a_birth() -> dict[str, Any] | None:
         else:
             answer = os.fork()
             if answer == 0:
-                return request  # type: ignore[no-any-return] # it is an object
+                return request
             born.add(answer)
         sys.stdout.write(f"{json.dumps(answer)}\n")
         sys.stdout.flush()

@@ -48,8 +48,8 @@ def install(file: Path) -> None:
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(dt.datetime))
 
 
-def _shifted(real: Any, shift: Any) -> Any:  # noqa: ANN401 - a method of a type in C
-    def moved(cls: type[dt.datetime], *args: Any, **options: Any) -> dt.datetime:  # noqa: ANN401 - as above
+def _shifted(real: Any, shift: Any) -> Any:
+    def moved(cls: type[dt.datetime], *args: Any, **options: Any) -> dt.datetime:
         now: dt.datetime = real.__get__(None, cls)(*args, **options) + dt.timedelta(seconds=shift())
         return now
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from outbox_core.embedded import EmbeddedMongo, Process
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
 MISSES = int(os.environ.get("OUTBOX_TEST_MISSES", "30"))

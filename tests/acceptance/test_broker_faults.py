@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.embedded import EmbeddedRedis, Process
     from tests.acceptance.stack import Stack
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 AWAY_S = float(os.environ.get("OUTBOX_TEST_AWAY_S", "4"))
 """How long a broker is away, or hangs; minutes show no more than seconds do."""
@@ -97,7 +97,7 @@ def test_a_hung_broker_holds_up_no_append_and_its_workers_and_beat_go_on_once_it
     senders: set[str] = set()
     send = hints._Producer.send
 
-    def noted(self: Any, task: str, arguments: Any) -> None:  # noqa: ANN401 - as the original
+    def noted(self: Any, task: str, arguments: Any) -> None:
         senders.add(threading.current_thread().name)
         send(self, task, arguments)
 

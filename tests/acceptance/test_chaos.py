@@ -15,7 +15,7 @@ from tests.chaos.plan import BY_NAME
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SEED = 4269
 """Its plan throws every kind within so short a time."""

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, Process
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 OBSERVERS = "tests.acceptance.observers"
 SHORT = {
@@ -93,7 +93,7 @@ class Deployment:
         MongoHarness(self.database).advance(delta)
 
     @contextmanager
-    def failing(self, **data: Any) -> Iterator[None]:  # noqa: ANN401 - as MongoDB's fail point
+    def failing(self, **data: Any) -> Iterator[None]:
         """Have the server refuse commands."""
         admin = self.database.client.admin
         admin.command("configureFailPoint", "failCommand", mode="alwaysOn", data=data)
@@ -112,8 +112,6 @@ def deploy(
     database_name: str,
 ) -> Iterator[Deployment]:
     """A deployment without a process yet; its broker is empty."""
-    with redis.Redis.from_url(redis_server.url) as client:
-        client.flushall()
     urls = {"mongo_url": mongo_server.url, "broker_url": redis_server.url}
     with (
         running_stack(tmp_path, monkeypatch, database=database_name, **urls, **SHORT) as stack,
@@ -138,7 +136,7 @@ def hints_by(broker_url: str) -> CeleryHints:
     app = Celery("application", broker=broker_url)
     lifecycle = {"queue": "lifecycle"}
     app.conf.update(
-        task_queues=[Queue(name) for name in ("drain", "lifecycle", "maintenance")],  # type: ignore[no-untyped-call]  # kombu's
+        task_queues=[Queue(name) for name in ("drain", "lifecycle", "maintenance")],
         task_default_queue="drain",
         task_routes={
             "outbox.wake_consumers": lifecycle,
@@ -179,7 +177,7 @@ def test_deletions_of_another_process_reach_a_workers_observers_by_ticks_alone_a
     application = Outbox.from_settings(hints=hints_by(redis_server.url))
     for name in ("c3", "c4"):
         application.boards("acme").delete_card(name)
-        wait_until(lambda name=name: name in deploy.told("plain.returns"), SEEN_S, "a hint, with no beat at all")  # type: ignore[misc]
+        wait_until(lambda name=name: name in deploy.told("plain.returns"), SEEN_S, "a hint, with no beat at all")
     application.close()
     wait_until(lambda: deploy.at_rest(*ids), SEEN_S, "all is acknowledged")
     # The first deletion of c1 may have been undone before its turn; then it was passed, and recorded.
@@ -206,7 +204,7 @@ def test_a_worker_killed_between_an_observers_return_and_its_ack_is_told_that_ev
     holds = [deploy.hold("plain"), deploy.hold("counts")]
     deploy.delete("c2", "c3")
     for name in ("plain", "counts"):
-        wait_until(lambda name=name: "c2" in deploy.told(f"{name}.begins"), SEEN_S, "it is at the second event")  # type: ignore[misc]
+        wait_until(lambda name=name: "c2" in deploy.told(f"{name}.begins"), SEEN_S, "it is at the second event")
     # An acknowledgement hangs at the server, and is refused after that: the cursor does not move.
     namespace = f"{deploy.database.name}.lifecycle_consumer_cursors"
     refused = {"failCommands": ["update", "findAndModify"], "errorCode": 50, "namespace": namespace}
@@ -214,7 +212,7 @@ def test_a_worker_killed_between_an_observers_return_and_its_ack_is_told_that_ev
         for hold in holds:
             hold.unlink()
         for name in ("plain", "counts"):
-            wait_until(lambda name=name: "c2" in deploy.told(f"{name}.returns"), SEEN_S, "it returned")  # type: ignore[misc]
+            wait_until(lambda name=name: "c2" in deploy.told(f"{name}.returns"), SEEN_S, "it returned")
         doomed.kill()
     assert [deploy.consumers.get(name).cursor for name in ("plain", "counts")] == [1, 1]
     assert deploy.database["counted"].count_documents({}) == 1
@@ -349,14 +347,14 @@ def test_a_primary_that_steps_down_in_mid_poll_loses_nothing_and_doubles_nothing
     holds = [deploy.hold("plain"), deploy.hold("counts")]
     deploy.delete(cards[0])
     for name in ("plain", "counts"):
-        wait_until(lambda name=name: deploy.told(f"{name}.begins"), SEEN_S, "it is in its observer")  # type: ignore[misc]
+        wait_until(lambda name=name: deploy.told(f"{name}.begins"), SEEN_S, "it is in its observer")
     admin = deploy.database.client.admin
     with suppress(AutoReconnect):
         admin.command("replSetStepDown", 1, force=True)
     for hold in holds:
         hold.unlink()
     for card in cards[1:]:
-        wait_until(lambda card=card: deleted(deploy, card), SEEN_S, f"{card} is deleted")  # type: ignore[misc]
+        wait_until(lambda card=card: deleted(deploy, card), SEEN_S, f"{card} is deleted")
     wait_until(lambda: deploy.at_rest("plain", "counts"), SEEN_S + 20, "all is observed")
     # A plain observer may be told twice what it had in hand, and no event is left out.
     told = deploy.told("plain.returns")

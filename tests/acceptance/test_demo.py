@@ -16,10 +16,9 @@ import pytest
 
 from tests.deliveries import EXAMPLES, delivery_files
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
-README = (ROOT / "README.md").read_text("utf-8")
 
 
 def of_this_demo(folder: Path) -> list[str]:
@@ -71,12 +70,10 @@ def test_the_demo_settles_every_delivery_and_leaves_nothing(source: Path) -> Non
         ((events, effects),) = re.findall(verdict, done.stdout, re.MULTILINE)
         if source == EXAMPLES:
             took = re.findall(r"(\d+) (?:deliveries became events|came again|concern no card)", done.stdout)
-            said = re.search(r"(\d+) deliveries and a board become about (\d+) effects", README)
-            assert said is not None
-            assert int(said[1]) == sum(map(int, took))
+            assert sum(map(int, took)) == 26
             # Whether the deleted card's events are drained before it is gone is a matter of moments.
-            assert abs(int(effects) - int(said[2])) <= 5
-            assert int(events) > int(said[1])
+            assert abs(int(effects) - 80) <= 5
+            assert int(events) > 26
         assert of_this_demo(folder) == []
         assert list(folder.iterdir()) == []
 

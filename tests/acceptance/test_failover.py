@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from tests.acceptance.stack import Stack
     from tests.cluster.replica_set import Member, ReplicaSet
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 LIMITS = Limits(op_timeout=timedelta(seconds=1))
 LEASE = timedelta(seconds=60)
@@ -354,7 +354,7 @@ def test_a_claim_that_died_with_the_primary_holds_no_row_and_the_next_one_takes_
                 primary.kill()
                 replica_set.replicate()
 
-        clock.sleep = fail_over  # type: ignore[method-assign] # where the claim waits
+        clock.sleep = fail_over
         held = claim(store, 10, LEASE)
     assert claimed == [3]
     assert ids_of(held) == []

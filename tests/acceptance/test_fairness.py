@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
     from tests.acceptance.stack import Stack
 
+pytestmark = pytest.mark.long
+
 BIG = "big"
 SLICE = timedelta(seconds=1.5)
 """SLICE_TIME, and what the claim that it has in hand then takes."""
@@ -153,7 +155,6 @@ def test_a_tenant_with_many_due_rows_delays_others_by_no_more_than_its_slots_and
     play(stack, database, rows=4_000, tenants=20)
 
 
-@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.promise("E42")
 def test_a_tenant_with_a_hundred_thousand_due_rows_delays_ninety_nine_others_by_no_more_than_its_slots_and_a_tick(
@@ -162,7 +163,6 @@ def test_a_tenant_with_a_hundred_thousand_due_rows_delays_ninety_nine_others_by_
     play(stack, database, rows=100_000, tenants=99)
 
 
-@pytest.mark.slow
 @pytest.mark.promise("E42", "C06")
 def test_a_tenants_cap_holds_under_hints_and_the_ticks_of_two_beats_and_after_a_kill(
     stack: Stack, database: Database[dict[str, Any]], monkeypatch: pytest.MonkeyPatch

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.embedded import EmbeddedRedis
     from tests.acceptance.stack import Stack
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.promise("C04", "E28")

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from tests.acceptance.stack import Stack
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture
@@ -133,6 +133,6 @@ def test_rows_of_a_bot_that_only_the_newer_of_two_workers_knows_are_run_by_that_
     assert beat.poll() is None
 
 
-def text_of(process: Any) -> str:  # noqa: ANN401 - a Process
+def text_of(process: Any) -> str:
     text: str = process.log.read_text("utf-8", "replace")
     return text

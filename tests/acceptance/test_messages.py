@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from tests.acceptance.stack import Stack
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 class Forger:
@@ -27,13 +27,13 @@ class Forger:
 
     def __init__(self, broker_url: str) -> None:
         self._app = Celery("forger", broker=broker_url)
-        queues = [Queue(name) for name in ("drain", "effects", "maintenance")]  # type: ignore[no-untyped-call]
+        queues = [Queue(name) for name in ("drain", "effects", "maintenance")]
         self._app.conf.update(task_queues=queues, task_default_queue="maintenance")
 
-    def send(self, task: str, arguments: Mapping[str, object] | None = None, *, queue: str, **options: Any) -> None:  # noqa: ANN401
+    def send(self, task: str, arguments: Mapping[str, object] | None = None, *, queue: str, **options: Any) -> None:
         self._app.send_task(task, kwargs=arguments, queue=queue, **options)
 
-    def publish(self, body: object, *, queue: str, **options: Any) -> None:  # noqa: ANN401 - any message is the point
+    def publish(self, body: object, *, queue: str, **options: Any) -> None:
         with self._app.connection_for_write() as connection:
             connection.Producer().publish(body, routing_key=queue, **options)
 

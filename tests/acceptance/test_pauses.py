@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from outbox_core.embedded import Process
     from tests.acceptance.stack import Stack
 
-pytestmark = [pytest.mark.slow, pytest.mark.promise("O09")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("O09")]
 
 TICKS = ("outbox.drain_tick", "outbox.sweep_tick")
 WORK = ("outbox.drain_tenant", "outbox.run_turn", "outbox.run_slice")

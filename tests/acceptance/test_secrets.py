@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, Process
     from tests.acceptance.stack import Stack
 
-pytestmark = [pytest.mark.slow, pytest.mark.promise("O07")]
+pytestmark = [pytest.mark.long, pytest.mark.promise("O07")]
 
 BOTS = "tests.acceptance.telling_bots,outbox_core.webhook"
 HOLDS_VARS = {"trigger_subscriptions", "rule_versions", "rule_sets"}

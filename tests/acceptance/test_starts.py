@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from outbox_core.embedded import EmbeddedRedis, Process
     from tests.acceptance.stack import Stack
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from outbox_core.embedded import Process
     from tests.acceptance.stack import Stack
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 TENANTS = ("acme", "apex", "zeta")
 EACH = 300

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from outbox_core.embedded import Process
     from tests.acceptance.stack import Stack
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 BOTS = "tests.acceptance.telling_bots"
 EACH = 6
@@ -113,7 +113,7 @@ def test_plain_is_celerys_own_form_and_console_says_what_a_line_is_about(stack: 
         worker = stack.worker(processes=1, OUTBOX_BOTS=BOTS, OUTBOX_LOG_FORMAT=log_format)
         beat = stack.beat()
         (event_id,) = stack.append(tenant)
-        wait_until(lambda tenant=tenant: stack.all_done(tenant, 1), 30, "the row is done")  # type: ignore[misc]
+        wait_until(lambda tenant=tenant: stack.all_done(tenant, 1), 30, "the row is done")
         worker.stop()
         beat.stop()
         (line,) = [line for line in lines_of(worker) if f"logged for {event_id}" in line]

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, Process
     from tests.acceptance.stack import Stack
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 TICK_S = 0.2
 INTERVALS = 60
@@ -65,7 +65,7 @@ def said(process: Process) -> list[str]:
     return process.log.read_text("utf-8", "replace").splitlines()
 
 
-def kinds_in(client: Any, queue: str) -> Counter[str]:  # noqa: ANN401 - a client of redis
+def kinds_in(client: Any, queue: str) -> Counter[str]:
     return Counter(json.loads(line)["headers"]["task"] for line in client.lrange(queue, 0, -1))
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis
     from tests.acceptance.stack import Stack
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.promise("C01")
@@ -93,8 +93,6 @@ def test_hints_alone_bring_every_event_to_its_bot(
     database_name: str,
 ) -> None:
     """Appends race drains at about 50 a second from two threads; there is no tick that would find what a race left."""
-    with redis.Redis.from_url(redis_server.url) as client:
-        client.flushall()
     with running_stack(
         tmp_path,
         monkeypatch,

@@ -128,7 +128,7 @@ def test_the_image_installs_the_locked_versions_and_no_server() -> None:
     whole = dict(PIN.findall((ROOT / "requirements.lock").read_text()))
     assert {"celery", "pymongo", "flower"} <= set(image)
     assert {name: whole.get(name) for name in image} == image
-    assert not {name for name in image if "fiftyone" in name or "valkey" in name or name == "pytest"}
+    assert not {name for name in image if "fiftyone" in name or "valkey" in name or name in {"pytest", "py-rattler"}}
     dockerfile = (ROOT / "compose" / "Dockerfile").read_text()
     assert "--require-hashes -r compose/requirements.lock" in dockerfile
 

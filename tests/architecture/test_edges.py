@@ -43,6 +43,7 @@ NAMED_EDGES = {
     "outbox_core/adapters/otel_provider.py": (1, "exporters that OTEL_* variables describe: foreign code, told once"),
     "outbox_core/lifecycle.py": (1, "a thread that hosts a consumer: it goes on polling"),
     "outbox_core/bots.py": (1, "importing a module of bots: the worker ends with one line that names it"),
+    "outbox_core/embedded/installer.py": (1, "rattler's errors have no common base class"),
     "tasks/beat.py": (1, "a look into a queue: beat sends as it would without one"),
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
     "tasks/hints.py": (3, "the hint queue: sending, asking what waits, closing what failed; a tick covers it"),

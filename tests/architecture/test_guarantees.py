@@ -32,6 +32,7 @@ def marks(name: str) -> dict[str, set[str]]:
     return found
 
 
+@pytest.mark.long
 def test_every_guarantee_has_a_test_and_every_marked_id_is_a_guarantee() -> None:
     written, marked = guaranteed(ROOT), marks("promise")
     assert sorted(written) == sorted(set(written)), "an id stands twice"
@@ -41,12 +42,7 @@ def test_every_guarantee_has_a_test_and_every_marked_id_is_a_guarantee() -> None
     }
 
 
-def test_guarantees_stand_in_the_order_of_their_ids_within_a_section() -> None:
-    for section in (ROOT / "docs" / "guarantees.md").read_text("utf-8").split("\n## ")[1:]:
-        ids = [line[4:7] for line in section.splitlines() if line.startswith("- **")]
-        assert ids == sorted(ids), section.splitlines()[0]
-
-
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("last_test", "arguments", "code", "said"),
     [

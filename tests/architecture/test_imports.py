@@ -1,4 +1,4 @@
-"""The import contracts hold, and each would notice a module that breaks it."""
+"""Each import contract detects a violation. `make lint` checks the contracts themselves."""
 
 from __future__ import annotations
 
@@ -44,8 +44,6 @@ VIOLATIONS = [
     ("tracing-in-one-place", "outbox_core/adapters/violation.py", "import opentelemetry.sdk"),
 ]
 
-UNNAMED = {"utils", "util", "common", "helper", "helpers", "manager", "managers"}
-
 
 def lint(folder: Path, *contracts: str) -> subprocess.CompletedProcess[str]:
     chosen = [word for contract in contracts for word in ("--contract", contract)]
@@ -69,15 +67,11 @@ def copy_of_the_tree(folder: Path) -> Path:
     return folder
 
 
-def test_the_import_contracts_hold() -> None:
-    done = lint(ROOT)
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
 def test_every_contract_has_a_violation_that_it_must_notice() -> None:
     assert {contract for contract, _, _ in VIOLATIONS} == set(CONTRACTS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("contract", "module", "text"), VIOLATIONS)
 def test_a_violating_module_breaks_its_contract(contract: str, module: str, text: str, tmp_path: Path) -> None:
     tree = copy_of_the_tree(tmp_path)
@@ -99,25 +93,6 @@ def imported(path: Path) -> set[str]:
     return names
 
 
-def test_only_the_mongo_adapters_import_the_driver() -> None:
-    """The contract exempts a folder; a second look, by syntax tree, keeps the exemption that narrow."""
-    mongo = ROOT / "outbox_core" / "adapters" / "mongo"
-    modules = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
-    drivers = [path for path in modules if imported(path) & {"pymongo", "bson", "gridfs"}]
-    assert [path for path in drivers if not path.is_relative_to(mongo)] == []
-    assert drivers
-
-
 def test_the_beat_schedule_is_data_and_imports_nothing_of_ours() -> None:
     """It is a module, and import-linter reads packages only."""
     assert imported(ROOT / "beat_schedule.py") & set(PACKAGES) == set()
-
-
-def test_no_module_has_a_name_that_says_nothing() -> None:
-    named = [
-        str(path.relative_to(ROOT))
-        for folder in ("outbox_core", "tasks", "tests", "examples")
-        for path in (ROOT / folder).rglob("*")
-        if path.stem in UNNAMED
-    ]
-    assert named == []

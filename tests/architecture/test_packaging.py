@@ -31,7 +31,7 @@ def test_every_locked_distribution_is_pinned_with_a_hash() -> None:
 def test_every_direct_dependency_is_locked_and_bounded() -> None:
     wanted = list(chain(PROJECT["dependencies"], *PROJECT["optional-dependencies"].values()))
     for requirement in wanted:
-        name, bounds = re.match(r"([A-Za-z0-9-]+)(?:\[\w+\])?(\S*)", requirement).groups()  # type: ignore[union-attr]
+        name, bounds = re.match(r"([A-Za-z0-9-]+)(?:\[\w+\])?(\S*)", requirement).groups()
         assert re.search(rf"^{name.lower()}==", LOCK, re.MULTILINE), name
         assert "==" in bounds or {">", "<"} <= set(bounds), requirement
 

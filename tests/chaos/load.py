@@ -205,7 +205,7 @@ class Producer:
     def _in_transaction(self) -> None:
         tenant, (event_id,) = self._dice.choice(SHOPS), self._ids()
 
-        def body(transaction: Any) -> None:  # noqa: ANN401 - holds the driver's own session
+        def body(transaction: Any) -> None:
             orders = transaction.database[ORDERS]
             orders.update_one(
                 {"_id": event_id}, {"$set": {"tenant_id": tenant}}, upsert=True, session=transaction.session

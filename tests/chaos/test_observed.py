@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from outbox_core.embedded import EmbeddedMongo
     from tests.chaos.world import Line
 
+pytestmark = pytest.mark.long
+
 ONE, TWO = (datetime(2026, 11, 30, 15, minute, tzinfo=UTC) for minute in (1, 2))
 AT = {one: f"{one:%Y-%m-%dT%H:%M:%S}.000Z" for one in (ONE, TWO)}
 GONE, BACK, AGAIN = f"task-deleted:a:{AT[ONE]}", f"task-restored:a:{AT[ONE]}", f"task-deleted:a:{AT[TWO]}"
@@ -53,13 +55,13 @@ class History:
         for event_id in (BACK, AGAIN):
             self.put(SEEN_ONCE, event_id=event_id)
 
-    def put(self, collection: str, **document: Any) -> None:  # noqa: ANN401 - a document's
+    def put(self, collection: str, **document: Any) -> None:
         self.database[collection].insert_one({"tenant_id": LIFE, **document})
 
-    def set(self, collection: str, query: dict[str, Any], **fields: Any) -> None:  # noqa: ANN401 - a document's
+    def set(self, collection: str, query: dict[str, Any], **fields: Any) -> None:
         assert self.database[collection].update_one(query, {"$set": fields}).modified_count == 1
 
-    def drop(self, collection: str, **query: Any) -> None:  # noqa: ANN401 - a document's
+    def drop(self, collection: str, **query: Any) -> None:
         assert self.database[collection].delete_one(query).deleted_count == 1
 
     def call(self, consumer_id: str, event_id: str, *, ends: str = "end", attempt: int = 1, pid: int = 7) -> None:

@@ -18,7 +18,7 @@ MIRROR = Binding(kind="mirror", target="там")
 
 
 def _board(board_id: str = "b", **more: object) -> Board:
-    return replace(Board(tenant_id="acme", board_id=board_id, columns=("todo", "Готово")), **more)  # type: ignore[arg-type] # fields by name
+    return replace(Board(tenant_id="acme", board_id=board_id, columns=("todo", "Готово")), **more)
 
 
 def _put(store: TenantStore, board: Board) -> Board:

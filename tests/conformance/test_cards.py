@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def _card(card_id: str = "c1", tenant: str = "acme", **more: object) -> Card:
-    return replace(Card(tenant_id=tenant, card_id=card_id), **more)  # type: ignore[arg-type] # fields by name
+    return replace(Card(tenant_id=tenant, card_id=card_id), **more)
 
 
 def _put(store: TenantStore, card: Card) -> Card:

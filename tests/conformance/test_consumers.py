@@ -496,7 +496,7 @@ def test_what_a_row_lacks_has_its_default_and_what_is_not_known_of_it_survives(h
     assert row(store).failing == Failing(
         event_id="e",
         attempts=1,
-        next_attempt_at=row(store).failing.next_attempt_at,  # type: ignore[union-attr] # it was stored
+        next_attempt_at=row(store).failing.next_attempt_at,
         failure_class="KeyError",
     )
     assert consumers.acknowledge(taken, read=0, sequence=1)

@@ -145,6 +145,7 @@ def test_entering_takes_the_one_slot_and_reads_the_cursor(harness: Harness) -> N
     assert progress.enter(None, HOLD) is not None
 
 
+@pytest.mark.long_on_mongo
 def test_moving_the_cursor_gives_the_slot_back_or_lets_it_go_on(harness: Harness) -> None:
     store = harness.acme
     entered = store.progress.enter(None, HOLD)

@@ -32,6 +32,7 @@ def level(harness: Harness, name: str = "cache") -> None:
 
 
 @pytest.mark.promise("L15")
+@pytest.mark.long_on_mongo
 def test_a_consumer_with_something_to_observe_is_offered_once_until_its_hold_is_over(harness: Harness) -> None:
     tell_many(harness.acme, 2)
     register(harness.acme)

@@ -58,7 +58,7 @@ class TestPagesOfAState:
         materialize(harness.acme, 4, now=now - timedelta(seconds=1))
         expected = ids(["e1", "e2", "e3", "e4", "e7", "e8", "e9"])
         for limit in (1, 2, 3, 7, 100):
-            assert paged(lambda after, n=limit: harness.acme.effects.page("pending", after=after, limit=n)) == expected  # type: ignore[misc]
+            assert paged(lambda after, n=limit: harness.acme.effects.page("pending", after=after, limit=n)) == expected
         assert harness.acme.effects.page("claimed").rows == []
         held = ids_of(claim(harness.acme, 2, LEASE))
         assert paged(lambda after: harness.acme.effects.page("claimed", after=after, limit=1)) == held
@@ -72,9 +72,9 @@ class TestPagesOfAState:
             store.effects.settle(held, {ids_of(held)[0]: by_edge(edge)})
             harness.advance(timedelta(seconds=1))
         for limit in (1, 2, 3, 4):
-            found = paged(lambda after, n=limit: store.effects.page("done", after=after, limit=n))  # type: ignore[misc]
+            found = paged(lambda after, n=limit: store.effects.page("done", after=after, limit=n))
             assert found == ids(["e5", "e3", "e1"])
-            found = paged(lambda after, n=limit: store.effects.page("failed", after=after, limit=n))  # type: ignore[misc]
+            found = paged(lambda after, n=limit: store.effects.page("failed", after=after, limit=n))
             assert found == ids(["e6", "e4", "e2"])
 
     def test_of_rows_that_were_done_together_each_is_on_one_page(self, harness: Harness) -> None:
@@ -86,7 +86,7 @@ class TestPagesOfAState:
         held = claim(store, 9, LEASE)
         store.effects.settle(held, dict.fromkeys(ids_of(held), by_edge(lifecycle.DROP)))
         for limit in (1, 4, 5, 17):
-            found = paged(lambda after, n=limit: store.effects.page("done", after=after, limit=n))  # type: ignore[misc]
+            found = paged(lambda after, n=limit: store.effects.page("done", after=after, limit=n))
             assert len(found) == len(set(found)) == 18
             assert set(found[:9]) == set(ids_of(held))
 
@@ -100,9 +100,9 @@ class TestPagesOfAState:
         store.effects.materialize(rows[:2], now)
         expected = ["acme|e4|a", "acme|e2|a", "acme|e3|b", "acme|e1|b", "acme|e5|c"]
         for limit in (1, 2, 3, 5):
-            found = paged(lambda after, n=limit: store.effects.page("paused", after=after, limit=n))  # type: ignore[misc]
+            found = paged(lambda after, n=limit: store.effects.page("paused", after=after, limit=n))
             assert found == expected
-            found = paged(lambda after, n=limit: store.effects.page("paused", sub_id="b", after=after, limit=n))  # type: ignore[misc]
+            found = paged(lambda after, n=limit: store.effects.page("paused", sub_id="b", after=after, limit=n))
             assert found == expected[2:4]
 
     @pytest.mark.parametrize("state", [State.PENDING, State.FAILED, State.DONE])
@@ -116,7 +116,7 @@ class TestPagesOfAState:
             edge = lifecycle.FAIL if state is State.FAILED else lifecycle.DONE
             store.effects.settle(held, dict.fromkeys(ids_of(held), by_edge(edge)))
         for limit in (1, 3, 100):
-            found = paged(lambda after, n=limit: store.effects.page(state, sub_id="rare", after=after, limit=n))  # type: ignore[misc]
+            found = paged(lambda after, n=limit: store.effects.page(state, sub_id="rare", after=after, limit=n))
             assert sorted(found) == sorted(ids([f"e{number}" for number in range(3, 31, 3)], "rare"))
         assert store.effects.page(state, sub_id="none").rows == []
 
@@ -164,8 +164,8 @@ class TestAllRows:
         expected = [f"acme|e{seq}|{sub}" for seq in range(12, 0, -1) for sub in ("sub", "zub")]
         expected.insert(expected.index("acme|e7|sub"), "acme|#event|acme|e7")
         for limit in (1, 2, 3, 5, 24, 100):
-            assert paged(lambda after, n=limit: list_effects(store, after=after, limit=n)) == expected  # type: ignore[misc]
-            found = paged(lambda after, n=limit: list_effects(store, sub_id="zub", after=after, limit=n))  # type: ignore[misc]
+            assert paged(lambda after, n=limit: list_effects(store, after=after, limit=n)) == expected
+            found = paged(lambda after, n=limit: list_effects(store, sub_id="zub", after=after, limit=n))
             assert found == [one for one in expected if one.endswith("zub")]
 
     def test_an_event_that_does_not_decode_shows_its_dead_letter_and_its_former_rows(self, harness: Harness) -> None:
@@ -261,8 +261,8 @@ class TestTheLogBackwards:
         assert [entry.seq for entry in log.read_before(4, 10)] == [3, 2, 1]
         assert [entry.seq for entry in log.read_before(3, 1)] == [2]
         assert log.read_before(1, 10) == []
-        assert [entry.data for entry in log.read_before(3, 1)] == [{"a": 1}]  # type: ignore[union-attr]
-        assert [entry.data for entry in log.read_before(3, 1, bare=True)] == [{}]  # type: ignore[union-attr]
+        assert [entry.data for entry in log.read_before(3, 1)] == [{"a": 1}]
+        assert [entry.data for entry in log.read_before(3, 1, bare=True)] == [{}]
 
     @pytest.mark.promise("O02")
     def test_a_card_s_own_board_events(self, harness: Harness) -> None:

@@ -50,7 +50,7 @@ def fail(store: TenantStore, count: int, *, error_class: str = "KeyError") -> li
     return sorted(settled.owned)
 
 
-def failed(harness: Harness, count: int, **more: Any) -> list[str]:  # noqa: ANN401 - as materialize
+def failed(harness: Harness, count: int, **more: Any) -> list[str]:
     """Make rows that failed, each parked at a moment of its own."""
     ids = materialize(harness.acme, count, now=harness.now(), **more)
     fail(harness.acme, count)

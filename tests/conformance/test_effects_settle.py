@@ -68,6 +68,7 @@ def test_each_edge_writes_what_the_table_says(harness: Harness, edge: Edge) -> N
 
 
 @pytest.mark.promise("E33")
+@pytest.mark.long_on_mongo
 def test_waiting_since_keeps_the_first_time_a_bot_asked_to_be_retried_later(harness: Harness) -> None:
     (effect_id,) = materialize(harness.acme, 1, now=harness.now())
     first = claim(harness.acme, 1, LEASE)

@@ -254,6 +254,7 @@ def test_a_duplicate_inside_a_transaction_undoes_all_of_it(harness: Harness) -> 
     assert dict(log.find(["a", "b"])) == {"a": 1}
 
 
+@pytest.mark.long
 @pytest.mark.promise("E04")
 def test_a_fill_behind_an_open_transaction_gives_up_and_lands_after_it(harness: Harness) -> None:
     log = harness.acme.log

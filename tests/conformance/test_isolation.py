@@ -144,7 +144,7 @@ def _raises(error: type[Exception], call: Callable[[], object]) -> bool:
     return True
 
 
-def _others_event(victim: Victim) -> Any:  # noqa: ANN401 - an Event
+def _others_event(victim: Victim) -> Any:
     return event(3, "new", tenant="other", now=victim.harness.now())
 
 
@@ -458,6 +458,6 @@ def test_a_row_of_another_tenant_under_ones_own_key_is_neither_listed_nor_counte
 
 @pytest.mark.promise("L21")
 @pytest.mark.parametrize("tenant", ["", "a|b", "#projection", "x" * 65, "ä", "a b", None, 7])
-def test_what_is_no_tenant_has_no_handle(harness: Harness, tenant: Any) -> None:  # noqa: ANN401 - the question is what it is
+def test_what_is_no_tenant_has_no_handle(harness: Harness, tenant: Any) -> None:
     with pytest.raises(InvalidInputError):
         harness.store.tenant(tenant)

@@ -57,6 +57,7 @@ def test_two_messages_with_one_token_rotate_it_once(harness: Harness) -> None:
 
 
 @pytest.mark.promise("E42")
+@pytest.mark.long_on_mongo
 def test_a_slot_that_nobody_gave_back_is_free_when_its_hold_is_over(harness: Harness) -> None:
     slots = harness.acme.slots
     token = slots.take(Lane.DRAIN, HOLD)

@@ -86,7 +86,7 @@ json_scalars = (
 )
 
 
-def nested(depth: int) -> Any:  # noqa: ANN401 - any JSON
+def nested(depth: int) -> Any:
     """Return that many lists in each other."""
     value: Any = "core"
     for _ in range(depth):
@@ -141,7 +141,7 @@ servers_values = bson_values | st.sampled_from(_SERVERS_OWN)
 """What a person can put into MongoDB with a shell."""
 
 
-def places(document: Any, at: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:  # noqa: ANN401 - any JSON
+def places(document: Any, at: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:
     """Return the path of every node below the root, as far down as one would look."""
     match document:
         case _ if len(at) > _DEEPEST:
@@ -155,7 +155,7 @@ def places(document: Any, at: tuple[Any, ...] = ()) -> list[tuple[Any, ...]]:  #
     return [path for key, value in items for path in ((*at, key), *places(value, (*at, key)))]
 
 
-def _retyped(value: Any, to: str) -> Any:  # noqa: ANN401 - any JSON
+def _retyped(value: Any, to: str) -> Any:
     """Return the value in another type: as a careless sender, or another version, would have it."""
     match to:
         case "text":
@@ -173,12 +173,12 @@ def _retyped(value: Any, to: str) -> Any:  # noqa: ANN401 - any JSON
 @st.composite
 def damaged(
     draw: st.DrawFn,
-    valid: Any,  # noqa: ANN401 - any document
+    valid: Any,
     values: st.SearchStrategy[Any] = json_values,
     *,
     most: int = 3,
     keep: tuple[str, ...] = (),
-) -> Any:  # noqa: ANN401 - any document
+) -> Any:
     """Return a copy of a valid document with one to `most` of its places damaged; fields in `keep` stay."""
     document = copy.deepcopy(valid)
     for _ in range(draw(st.integers(1, most))):
@@ -193,7 +193,7 @@ def damaged(
     return document
 
 
-def _damage(draw: st.DrawFn, parent: Any, key: Any, values: st.SearchStrategy[Any]) -> None:  # noqa: ANN401 - any node
+def _damage(draw: st.DrawFn, parent: Any, key: Any, values: st.SearchStrategy[Any]) -> None:
     how = draw(st.sampled_from(("replace", "replace", "replace", "remove", "double", "retype", "beside", "fill")))
     value = parent[key]
     match how:
@@ -211,12 +211,12 @@ def _damage(draw: st.DrawFn, parent: Any, key: Any, values: st.SearchStrategy[An
             parent[key] = _own(draw(values))
 
 
-def _own(value: Any) -> Any:  # noqa: ANN401 - any node
+def _own(value: Any) -> Any:
     """Return a copy of what the next damage may change; the original may be drawn again."""
     return copy.deepcopy(value) if isinstance(value, dict | list) else value
 
 
-def as_json(value: Any) -> bytes:  # noqa: ANN401 - any JSON
+def as_json(value: Any) -> bytes:
     """Return the bytes that a hostile sender would send for a value; surrogates escaped, NaN as it stands."""
     text = json.dumps(value).replace(f'"{DEEP}"', "[" * 3_000 + "]" * 3_000).replace(f'"{HUGE}"', "9" * 5_000)
     return text.encode()

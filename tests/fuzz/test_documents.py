@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 pytestmark = [
     pytest.mark.promise("E08", "E12", "E16", "E24", "E45", "L21"),
-    pytest.mark.slow,
+    pytest.mark.long,
     pytest.mark.filterwarnings("ignore:Generating overly large repr"),
 ]
 

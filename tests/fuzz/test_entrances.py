@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 pytestmark = [
     pytest.mark.promise("O06", "O07"),
-    pytest.mark.slow,
+    pytest.mark.long,
     pytest.mark.filterwarnings("ignore:Generating overly large repr"),
 ]
 
@@ -90,7 +90,7 @@ def cloudevent_requests(draw: st.DrawFn) -> tuple[dict[str, Any], bytes]:
     return {"Content-Type": kind}, _body(draw, event)
 
 
-def _body(draw: st.DrawFn, value: Any) -> bytes:  # noqa: ANN401 - any JSON
+def _body(draw: st.DrawFn, value: Any) -> bytes:
     body = as_json(value)
     return body if draw(st.integers(0, 7)) else draw(garbled(body))
 

@@ -31,7 +31,11 @@ if TYPE_CHECKING:
 
     from celery.worker.request import Request
 
-pytestmark = [pytest.mark.promise("C02"), pytest.mark.filterwarnings("ignore:Generating overly large repr")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.promise("C02"),
+    pytest.mark.filterwarnings("ignore:Generating overly large repr"),
+]
 
 
 class InProcess:

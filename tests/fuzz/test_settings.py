@@ -16,6 +16,7 @@ from tests.fuzz.hostile import SECRET, TEXTS, require_one_clear_line
 from tests.fuzz.profile import inputs, tried
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.promise("O06", "O07"),
     pytest.mark.filterwarnings("ignore:Generating overly large repr"),
 ]

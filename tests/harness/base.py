@@ -26,7 +26,7 @@ Document = dict[str, Any]
 
 
 @cache
-def _changed(limits: Limits, **changes: Any) -> Limits:  # noqa: ANN401 - limits by their names
+def _changed(limits: Limits, **changes: Any) -> Limits:
     """Return other limits: thousands of runtimes have the same, whose relations need one check."""
     return replace(limits, **changes)
 
@@ -62,7 +62,7 @@ class Harness(ABC):
         writer: str = "writer-1",
         stopping: Callable[[], bool] | None = None,
         clock: Clock | None = None,
-        **limits: Any,  # noqa: ANN401 - limits by their names
+        **limits: Any,
     ) -> Runtime:
         """Return surroundings for a use case; their hints are `self.hints`."""
         return Runtime(

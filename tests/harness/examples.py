@@ -29,18 +29,18 @@ def said(why: str = "a test asks", *, by: str = "ann", operation: str = "") -> S
     return Said(by=by, why=why, operation=operation or f"asked-{next(_OPERATIONS)}")
 
 
-def attributes(*, source: str = "app", type: str = "thing", **more: Any) -> Attributes:  # noqa: A002, ANN401
+def attributes(*, source: str = "app", type: str = "thing", **more: Any) -> Attributes:  # noqa: A002
     """Return what a rule may ask; names of the snapshot are taken there."""
     seen = {name: more.pop(name) for name in Snapshot.__slots__ if name in more}
     return Attributes(source=source, type=type, snapshot=Snapshot(**seen), **more)
 
 
-def new_event(event_id: str, **more: Any) -> NewEvent:  # noqa: ANN401 - as attributes
+def new_event(event_id: str, **more: Any) -> NewEvent:
     data = more.pop("data", {})
     return NewEvent(event_id=event_id, attributes=attributes(**more), data=data)
 
 
-def event(seq: int, event_id: str = "", *, tenant: str = ACME, now: datetime, **more: Any) -> Event:  # noqa: ANN401
+def event(seq: int, event_id: str = "", *, tenant: str = ACME, now: datetime, **more: Any) -> Event:
     data = more.pop("data", {})
     return Event(
         tenant_id=tenant,
@@ -54,7 +54,7 @@ def event(seq: int, event_id: str = "", *, tenant: str = ACME, now: datetime, **
     )
 
 
-def append(store: TenantStore, *event_ids: str, **more: Any) -> Sequence[Event]:  # noqa: ANN401 - as attributes
+def append(store: TenantStore, *event_ids: str, **more: Any) -> Sequence[Event]:
     """Allocate and insert events, as an append does."""
     allocation = store.log.allocate(len(event_ids))
     events = [
@@ -65,7 +65,7 @@ def append(store: TenantStore, *event_ids: str, **more: Any) -> Sequence[Event]:
     return events
 
 
-def new_effect(number: int = 1, sub_id: str = "sub", *, tenant: str = ACME, **more: Any) -> NewEffect:  # noqa: ANN401
+def new_effect(number: int = 1, sub_id: str = "sub", *, tenant: str = ACME, **more: Any) -> NewEffect:
     """Return a launch that is owed to the event `e<number>`."""
     fields = {"kind": LAUNCH, "bot_id": "bot", "event_id": f"e{number}", "attributes": attributes(), **more}
     return NewEffect(tenant_id=tenant, seq=number, sub_id=sub_id, **fields)
@@ -83,7 +83,7 @@ def dead_event(document_id: str = "broken", *, tenant: str = ACME) -> NewEffect:
     )
 
 
-def materialize(store: TenantStore, count: int, *, now: datetime, first: int = 1, **more: Any) -> list[str]:  # noqa: ANN401
+def materialize(store: TenantStore, count: int, *, now: datetime, first: int = 1, **more: Any) -> list[str]:
     """Write `count` launches, due now; return their ids in order."""
     effects = [new_effect(first + index, tenant=store.tenant_id, **more) for index in range(count)]
     store.effects.materialize(effects, now)
@@ -100,7 +100,7 @@ def ids_of(claimed: Claim) -> list[str]:
     return [effect.effect_id for effect in claimed.effects]
 
 
-def subscription(sub_id: str = "sub", *, tenant: str = ACME, bot_id: str = "bot", **more: Any) -> Subscription:  # noqa: ANN401
+def subscription(sub_id: str = "sub", *, tenant: str = ACME, bot_id: str = "bot", **more: Any) -> Subscription:
     """Return a rule; names of a match are taken there."""
     match = {name: more.pop(name) for name in Match.__slots__ if name in more}
     return Subscription(tenant_id=tenant, sub_id=sub_id, bot_id=bot_id, match=Match(**match), **more)

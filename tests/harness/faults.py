@@ -125,7 +125,7 @@ class FaultyStore:
         """Return a call that is none of the store's, counted and struck as they are: a bot's, a caller's commit."""
         return self._call(name, function)
 
-    def _proxy(self, name: str, protocol: type, port: object) -> Any:  # noqa: ANN401 - it stands for any port
+    def _proxy(self, name: str, protocol: type, port: object) -> Any:
         def made(method: str) -> Callable[..., Any]:
             if method not in vars(protocol):
                 raise AttributeError(f"{protocol.__name__} has no {method}")
@@ -133,7 +133,7 @@ class FaultyStore:
 
         proxy = _Proxy(made)
         if protocol is Transactions:
-            proxy.begin = self._begin(port)  # type: ignore[attr-defined] # a proxy has what its port has
+            proxy.begin = self._begin(port)
         return proxy
 
     def _call(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -153,7 +153,7 @@ class FaultyStore:
 
         return call
 
-    def _begin(self, port: Any) -> Callable[..., Any]:  # noqa: ANN401 - a Transactions
+    def _begin(self, port: Any) -> Callable[..., Any]:
         @contextmanager
         def begin() -> Iterator[Transaction]:
             number = self._count("transactions.begin")
@@ -206,11 +206,11 @@ class _FaultyTransaction:
         self.commit = commit
 
     @property
-    def session(self) -> Any:  # noqa: ANN401 - as the port
+    def session(self) -> Any:
         return self.wrapped.session
 
     @property
-    def database(self) -> Any:  # noqa: ANN401 - as the port
+    def database(self) -> Any:
         return self.wrapped.database
 
 
@@ -237,5 +237,5 @@ class _Replaced:
         self._port = port
         self._calls = calls
 
-    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - any call of the port
+    def __getattr__(self, name: str) -> Any:
         return self._calls.get(name) or getattr(self._port, name)

@@ -18,7 +18,7 @@ LEASE = timedelta(seconds=15)
 CURSORS, LETTERS, AUDIT = "lifecycle_consumer_cursors", "lifecycle_dead_letters", "run_audit"
 
 
-def deletion(number: int = 1, **more: Any) -> LifecycleChange:  # noqa: ANN401 - fields by name
+def deletion(number: int = 1, **more: Any) -> LifecycleChange:
     """Return the deletion of the card `c<number>`, each a millisecond after the one before."""
     fields = {
         "event_type": CARD_DELETED,

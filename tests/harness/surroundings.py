@@ -27,11 +27,17 @@ class MovableClock:
     def __init__(self) -> None:
         self.sleeps_really = False
         self._moved = 0.0
+        self._frozen_at = None
         self._lock = Lock()
+
+    def freeze(self) -> None:
+        """Stop following real time, unless `sleeps_really` is set."""
+        self._frozen_at = time.monotonic()
 
     def monotonic(self) -> float:
         with self._lock:
-            return time.monotonic() + self._moved
+            running = self._frozen_at is None or self.sleeps_really
+            return (time.monotonic() if running else self._frozen_at) + self._moved
 
     def advance(self, delta: timedelta) -> None:
         with self._lock:

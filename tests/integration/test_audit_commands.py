@@ -49,7 +49,7 @@ def run(*words: str) -> Result:
     return result
 
 
-def document(*words: str, code: int = 0) -> Any:  # noqa: ANN401 - JSON
+def document(*words: str, code: int = 0) -> Any:
     result = run(*words, "--json")
     assert result.exit_code == code, result.stderr
     assert result.stdout.count("\n") == 1
@@ -144,6 +144,7 @@ def test_python_gives_the_same_answers(harness: MongoHarness) -> None:
         opened.close()
 
 
+@pytest.mark.long
 @pytest.mark.promise("O06")
 @pytest.mark.parametrize(
     ("words", "said"),
@@ -208,6 +209,7 @@ def _profiled(harness: MongoHarness, call: Callable[[], object]) -> list[dict[st
     return [one for one in found if one.get("planSummary", "") and one["op"] in {"query", "getmore", "command"}]
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03")
 def test_a_page_costs_few_commands_each_by_its_index(
     mongo_harness: MongoHarness, caplog: pytest.LogCaptureFixture

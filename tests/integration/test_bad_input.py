@@ -236,6 +236,7 @@ def test_the_variable_of_an_address_that_was_never_given_is_named(monkeypatch: p
     refused(["stats", "--tenant", "t"], 3, "OUTBOX_MONGO_URL is not set")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("words", [["schema"], ["dev", "--folder"]], ids=" ".join)
 def test_a_mongodb_that_is_no_replica_set_is_refused(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, words: list[str]
@@ -291,7 +292,8 @@ class TestDev:
     def test_a_missing_program_is_said_with_what_to_install(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("outbox_core.embedded.programs._wheel_folder", lambda _: None)
+        monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
+        monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
         monkeypatch.setenv("PATH", str(tmp_path))
         refused(["dev", "--folder", str(tmp_path / "dev")], 1, "no mongod found", "effect-outbox[embedded]")
 
@@ -342,7 +344,8 @@ class TestDev:
     def test_a_folder_without_code_hides_nothing(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / "tasks").mkdir()
         monkeypatch.chdir(tmp_path)
-        monkeypatch.setattr("outbox_core.embedded.programs._wheel_folder", lambda _: None)
+        monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
+        monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
         monkeypatch.setenv("PATH", str(tmp_path))
         refused(["dev"], 1, "no mongod found")
 

@@ -26,7 +26,7 @@ def _own_bots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registry, "_bots", dict(registry._bots))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_lone_effect_costs_twelve_commands_and_one_of_full_batches_about_a_twentieth(tmp_path: Path) -> None:
     jobs = 1_000
     with OutboxContestant(name="outbox", beat=False).deploy(tmp_path, tmp_path, processes=1) as deployment:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from outbox_core.boards import Boards
 from tests.harness.base import ACME
 from tests.integration.test_query_plans import profiled, stages
 
 if TYPE_CHECKING:
     from tests.harness.on_mongo import MongoHarness
+
+pytestmark = pytest.mark.long
 
 COLUMNS = ["todo", "doing", "done"]
 

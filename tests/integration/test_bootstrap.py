@@ -92,9 +92,9 @@ def test_a_hint_of_the_applications_own_leaves_at_once_and_names_a_tenant(outbox
 @pytest.mark.promise("E02")
 def test_what_a_transaction_writes_and_appends_commits_together_or_not_at_all(outbox: Outbox) -> None:
     def places(transaction: object, *, fails: bool) -> str:
-        database, session = transaction.database, transaction.session  # type: ignore[attr-defined]
+        database, session = transaction.database, transaction.session
         database["orders"].insert_one({"_id": "failing" if fails else "kept"}, session=session)
-        event_id: str = transaction.append(type="order", action="placed")  # type: ignore[attr-defined]
+        event_id: str = transaction.append(type="order", action="placed")
         if fails:
             raise LookupError("the application changed its mind")
         return event_id

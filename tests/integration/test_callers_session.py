@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from pymongo import MongoClient
-from pymongo.client_session import TransactionOptions  # type: ignore[attr-defined] # exported, unseen by mypy
+from pymongo.client_session import TransactionOptions
 from pymongo.errors import OperationFailure
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import SecondaryPreferred
@@ -63,7 +63,7 @@ class Caller:
         """A collection of the caller's, which commits with the outbox's."""
         return self.client[self.harness.database.name]["orders"]
 
-    def append(self, session: object, *event_ids: str, **more: Any) -> list[Appended]:  # noqa: ANN401
+    def append(self, session: object, *event_ids: str, **more: Any) -> list[Appended]:
         events = [new_event(event_id, **more) for event_id in event_ids]
         return list(append_in_session(self.store, self.runtime, events, session))
 
@@ -85,6 +85,7 @@ def caller(mongo_harness: MongoHarness, mongo_server: EmbeddedMongo) -> Iterator
     caller.client.close()
 
 
+@pytest.mark.long
 @pytest.mark.promise("E02")
 def test_an_event_in_a_session_of_the_callers_is_there_exactly_if_its_transaction_commits(caller: Caller) -> None:
     with caller.client.start_session() as session, session.start_transaction():
@@ -140,7 +141,7 @@ def test_a_transaction_that_goes_on_to_see_what_another_wrote_has_the_higher_num
     assert seen["version"] == 0, "a lower number, and yet it saw the writes of the higher one"
 
 
-def _then(caller: Caller, count: int) -> Any:  # noqa: ANN401 - an Allocation
+def _then(caller: Caller, count: int) -> Any:
     allocation = caller.store.log.allocate(count)
     with caller.client.start_session() as session, session.start_transaction():
         caller.orders.update_one({"_id": "shared"}, {"$inc": {"version": 1}}, session=session)
@@ -214,7 +215,7 @@ def test_with_transaction_runs_again_by_itself_after_a_duplicate_that_raced_past
     """The other append comes after our read, before our insert."""
     runs = []
 
-    def raced(count: int) -> Any:  # noqa: ANN401 - an Allocation
+    def raced(count: int) -> Any:
         allocation = caller.store.log.allocate(count)
         append(caller.store, caller.runtime, "twice")
         return allocation
@@ -382,6 +383,7 @@ def test_what_is_no_session_with_an_open_transaction_is_refused(caller: Caller) 
     assert caller.store.log.head().last_seq == 0
 
 
+@pytest.mark.long
 @pytest.mark.promise("E02")
 def test_a_session_of_another_replica_set_is_refused_where_a_number_of_this_one_would_have_no_event(
     caller: Caller, tmp_path: Path
@@ -460,6 +462,7 @@ class Writer:
         return body
 
 
+@pytest.mark.long
 @pytest.mark.promise("E01", "E02")
 def test_numbers_follow_the_order_of_conflicting_transactions_among_sixteen_writers_of_both_kinds(
     caller: Caller,

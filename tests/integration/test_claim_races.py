@@ -23,7 +23,7 @@ def claim_that_a_rival_forestalls(harness: MongoHarness, monkeypatch: pytest.Mon
     look = effects._candidates
     rivals: list[Claim] = []
 
-    def look_and_stall(limit: int) -> Any:  # noqa: ANN401 - what the look returns
+    def look_and_stall(limit: int) -> Any:
         found = look(limit)
         rivals.append(claim(quick, limit, LEASE, "rival"))
         return found

@@ -172,6 +172,7 @@ def test_people_see_what_became_of_each_row_and_the_command_for_the_rest(
     assert [row["effect_id"] for row in document(*words)["effects"]] == ["t|e0|r"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("words", [["stats"], ["effects", "list"], ["subscriptions", "list"]], ids=" ".join)
 def test_a_tenant_that_has_nothing_is_said_and_is_no_error(filled: Outbox, words: list[str]) -> None:
     del filled
@@ -187,6 +188,7 @@ def test_a_subscription_that_is_not_there_is_said_and_is_no_error(filled: Outbox
     assert (result.exit_code, result.stderr) == (0, "tenant t has no subscription 'rr'\n")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", [SCRIPT, UNDER_CELERY], ids=["script", "celery"])
 def test_the_script_and_the_plug_in_of_celery_say_the_same(filled: Outbox, command: list[str]) -> None:
     del filled
@@ -214,6 +216,7 @@ def test_the_script_and_the_plug_in_of_celery_say_the_same(filled: Outbox, comma
     assert none.stderr.startswith("outbox: ")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", [SCRIPT, UNDER_CELERY], ids=["script", "celery"])
 def test_a_wrong_setting_ends_both_with_the_exit_code_of_the_table(
     command: list[str], monkeypatch: pytest.MonkeyPatch
@@ -230,6 +233,7 @@ def test_the_version_is_told() -> None:
     assert text("--version") == f"outbox {version('effect-outbox')}\n"
 
 
+@pytest.mark.long
 def test_a_watch_goes_on_until_ctrl_c_and_ends_with_0(filled: Outbox) -> None:
     del filled
     words = ["stats", "--tenant", "t", "--watch", "--interval", "0.2", "--json"]

@@ -75,7 +75,7 @@ def text(*words: str) -> str:
     return result.stdout
 
 
-def document(*words: str) -> Any:  # noqa: ANN401 - JSON
+def document(*words: str) -> Any:
     result = run(*words, "--tenant", "acme", "--json")
     assert result.exit_code == 0, result.stderr
     assert result.stdout.count("\n") == 1
@@ -163,6 +163,7 @@ def test_a_consumer_that_must_reconcile_and_cannot_says_so_and_is_let_go_on_by_s
     assert document("consumers", "show", "cache")["consumer"]["state"] == "active"
 
 
+@pytest.mark.long
 @pytest.mark.promise("L10", "L11")
 def test_a_dead_letter_is_listed_shown_replayed_and_discarded(deployed: Deployed) -> None:
     text("consumers", "register", "cache", "--start", "beginning")
@@ -179,7 +180,7 @@ def test_a_dead_letter_is_listed_shown_replayed_and_discarded(deployed: Deployed
     letter_id, event_id = letter["letter_id"], letter["event_id"]
     assert letter_id == f"acme|#delivery|cache|{event_id}"
 
-    def shown_letter() -> Any:  # noqa: ANN401 - JSON
+    def shown_letter() -> Any:
         result = run("dead", "show", letter_id, "--json")
         assert result.exit_code == 0, result.stderr
         assert "kept nowhere" not in result.stdout

@@ -69,7 +69,7 @@ def run(*words: str, code: int = 0) -> Result:
     return result
 
 
-def document(*words: str, code: int = 0) -> Any:  # noqa: ANN401 - JSON
+def document(*words: str, code: int = 0) -> Any:
     result = run(*words, "--json", code=code)
     assert result.stdout.count("\n") == 1
     return json.loads(result.stdout)
@@ -197,6 +197,7 @@ def test_bad_input_is_said_in_one_line_and_nothing_is_written(
     assert (harness.raw("trigger_effects"), harness.raw("run_audit")) == (before, [])
 
 
+@pytest.mark.long
 @pytest.mark.promise("O01")
 def test_who_presses_ctrl_c_is_told_how_to_go_on_and_does_so_with_the_rest(harness: MongoHarness) -> None:
     failed(harness, 6)
@@ -232,6 +233,7 @@ outbox.close()
 ROWS, RATE = 5_000, 1_000
 
 
+@pytest.mark.long
 @pytest.mark.promise("O01")
 @pytest.mark.scenario(19)
 @pytest.mark.timeout(300)

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
     from tests.harness.on_mongo import MongoHarness
 
+pytestmark = pytest.mark.long
+
 ROWS = 3_000
 AT_ONCE = 100
 TENANTS = 40
@@ -97,7 +99,7 @@ def test_a_page_reads_the_letters_that_it_returns_and_no_other(many: MongoHarnes
             if not page:
                 break
             pages += 1
-            read = examined(many, lambda asked=asked, after=after: dead(asked, after=after, limit=30))  # type: ignore[misc]
+            read = examined(many, lambda asked=asked, after=after: dead(asked, after=after, limit=30))
             assert sum(one["docsExamined"] for one in read) == len(page), asked
             assert {one["planSummary"].partition(" ")[0] for one in read} == {"IXSCAN"}
             after = Place(parked_at=page[-1][time], key=page[-1]["_id"])
@@ -109,9 +111,9 @@ def test_counting_reads_no_letter(many: MongoHarness) -> None:
     for asked in FILTERS.values():
         calls: list[Callable[[], object]] = []
         if asked.asks_for(EFFECT) or asked.asks_for(EVENT):
-            calls.append(lambda asked=asked: many.acme.effects.dead_counts(asked))  # type: ignore[misc]
+            calls.append(lambda asked=asked: many.acme.effects.dead_counts(asked))
         if asked.asks_for(DELIVERY):
-            calls.append(lambda asked=asked: many.acme.consumers.dead_counts(asked))  # type: ignore[misc]
+            calls.append(lambda asked=asked: many.acme.consumers.dead_counts(asked))
         for call in calls:
             assert {one["docsExamined"] for one in examined(many, call)} == {0}, asked
 

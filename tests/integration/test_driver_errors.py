@@ -144,6 +144,7 @@ def placed(data: dict[str, Any]) -> Callable[[Setting], None]:
     return update_many
 
 
+@pytest.mark.long
 @pytest.mark.promise("E10", "E12")
 @pytest.mark.parametrize(
     ("provoke", "raises", "becomes"),

@@ -98,6 +98,7 @@ def test_mongod_runs_transactions_and_a_second_start_finds_its_data_and_its_port
         assert db.shop.orders.find_one() == {"_id": "kept"}
 
 
+@pytest.mark.long
 def test_mongod_comes_back_with_its_data_after_a_kill(tmp_path: Path) -> None:
     with EmbeddedMongo(tmp_path) as mongo:
         port = mongo.port
@@ -110,6 +111,7 @@ def test_mongod_comes_back_with_its_data_after_a_kill(tmp_path: Path) -> None:
             assert db.shop.orders.find_one() == {"_id": "kept"}
 
 
+@pytest.mark.long
 def test_mongod_moves_to_another_port_with_its_data_when_its_own_is_taken(tmp_path: Path) -> None:
     with EmbeddedMongo(tmp_path) as mongo:
         port = mongo.port
@@ -126,6 +128,7 @@ def test_mongod_moves_to_another_port_with_its_data_when_its_own_is_taken(tmp_pa
             assert db.shop.orders.find_one() == {"_id": "kept"}
 
 
+@pytest.mark.long
 def test_a_port_lost_between_choosing_and_binding_costs_only_another_try(
     tmp_path: Path, taken_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,7 +226,8 @@ def test_a_missing_program_is_one_line_that_says_what_to_install(
     find: Callable[[], Path], names: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(programs, "_wheel_folder", lambda _package: None)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr("importlib.util.find_spec", lambda _package: None)
     with pytest.raises(OutboxError) as caught:
         find()
     assert f"no {names} found" in str(caught.value)
@@ -254,7 +258,7 @@ def test_a_program_that_crashes_is_named(tmp_path: Path) -> None:
         programs.check_mongod(script(tmp_path / "mongod", "kill -ILL $$"))
 
 
-def test_a_program_on_path_comes_before_the_wheel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_program_on_path_comes_before_the_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = script(tmp_path / "mongod", "exit 0")
     monkeypatch.setenv("PATH", str(tmp_path))
     assert find_mongod() == program
@@ -303,7 +307,7 @@ def test_children_stop_in_reverse_order_and_their_exit_codes_are_told(tmp_path: 
             )
             log = tmp_path / f"{name}.log"
             child = supervisor.spawn(name, [sys.executable, "-S", "-c", code], log=log)
-            child.await_ready(lambda log=log: b"ready" in log.read_bytes(), LONG)  # type: ignore[misc]
+            child.await_ready(lambda log=log: b"ready" in log.read_bytes(), LONG)
         processes = supervisor.processes
     assert order.read_text() == "second first "
     assert [process.poll() for process in processes] == [3, 3]
@@ -460,6 +464,7 @@ SERVERS = """
 """
 
 
+@pytest.mark.long
 def test_a_parent_killed_with_9_leaves_no_process_and_the_folder_free(tmp_path: Path) -> None:
     with Parent(SERVERS, tmp_path) as parent:
         pids = parent.pids()
@@ -472,6 +477,7 @@ def test_a_parent_killed_with_9_leaves_no_process_and_the_folder_free(tmp_path: 
         wait_until(lambda: not any(map(alive, pids)), what=f"{pids} end")
 
 
+@pytest.mark.long
 def test_ctrl_c_reaches_the_parent_alone_which_stops_all(tmp_path: Path) -> None:
     with Parent(SERVERS, tmp_path) as parent:
         pids = parent.pids()

@@ -171,6 +171,7 @@ def test_call_back_spends_its_budget_on_a_target_that_is_away_and_parks(outbox: 
     assert len(target.posts) == LIMITS.max_effect_attempts
 
 
+@pytest.mark.long
 @pytest.mark.promise("E33")
 @pytest.mark.scenario(13)
 def test_wait_for_target_waits_out_an_outage_with_no_attempt_spent(outbox: Outbox, target: Target) -> None:

@@ -65,7 +65,7 @@ def lines(*words: str) -> Sequence[str]:
     return result.stdout.splitlines()
 
 
-def document(*words: str) -> Any:  # noqa: ANN401 - JSON
+def document(*words: str) -> Any:
     result = run("--tenant", "t", *words, "--json")
     assert result.exit_code == 0, result.stderr
     assert result.stdout.count("\n") == 1
@@ -160,7 +160,7 @@ def test_documents_keep_their_shape(opened: Outbox) -> None:
     assert set(effect) == {"verdict", "tenant_id", "effect_id", "row", "run", "rule", "event", "card", "asked"}
     assert set(effect["row"]["tries"][0]) == names(Try)
     assert effect["run"] is None
-    database = opened.tenant("t").effects._runs  # type: ignore[attr-defined] # past every port
+    database = opened.tenant("t").effects._runs
     database.insert_one({"_id": "t|e1|every", "tenant_id": "t", "args": {"folder": HUSH}, "result": [1]})
     effect = document("run", "t|e1|every")
     assert (set(effect["run"]), effect["run"]["arguments"]) == (names(Ran), ["folder"])

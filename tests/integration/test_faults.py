@@ -91,6 +91,7 @@ def test_a_claim_that_never_reached_the_server_leaves_its_rows_to_the_next_one(m
     assert ids_of(claim(mongo_harness.acme, 10, LEASE)) == ids
 
 
+@pytest.mark.long
 @pytest.mark.promise("E43")
 @pytest.mark.scenario(51)
 @pytest.mark.parametrize(("lands_after", "lands"), [(2.0, 3), (3.5, 0)])
@@ -100,14 +101,14 @@ def test_no_row_of_a_claim_that_lands_late_waits_for_its_lease(
     """The client gives up; the write begins at the server after that. Too late for its own cutoff, it is void."""
     ids = materialize(mongo_harness.acme, 3, now=mongo_harness.now())
     store = mongo_harness.acme
-    rows = store.effects._rows  # type: ignore[attr-defined] # the fault is placed inside the adapter
+    rows = store.effects._rows
     landed: list[int] = []
 
     class Late:
-        def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - any method of a collection
+        def __getattr__(self, name: str) -> Any:
             return getattr(rows, name)
 
-        def update_many(self, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401
+        def update_many(self, *args: Any, **kwargs: Any) -> None:
             def land() -> None:
                 time.sleep(lands_after)
                 landed.append(rows.update_many(*args, **kwargs).modified_count)
@@ -347,7 +348,7 @@ def test_forty_transactional_effects_on_one_document_are_all_done_and_none_pays(
     rows = mongo_harness.raw("trigger_effects")
     assert {row["state"] for row in rows} == {"done"}
     assert {row["attempts"] for row in rows} == {0}
-    assert counters.find_one({"_id": "card"})["count"] == 40  # type: ignore[index] # it is there
+    assert counters.find_one({"_id": "card"})["count"] == 40
 
 
 def beat(harness: MongoHarness) -> None:
@@ -430,7 +431,7 @@ def test_an_appended_id_that_exists_is_left_out_and_one_that_races_past_the_look
         if len(bodies) == 1:
             found = store.log.find
 
-            def find_then_race(event_ids: Any) -> Any:  # noqa: ANN401 - as the port
+            def find_then_race(event_ids: Any) -> Any:
                 answer = found(event_ids)
                 append(mongo_harness.acme, runtime, "raced")
                 return answer
@@ -455,7 +456,7 @@ class _With:
         self._port = port
         self.__dict__.update(calls)
 
-    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - any call of the port
+    def __getattr__(self, name: str) -> Any:
         return getattr(self._port, name)
 
 

@@ -28,7 +28,7 @@ def test_a_hint_is_json_carries_ids_alone_and_expires_as_a_tick_does(redis_serve
     transport.register()
     app = Celery("of-the-test", broker=url)
     app.conf.update(
-        task_queues=[Queue("effects")],  # type: ignore[no-untyped-call]  # kombu's
+        task_queues=[Queue("effects")],
         task_default_queue="effects",
         task_ignore_result=True,
     )

@@ -64,6 +64,7 @@ def test_what_is_offered_is_sent_in_order_over_one_connection(recorder: Recorder
     assert (recorder.opened, sender.dropped) == (1, 0)
 
 
+@pytest.mark.long
 @pytest.mark.promise("C03")
 def test_a_broker_that_hangs_holds_nobody_up_and_what_does_not_fit_is_dropped(recorder: Recorder) -> None:
     recorder.open_gate.clear()
@@ -130,7 +131,7 @@ def celery_app(url: str) -> Celery:
     transport.register()
     app = Celery("of-the-test", broker=url)
     app.conf.update(
-        task_queues=[Queue("drain"), Queue("effects")],  # type: ignore[no-untyped-call]  # kombu's
+        task_queues=[Queue("drain"), Queue("effects")],
         task_default_queue="drain",
         task_create_missing_queues=False,
         task_routes={
@@ -175,6 +176,7 @@ def silent_address() -> Iterator[str]:
         yield f"redis://127.0.0.1:{server.getsockname()[1]}/0"
 
 
+@pytest.mark.long
 @pytest.mark.promise("C03")
 def test_a_silent_broker_delays_a_hint_by_nothing_and_its_thread_by_a_second_at_most(silent_address: str) -> None:
     hints = CeleryHints(celery_app(silent_address), expires_s=600)
@@ -187,6 +189,7 @@ def test_a_silent_broker_delays_a_hint_by_nothing_and_its_thread_by_a_second_at_
         assert seconds() < 3
 
 
+@pytest.mark.long
 @pytest.mark.promise("C03")
 def test_hints_to_a_dead_broker_are_dropped_and_flow_again_once_it_is_back(tmp_path: Path) -> None:
     with EmbeddedRedis(tmp_path) as broker:

@@ -265,7 +265,7 @@ def test_a_delivery_that_another_process_took_meanwhile_brings_no_label_back(pla
     """It is taken, and its label consumed, between this process's looks at the card and at the log."""
     one, raced = labeled("bug", "d-1"), list[tuple[int, bool]]()
 
-    def find_late(event_ids: list[str], *transaction: Any) -> object:  # noqa: ANN401 - the store's own
+    def find_late(event_ids: list[str], *transaction: Any) -> object:
         found = place.tenant.log.find(event_ids, *transaction)
         if not raced:
             raced.append(place.ingest(one))
@@ -309,7 +309,7 @@ class Doomed:
         self._port = port
         self._life = life
 
-    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - any method of any port
+    def __getattr__(self, name: str) -> Any:
         method = getattr(self._port, name)
         return lambda *given, **named: self._life.call(lambda: method(*given, **named))
 
@@ -322,7 +322,7 @@ class Life:
     after: bool
     dead: bool = False
 
-    def call(self, method: Callable[[], Any]) -> Any:  # noqa: ANN401 - whatever the port returns
+    def call(self, method: Callable[[], Any]) -> Any:
         if self.dead:
             raise Killed
         self.calls_left -= 1
@@ -343,18 +343,18 @@ class DoomedTransactions:
         self._life = life
         self.adopt = tenant.transactions.adopt
 
-    def begin(self) -> Any:  # noqa: ANN401 - a context manager
+    def begin(self) -> Any:
         life, opened = self._life, self._tenant.transactions.begin()
 
         class Opened:
             def __enter__(self) -> Transaction:
                 transaction = opened.__enter__()
                 commit = transaction.commit
-                transaction.commit = lambda: life.call(commit)  # type: ignore[method-assign]  # this test's fault
+                transaction.commit = lambda: life.call(commit)
                 return transaction
 
-            def __exit__(self, *error: object) -> Any:  # noqa: ANN401 - as the store's own
-                return opened.__exit__(*error)  # type: ignore[arg-type]  # passed on as it came
+            def __exit__(self, *error: object) -> Any:
+                return opened.__exit__(*error)
 
         return Opened()
 
@@ -472,6 +472,7 @@ class TestCards:
             place.ingest(labeled("pump", "d-2"))
         assert [event.event_id for event in place.events()] == ["d-1"]
 
+    @pytest.mark.long
     @MONGO_ONLY
     def test_no_read_of_cards_scans_the_collection(self, place: Place) -> None:
         assert place.database is not None

@@ -36,7 +36,7 @@ def outbox(named_outbox: Outbox) -> Outbox:
     return named_outbox
 
 
-def ce(id: object = "1", **more: Any) -> dict[str, Any]:  # noqa: A002, ANN401 - the attribute's own name
+def ce(id: object = "1", **more: Any) -> dict[str, Any]:  # noqa: A002 - the attribute's own name
     return {"specversion": "1.0", "id": id, "source": "/shop", "type": "order.placed", **more}
 
 
@@ -201,6 +201,7 @@ class TestHttp:
         assert events(outbox) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("form", "words"), [("cloudevents", []), ("cloudevents", ["--json"]), ("github", [])])
 def test_a_long_file_shows_its_progress_on_a_terminal_and_nowhere_else(
     outbox: Outbox, tmp_path: Path, form: str, words: list[str]
@@ -216,6 +217,7 @@ def test_a_long_file_shows_its_progress_on_a_terminal_and_nowhere_else(
     assert len(events(outbox)) == 200
 
 
+@pytest.mark.long
 def test_a_file_that_is_long_to_check_shows_that_too(outbox: Outbox, tmp_path: Path) -> None:
     """Large events, and of few enough that taking them is quick."""
     file = tmp_path / "large.jsonl"

@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import signal
 import socket
+import sys
 import threading
 import time
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 
@@ -78,6 +80,7 @@ def alarms() -> Iterator[list[int]]:
         signal.setitimer(signal.ITIMER_REAL, *timer)
 
 
+@pytest.mark.long
 @pytest.mark.promise("E32")
 @pytest.mark.parametrize("busy", [spin, sleep, wait_on_a_socket, wait_on_a_lock, swallow_every_exception])
 def test_code_that_overstays_is_interrupted_whatever_it_does(busy: Callable[[], None]) -> None:
@@ -90,6 +93,7 @@ def test_code_that_overstays_is_interrupted_whatever_it_does(busy: Callable[[], 
     assert time.monotonic() - began > 0.25
 
 
+@pytest.mark.long
 @pytest.mark.promise("E32")
 def test_nothing_is_raised_after_the_block_and_what_was_set_before_is_put_back(alarms: list[int]) -> None:
     mine = signal.getsignal(signal.SIGALRM)
@@ -104,6 +108,7 @@ def test_nothing_is_raised_after_the_block_and_what_was_set_before_is_put_back(a
     assert alarms == [signal.SIGALRM]
 
 
+@pytest.mark.long
 @pytest.mark.promise("E32")
 def test_an_alarm_that_comes_as_the_block_ends_is_either_raised_within_it_or_not_at_all(alarms: list[int]) -> None:
     """Thousands of blocks as long as their limit: the timer never outlives one."""
@@ -152,7 +157,7 @@ def test_an_interrupt_of_the_process_passes(error: type[BaseException], alarms: 
 class Deployment:
     """One tenant on a real database, worked in the test's main thread as a prefork child does."""
 
-    def __init__(self, mongo: EmbeddedMongo, database: str, **limits: Any) -> None:  # noqa: ANN401 - limits by name
+    def __init__(self, mongo: EmbeddedMongo, database: str, **limits: Any) -> None:
         self.limits = Limits(**{"effect_time_limit": LIMIT, "transactional_time_limit": LIMIT, **limits})
         clock, entropy = SystemClock(), SystemEntropy()
         self.database = connect(mongo.url, database, self.limits)
@@ -194,6 +199,7 @@ def deployment(mongo_server: EmbeddedMongo, database_name: str) -> Iterator[Depl
     made.database.client.close()
 
 
+@pytest.mark.long
 @pytest.mark.promise("E32")
 def test_a_bot_that_never_returns_spends_its_attempts_and_parks_while_others_run(deployment: Deployment) -> None:
     ran: list[str] = []
@@ -218,6 +224,7 @@ def test_a_bot_that_never_returns_spends_its_attempts_and_parks_while_others_run
     assert record["error"] == "overstayed its limit of 0.3s"
 
 
+@pytest.mark.long
 @pytest.mark.promise("E32", "E37")
 @pytest.mark.parametrize("where", ["between its writes", "inside the driver", "waiting for the server"])
 def test_a_transactional_bot_that_overstays_leaves_nothing_and_no_broken_connection(
@@ -257,6 +264,7 @@ def test_a_transactional_bot_that_overstays_leaves_nothing_and_no_broken_connect
 
 
 # Hypothesis, where another test of the process uses it, listens to the collector: an interrupt there comes again later.
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.promise("E32")
 def test_answers_are_never_mixed_up_after_hundreds_of_interrupts_in_the_driver(deployment: Deployment) -> None:
@@ -274,3 +282,32 @@ def test_answers_are_never_mixed_up_after_hundreds_of_interrupts_in_the_driver(d
             interrupted += 1
     assert interrupted == 300
     assert [document["_id"] for document in numbers.find().sort("_id", 1)] == list(range(200))
+
+
+@pytest.mark.promise("E32")
+def test_a_timeout_between_sending_a_command_and_reading_its_reply_is_deferred(mongo_harness):
+    numbers = mongo_harness.database["numbers"]
+    numbers.insert_many([{"_id": 1}, {"_id": 2}])
+    signalled = []
+
+    def signal_after_send(frame, event, _result):
+        if event == "return" and frame.f_code.co_name == "send_message" and not signalled:
+            signalled.append(frame.f_globals["__name__"])
+            try:
+                # Deliver the alarm as the interpreter would, in the frame that has sent the command.
+                with mock.patch("signal.setitimer") as rearm:
+                    signal.getsignal(signal.SIGALRM)(signal.SIGALRM, frame)
+            except BotOverstayedError:
+                pytest.fail("interrupted with a reply unread")
+            rearm.assert_called_once()
+
+    with SignalInterrupt(may_interrupt).limit(timedelta(minutes=10)):
+        sys.setprofile(signal_after_send)
+        try:
+            assert numbers.find_one({"_id": 1}) == {"_id": 1}
+        finally:
+            sys.setprofile(None)
+        with pytest.raises(BotOverstayedError):
+            signal.raise_signal(signal.SIGALRM)
+    assert signalled == ["pymongo.synchronous.pool"]
+    assert numbers.find_one({"_id": 2}) == {"_id": 2}

@@ -104,6 +104,7 @@ def idle_polls(harness: MongoHarness) -> int:
     return sum(row["idle_polls"] for row in harness.raw("lifecycle_consumer_cursors"))
 
 
+@pytest.mark.long
 @pytest.mark.promise("L05", "L07")
 def test_a_row_that_a_killed_process_left_in_an_open_transaction_keeps_no_other_tenant_waiting(
     mongo_harness: MongoHarness,
@@ -145,7 +146,7 @@ def test_a_thread_that_hosts_a_consumer_outlives_a_fault_that_is_nobodys(
     consumer.register()
     ask, faults = outbox.tenant, iter([RuntimeError("no more threads")])
 
-    def tenant(name: str) -> Any:  # noqa: ANN401 - a handle
+    def tenant(name: str) -> Any:
         if (fault := next(faults, None)) is not None:
             raise fault
         return ask(name)
@@ -167,9 +168,7 @@ def test_an_observer_that_may_take_longer_than_the_deployment_allows_is_refused_
     known.add(Observer(consumer_id="short", function=observe, start=Start.BEGINNING))
     known.check(limits)
     assert known.longest_limit(limits) == limits.effect_time_limit
-    known.add(
-        Observer(consumer_id="cache", function=observe, start=Start.LATEST, reconcile=observe)  # type: ignore[arg-type]
-    )
+    known.add(Observer(consumer_id="cache", function=observe, start=Start.LATEST, reconcile=observe))
     assert known.longest_limit(limits) == timedelta(minutes=10)
     known.add(Observer(consumer_id="long", function=observe, start=Start.BEGINNING, time_limit=timedelta(minutes=11)))
     with pytest.raises(ConfigurationError, match=r"observer 'long': time_limit 11m is above MAX_TIME_LIMIT \(10m\)"):

@@ -181,7 +181,7 @@ def test_live_cards_are_read_past_any_number_of_deleted_ones(mongo_harness: Mong
 
 
 @contextmanager
-def failing(harness: MongoHarness, times: int = 1, **data: Any) -> Iterator[None]:  # noqa: ANN401 - the fail point's
+def failing(harness: MongoHarness, times: int = 1, **data: Any) -> Iterator[None]:
     admin = harness.database.client.admin
     admin.command("configureFailPoint", "failCommand", mode={"times": times}, data=data)
     try:
@@ -209,6 +209,7 @@ def _call(store: TenantStore, name: str) -> object:
             raise AssertionError(name)
 
 
+@pytest.mark.long
 @pytest.mark.promise("L06", "L10")
 @pytest.mark.parametrize("command", ["update", "findAndModify", "insert", "commitTransaction"])
 @pytest.mark.parametrize("name", ["acknowledge", "supersede", "park", "reconciled", "rest"])
@@ -228,6 +229,7 @@ def test_a_connection_that_breaks_in_a_write_leaves_it_done_once_or_undone(
     assert len(store.consumers.letters()) == (name == "park")
 
 
+@pytest.mark.long
 @pytest.mark.promise("L10", "L12")
 @pytest.mark.parametrize("name", ["supersede", "park", "reconciled"])
 def test_a_commit_whose_answer_stays_lost_is_found_by_the_next_call(mongo_harness: MongoHarness, name: str) -> None:

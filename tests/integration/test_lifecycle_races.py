@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(120)]
 
 SOON = timedelta(milliseconds=1)
 PATIENCE_S = 90.0
@@ -65,7 +65,7 @@ def at_once(*plays: Callable[[], object]) -> None:
         raise errors[0]
 
 
-def surroundings(harness: MongoHarness, worker: str = "worker", **limits: Any) -> Runtime:  # noqa: ANN401 - by name
+def surroundings(harness: MongoHarness, worker: str = "worker", **limits: Any) -> Runtime:
     """Return a runtime whose waits take the time that they say."""
     return replace(harness.runtime(worker=worker, clock=SystemClock(), **limits), entropy=SystemEntropy())
 
@@ -113,7 +113,7 @@ class Notices(NoOutlets):
         self.events.append(event)
 
 
-def _delete_each(url: str, name: str, cards: list[str], gate: Any, told: Any) -> None:  # noqa: ANN401 - multiprocessing's
+def _delete_each(url: str, name: str, cards: list[str], gate: Any, told: Any) -> None:
     """Be a process that deletes each card at the moment at which another one does."""
     limits, clock, notices = Limits(), SystemClock(), Notices()
     database = connect(url, name, limits)

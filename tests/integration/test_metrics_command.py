@@ -71,7 +71,7 @@ def samples_of(text: str) -> Samples:
     return found
 
 
-def run(*words: str) -> Any:  # noqa: ANN401 - click's result
+def run(*words: str) -> Any:
     return CliRunner().invoke(outbox, ["metrics", *words])
 
 
@@ -174,6 +174,7 @@ def parked(exporter: Exporter) -> bool:
     return exporter.scrape()["outbox_dead_letters{kind=effect}"] == 3
 
 
+@pytest.mark.long
 def test_an_exporter_follows_the_store_through_an_outage_and_ends_when_it_is_told(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -211,6 +212,7 @@ def test_an_exporter_follows_the_store_through_an_outage_and_ends_when_it_is_tol
         server.stop()
 
 
+@pytest.mark.long
 def test_a_port_that_is_taken_is_one_clear_line(harness: MongoHarness, tmp_path: Path) -> None:
     del harness
     first = Exporter(tmp_path / "exporter.log")

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
     from tests.harness.on_mongo import MongoHarness
 
+pytestmark = pytest.mark.long
+
 EACH = 400
 """How many rows there are in each state, and how many of them share each moment."""
 
@@ -85,7 +87,7 @@ def test_a_page_of_a_state_reads_what_it_shows(many: MongoHarness, state: State)
     after = ""
     for _ in range(5):
         page = effects.page(state, after=after, limit=30)
-        read = examined(many, lambda place=after: effects.page(state, after=place, limit=30))  # type: ignore[misc]
+        read = examined(many, lambda place=after: effects.page(state, after=place, limit=30))
         assert sum(one["docsExamined"] for one in read) <= 31 + len(read)
         # The keys of rows of the same moment that were shown are walked over.
         assert sum(one["keysExamined"] for one in read) <= 2 * (AT_ONCE + 32)

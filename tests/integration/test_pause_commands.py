@@ -47,7 +47,7 @@ def run(*words: str, code: int = 0) -> str:
     return result.stdout
 
 
-def document(*words: str) -> Any:  # noqa: ANN401 - what a command prints
+def document(*words: str) -> Any:
     return json.loads(run(*words, "--json"))
 
 

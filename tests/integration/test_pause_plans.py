@@ -128,7 +128,7 @@ def test_pausing_and_resuming_a_bot_reads_its_own_rules(mongo_harness: MongoHarn
     mongo_harness.database["trigger_subscriptions"].insert_many(rules)
     scope = Scope(Paused.BOT, ACME, "b7")
     for call in (mongo_harness.store.pauses.pause, mongo_harness.store.pauses.resume):
-        _keys, documents = cost(examined(mongo_harness, lambda call=call: call(scope, said())))  # type: ignore[misc]
+        _keys, documents = cost(examined(mongo_harness, lambda call=call: call(scope, said())))
         # Ten rules, twice where a bot's pause looks for those that were made meanwhile, and a few documents of its own.
         assert documents <= 2 * 10 + 10
 
@@ -217,15 +217,15 @@ def test_a_rule_that_is_made_while_its_bots_pause_is_written_is_paused_whichever
         other.subscriptions.add(subscription("new"))
         added.set()
 
-    def then_add(*args: Any) -> None:  # noqa: ANN401 - as write_pause
+    def then_add(*args: Any) -> None:
         written(*args)
         if not added.is_set() and looks_first:
             add()
 
-    pauses: MongoPauses = mongo_harness.store.pauses  # type: ignore[assignment] # the harness is MongoDB's
+    pauses: MongoPauses = mongo_harness.store.pauses
     late = pauses._mark_late
 
-    def first_add(*args: Any) -> bool:  # noqa: ANN401 - as _mark_late
+    def first_add(*args: Any) -> bool:
         if not looks_first:
             add()
         return late(*args)
@@ -264,7 +264,7 @@ def test_of_two_who_resume_the_same_rows_neither_takes_the_others_for_the_last(
     mine, other = mongo_harness.acme.effects, mongo_harness.other_process().tenant(ACME).effects
     take, faster = HeldRows._take, [2]
 
-    def take_after_the_other(*given: Any) -> int:  # noqa: ANN401 - as _take
+    def take_after_the_other(*given: Any) -> int:
         if faster:
             assert other.resume("sub", faster.pop()) == 2
         return take(*given)
@@ -296,7 +296,7 @@ def test_a_mark_that_comes_late_does_not_outlive_the_pause(mongo_harness: MongoH
     """Whoever made a rule has seen the pause, and marks the rule only when it is lifted."""
     store = mongo_harness.acme
     store.subscriptions.add(subscription("s"))
-    pauses: MongoPauses = mongo_harness.store.pauses  # type: ignore[assignment] # the harness is MongoDB's
+    pauses: MongoPauses = mongo_harness.store.pauses
     pauses.pause(BOT, said())
     rule = store.subscriptions.get(["s"])["s"]
     assert isinstance(rule, Subscription)
@@ -343,6 +343,7 @@ def test_pauses_and_resumptions_of_many_at_once_leave_rules_as_the_list_says(mon
     assert all(paused_rules(store).values())
 
 
+@pytest.mark.long
 def test_a_tenant_whose_slots_are_written_all_the_time_is_paused(mongo_harness: MongoHarness) -> None:
     store, over = mongo_harness.acme, threading.Event()
     mongo_harness.local_clock.sleeps_really = True

@@ -94,6 +94,7 @@ def test_the_ten_lines_take_an_order_to_its_receipt(shop: Shop) -> None:
     assert shop.python(WORK) == ""
 
 
+@pytest.mark.long
 @pytest.mark.promise("E02")
 def test_an_order_that_is_refused_leaves_neither_a_write_nor_an_event(shop: Shop) -> None:
     shop.python("import shop.rules")
@@ -103,6 +104,7 @@ def test_an_order_that_is_refused_leaves_neither_a_write_nor_an_event(shop: Shop
     assert [event["subject"] for event in events] == ["17"]
 
 
+@pytest.mark.long
 def test_the_command_makes_the_same_rule(shop: Shop) -> None:
     shop.python("import shop.rules")
     (shown,) = re.findall(r"`(outbox subscriptions add [^`]+)`", README)
@@ -112,6 +114,7 @@ def test_the_command_makes_the_same_rule(shop: Shop) -> None:
     assert "receipt.txt for 18" in shop.python(WORK)
 
 
+@pytest.mark.long
 def test_an_application_that_owns_tasks_keeps_its_own_and_ours_runs_beside_it(shop: Shop, tmp_path: Path) -> None:
     """The tree and the commands as they stand, each asked what it would run instead of running it."""
     app = tmp_path / "app"
@@ -137,6 +140,7 @@ def test_an_application_that_owns_tasks_keeps_its_own_and_ours_runs_beside_it(sh
     assert said == [["mine", "shop.bots"], ["outbox", "shop.bots"], ["outbox", "shop.bots"]]
 
 
+@pytest.mark.long
 def test_rules_are_said_again_at_each_deployment_and_checked_against_a_bot_that_is_known(shop: Shop) -> None:
     shop.python("import shop.rules")
     (first,) = shop.database["trigger_subscriptions"].find()
@@ -156,6 +160,7 @@ def test_rules_are_said_again_at_each_deployment_and_checked_against_a_bot_that_
     assert shop.database["trigger_subscriptions"].count_documents({}) == 1
 
 
+@pytest.mark.long
 def test_an_application_that_imports_ours_keeps_its_own_celery_app(shop: Shop) -> None:
     said = shop.python(
         "from celery import Celery, current_app, shared_task\n"
@@ -168,6 +173,7 @@ def test_an_application_that_imports_ours_keeps_its_own_celery_app(shop: Shop) -
     assert said == "shop shop Outbox\n"
 
 
+@pytest.mark.long
 def test_terms_that_are_one_text_are_refused_rather_than_taken_for_their_letters(shop: Shop) -> None:
     said = shop.python(
         "import shop.rules\n"
@@ -186,6 +192,7 @@ def test_terms_that_are_one_text_are_refused_rather_than_taken_for_their_letters
     assert shop.database["trigger_subscriptions"].count_documents({}) == 1
 
 
+@pytest.mark.long
 @pytest.mark.promise("L22")
 def test_the_cache_of_the_readme_registers_itself_and_stops_when_its_process_ends(shop: Shop) -> None:
     shop.module("shop.rules")

@@ -104,6 +104,7 @@ def test_a_second_run_does_nothing(databases: Databases) -> None:
     assert list(database[RECORD].find()) == recorded
 
 
+@pytest.mark.long
 @pytest.mark.promise("L20")
 @pytest.mark.parametrize("step", STEPS, ids=lambda step: step.name)
 def test_a_step_whose_process_died_before_it_was_recorded_is_done_again(

@@ -47,10 +47,12 @@ def test_its_tests_pass_under_unittest(folder: Path) -> None:
     assert re.search(r"^Ran 1 test .*\n\nOK", python(folder, "-m", "unittest", "test_rules"), re.MULTILINE)
 
 
+@pytest.mark.long
 def test_its_local_mode_runs_what_is_appended_at_once(folder: Path) -> None:
     assert python(folder, "local_mode.py") == "hello ann\n"
 
 
+@pytest.mark.long
 def test_its_tests_notice_a_bot_that_is_wrong(folder: Path) -> None:
     bots = folder / "shop" / "bots.py"
     bots.write_text(bots.read_text("utf-8").replace("hours=1", "hours=2"), "utf-8")

@@ -25,13 +25,13 @@ def test_of_two_beats_that_read_one_tick_at_once_one_takes_it(
     class Stale:
         """The ticks of a beat that another one overtakes right after its read."""
 
-        def __init__(self, ticks: Any) -> None:  # noqa: ANN401 - the driver's collection
+        def __init__(self, ticks: Any) -> None:
             self._ticks = ticks
 
-        def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - any of its methods
+        def __getattr__(self, name: str) -> Any:
             return getattr(self._ticks, name)
 
-        def find_one(self, *asked: Any) -> object:  # noqa: ANN401 - as the driver's
+        def find_one(self, *asked: Any) -> object:
             found = self._ticks.find_one(*asked)
             with monkeypatch.context() as other:
                 other.setattr(maintenance, "_tolerant", real)

@@ -18,7 +18,7 @@ from outbox_core.ports.telemetry import NoSpans
 from outbox_core.settings import load_settings
 
 ROOT = Path(__file__).parents[2]
-pytestmark = pytest.mark.promise("O05")
+pytestmark = [pytest.mark.long, pytest.mark.promise("O05")]
 
 SPAN = """
 import os, sys

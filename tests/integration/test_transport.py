@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 connect: Any = Connection
 
 
-def closed_channel(url: str, transport_class: type) -> Any:  # noqa: ANN401 - kombu's
+def closed_channel(url: str, transport_class: type) -> Any:
     """A channel that outlives its connection, as a consumer's does when the broker dies under it."""
     connection = connect(url, transport=transport_class)
     channel = connection.channel()
@@ -29,7 +29,7 @@ def closed_channel(url: str, transport_class: type) -> Any:  # noqa: ANN401 - ko
     return channel
 
 
-def abandoned_channel(url: str, transport_class: type) -> Any:  # noqa: ANN401 - kombu's
+def abandoned_channel(url: str, transport_class: type) -> Any:
     """A channel whose own closing failed, since giving its messages back met the dead broker: it keeps its transport,
     which has lost the connection."""
     connection = connect(url, transport=transport_class)

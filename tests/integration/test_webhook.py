@@ -141,7 +141,7 @@ def runtime_of(harness: Harness) -> Runtime:
     return harness.runtime({"webhook": bot})
 
 
-def owed(harness: Harness, event_id: str = "order.17", **rule_vars: Any) -> str:  # noqa: ANN401 - JSON
+def owed(harness: Harness, event_id: str = "order.17", **rule_vars: Any) -> str:
     """Leave one row for the bot; return its id."""
     runtime = runtime_of(harness)
     add_subscription(harness.acme, subscription("rule.1", bot_id="webhook", vars=rule_vars))
@@ -368,7 +368,7 @@ def scripted() -> Iterator[Callable[[Callable[[Scripted, socket.socket], None]],
         server.stop()
 
 
-def post(port: int, total_s: float = 5, host: str = "127.0.0.1", scheme: str = "http", body: bytes = b"{}") -> Any:  # noqa: ANN401
+def post(port: int, total_s: float = 5, host: str = "127.0.0.1", scheme: str = "http", body: bytes = b"{}") -> Any:
     target = Target.of(f"{scheme}://{host}:{port}/", ["127.0.0.0/8"])
     return send(target, {"content-type": "application/json"}, body, connect_s=min(1, total_s), total_s=total_s)
 
@@ -398,9 +398,10 @@ def never_reading(server: Scripted, connection: socket.socket) -> None:
     server.stopping.wait()
 
 
+@pytest.mark.long
 @pytest.mark.promise("E32")
 @pytest.mark.parametrize("act", [silent, dripping_headers, never_reading], ids=lambda act: act.__name__)
-def test_a_server_that_dawdles_in_any_way_is_left_at_the_deadline(scripted: Any, act: Any) -> None:  # noqa: ANN401
+def test_a_server_that_dawdles_in_any_way_is_left_at_the_deadline(scripted: Any, act: Any) -> None:
     server = scripted(act)
     started = time.monotonic()
     with awake() as seconds:
@@ -410,7 +411,8 @@ def test_a_server_that_dawdles_in_any_way_is_left_at_the_deadline(scripted: Any,
     assert time.monotonic() - started > 0.5
 
 
-def test_a_body_without_end_is_read_to_its_bound_and_a_success_s_body_not_at_all(scripted: Any) -> None:  # noqa: ANN401
+@pytest.mark.long
+def test_a_body_without_end_is_read_to_its_bound_and_a_success_s_body_not_at_all(scripted: Any) -> None:
     sent: Counter[str] = Counter()
 
     def endless(status: bytes) -> Callable[[Scripted, socket.socket], None]:
@@ -442,7 +444,7 @@ def test_a_body_without_end_is_read_to_its_bound_and_a_success_s_body_not_at_all
     ],
     ids=["nothing", "no HTTP", "cut short", "no status", "too many headers"],
 )
-def test_what_is_no_http_is_a_failed_try(scripted: Any, sent: bytes) -> None:  # noqa: ANN401 - a fixture's function
+def test_what_is_no_http_is_a_failed_try(scripted: Any, sent: bytes) -> None:
     def act(_: Scripted, connection: socket.socket) -> None:
         read_request(connection)
         connection.sendall(sent)
@@ -451,7 +453,7 @@ def test_what_is_no_http_is_a_failed_try(scripted: Any, sent: bytes) -> None:  #
         post(scripted(act).port)
 
 
-def test_an_answer_whose_body_breaks_off_counts_by_its_status(scripted: Any) -> None:  # noqa: ANN401
+def test_an_answer_whose_body_breaks_off_counts_by_its_status(scripted: Any) -> None:
     def act(_: Scripted, connection: socket.socket) -> None:
         read_request(connection)
         connection.sendall(b"HTTP/1.1 422 X\r\nContent-Length: 100\r\n\r\nwrong")
@@ -465,7 +467,7 @@ def resolving(monkeypatch: pytest.MonkeyPatch, *answers: list[str]) -> list[str]
     asked: list[str] = []
     real = socket.getaddrinfo
 
-    def getaddrinfo(host: Any, port: Any, *given: Any, **named: Any) -> Any:  # noqa: ANN401 - the system's own form
+    def getaddrinfo(host: Any, port: Any, *given: Any, **named: Any) -> Any:
         if host != "hooks.test":
             return real(host, port, *given, **named)
         asked.append(host)
@@ -538,7 +540,7 @@ def certified(tmp_path: Path) -> tuple[Path, Path]:
 def test_tls_verifies_the_name_though_the_connection_goes_to_a_number(
     monkeypatch: pytest.MonkeyPatch,
     certified: tuple[Path, Path],
-    scripted: Any,  # noqa: ANN401
+    scripted: Any,
 ) -> None:
     named: list[str | None] = []
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -567,7 +569,7 @@ def test_tls_verifies_the_name_though_the_connection_goes_to_a_number(
 
 
 @pytest.mark.promise("E32")
-def test_the_bot_ends_within_its_own_limit(monkeypatch: pytest.MonkeyPatch, harness: Harness, scripted: Any) -> None:  # noqa: ANN401
+def test_the_bot_ends_within_its_own_limit(monkeypatch: pytest.MonkeyPatch, harness: Harness, scripted: Any) -> None:
     bot = registry.get("webhook")
     assert bot is not None
     assert bot.time_limit is not None

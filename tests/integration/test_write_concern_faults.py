@@ -186,7 +186,7 @@ class Play:
         for _ in range(4):
             self.again(lambda: run_slice(store, runtime))
 
-    def append(self, *events: Any) -> None:  # noqa: ANN401 - new events
+    def append(self, *events: Any) -> None:
         self.again(lambda: append_events(self.store, self.runtime, events))
         self.acknowledged += [event.event_id for event in events]
 
@@ -298,7 +298,7 @@ def struck(bench: Bench, number: int, fault: dict[str, Any] | Side) -> Play | No
     return play
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(1_800)
 @pytest.mark.promise("E10", "E12", "E14", "E26", "E36", "E37", "E43", "E46")
 def test_each_fault_at_each_command_of_a_whole_play_raises_transient_or_heals_and_loses_and_doubles_nothing(

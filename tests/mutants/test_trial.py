@@ -17,6 +17,8 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.long
+
 FILES = {
     "pytest.ini": "[pytest]\naddopts = -p no:valkey -p no:xdist -p no:anyio -p no:hypothesispytest\n",
     "sums/__init__.py": "def add(a, b):\n    return a + b\n",
@@ -140,6 +142,6 @@ def test_a_run_of_other_code_than_the_copy_and_one_that_told_nothing_are_no_kill
     assert place._judge(1, "")[0] is Verdict.BROKEN
 
 
-def report(place: Place, **told: Any) -> None:  # noqa: ANN401 - parts of a JSON document
+def report(place: Place, **told: Any) -> None:
     origins = {"sums": str(place.tree / "sums" / "__init__.py")}
     place._report.write_text(json.dumps({"origins": origins, **told}), "utf-8")

@@ -35,7 +35,7 @@ AT = datetime.now(UTC).replace(microsecond=0)
 Stores = dict[str, dict[str, dict[str, Any]]]
 
 
-def event(seq: int, event_id: str, **more: Any) -> dict[str, Any]:  # noqa: ANN401 - fields of a document
+def event(seq: int, event_id: str, **more: Any) -> dict[str, Any]:
     return {
         "_id": f"acme|{event_id}",
         "tenant_id": "acme",
@@ -47,7 +47,7 @@ def event(seq: int, event_id: str, **more: Any) -> dict[str, Any]:  # noqa: ANN4
     }
 
 
-def row(event_id: str, sub_id: str, seq: int, **more: Any) -> dict[str, Any]:  # noqa: ANN401 - fields of a document
+def row(event_id: str, sub_id: str, seq: int, **more: Any) -> dict[str, Any]:
     return {
         "_id": f"acme|{event_id}|{sub_id}",
         "tenant_id": "acme",
@@ -65,7 +65,7 @@ def row(event_id: str, sub_id: str, seq: int, **more: Any) -> dict[str, Any]:  #
     }
 
 
-def run(event_id: str, sub_id: str, **more: Any) -> dict[str, Any]:  # noqa: ANN401 - fields of a document
+def run(event_id: str, sub_id: str, **more: Any) -> dict[str, Any]:
     key = f"acme|{event_id}|{sub_id}"
     return {"_id": key, "tenant_id": "acme", "claims": 1, "claim_id": "k1", "finished_at": AT, "error": None, **more}
 
@@ -147,7 +147,7 @@ def evidence(stores: Stores) -> Evidence:
     )
 
 
-def ran(*more: Execution, **fields: Any) -> Callable[[Evidence], Evidence]:  # noqa: ANN401 - of the evidence
+def ran(*more: Execution, **fields: Any) -> Callable[[Evidence], Evidence]:
     base = (Execution(effect_id="acme|a|plain"), Execution(effect_id="acme|m|#projection"))
     return lambda told: replace(told, executions=(*base, *more), **fields)
 
@@ -163,7 +163,7 @@ def test_a_good_history_passes_and_its_figures_are_told() -> None:
     assert (figures.attempts, figures.claims) == (5, 8)
 
 
-def doctored(collection: str, key: str, **fields: Any) -> Callable[[Stores], object]:  # noqa: ANN401 - of a document
+def doctored(collection: str, key: str, **fields: Any) -> Callable[[Stores], object]:
     return lambda stores: stores[collection][key].update(fields)
 
 

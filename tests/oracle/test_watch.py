@@ -68,7 +68,7 @@ def of_consumer(key: str, code: str, consumer_id: str, **detail: str | int) -> d
     return audit(key, f"lifecycle-observation:{code}", consumer_id, consumer_id=consumer_id, **detail)
 
 
-def consumer(consumer_id: str, **more: Any) -> dict[str, Any]:  # noqa: ANN401 - fields of a document
+def consumer(consumer_id: str, **more: Any) -> dict[str, Any]:
     usual = {"last_acked_sequence": 5, "failing": None, "retired_at": None, "stopped_for": ""}
     return {"_id": f"acme|{consumer_id}", "tenant_id": "acme", "consumer_id": consumer_id, **usual, **more}
 
@@ -77,7 +77,7 @@ def card(card_id: str, second: int | None) -> dict[str, Any]:
     return {"_id": f"acme|{card_id}", "tenant_id": "acme", "deleted_at": second and instant(second)}
 
 
-def letter(consumer_id: str, number: int, **more: Any) -> dict[str, Any]:  # noqa: ANN401 - fields of a document
+def letter(consumer_id: str, number: int, **more: Any) -> dict[str, Any]:
     event = stream_event(*HISTORY[number - 1])
     return {
         "_id": f"acme|{consumer_id}|{event['event_id']}",
@@ -134,7 +134,7 @@ def good() -> Stores:
     return {name: {one["_id"]: one for one in found} for name, found in documents.items()}
 
 
-def told(consumer_id: str, number: int, **more: Any) -> Told:  # noqa: ANN401 - of a Told
+def told(consumer_id: str, number: int, **more: Any) -> Told:
     _, card_id, second, kind = HISTORY[number - 1]
     event_id = named(card_id, second, kind)
     return Told(consumer_id=consumer_id, event_id=event_id, event_type=kind, card_id=card_id, sequence=number, **more)

@@ -28,7 +28,7 @@ EVENTS = 72
 """How many numbers `lived` gives out, a hole included."""
 
 
-def runtime_of(harness: Harness, **limits: Any) -> Runtime:  # noqa: ANN401 - limits by their names
+def runtime_of(harness: Harness, **limits: Any) -> Runtime:
     """Return surroundings with a bot that works, one that fails for good, and a projector."""
 
     def fails(run: Run) -> None:

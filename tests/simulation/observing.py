@@ -52,7 +52,7 @@ class Cache:
         return [f"{signs[one.event.event_type]}{one.event.task_id}" for one in self.told]
 
 
-def observer(cache: Cache, consumer_id: str = "cache", start: Start = Start.BEGINNING, **more: Any) -> Observer:  # noqa: ANN401
+def observer(cache: Cache, consumer_id: str = "cache", start: Start = Start.BEGINNING, **more: Any) -> Observer:
     """Return the cache as the observer of a consumer."""
     return Observer(consumer_id=consumer_id, function=cache, start=start, **{"reconcile": cache.reconcile, **more})
 

@@ -25,7 +25,7 @@ WORK = {"drain": drain_tenant, "turn": run_turn, "slice": run_slice}
 """What a hint of each kind starts."""
 
 
-def append(store: TenantStore, runtime: Runtime, *event_ids: str, **more: Any) -> Sequence[Appended]:  # noqa: ANN401
+def append(store: TenantStore, runtime: Runtime, *event_ids: str, **more: Any) -> Sequence[Appended]:
     """Append through the use case; keywords as in examples.attributes."""
     return append_events(store, runtime, [new_event(event_id, **more) for event_id in event_ids])
 

@@ -43,6 +43,7 @@ def told(report: AuditReport) -> list[str]:
     return [f"{one.fault} {one.first_seq}-{one.last_seq} {one.effect_id}: {one.text}" for one in report.findings]
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03")
 def test_rows_that_left_by_their_time_are_no_finding(harness: Harness) -> None:
     """Projections, drops and settled letters leave no run record: their time says that they may have left."""
@@ -59,6 +60,7 @@ def test_rows_that_left_by_their_time_are_no_finding(harness: Harness) -> None:
     assert report.rows["left"] > 0
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize("cursor", ["lost", "set back"])
 def test_rows_that_left_before_a_log_was_drained_again_are_no_finding(harness: Harness, cursor: str) -> None:
@@ -186,6 +188,7 @@ def test_entries_from_before_rules_were_kept_prove_nothing_and_are_no_finding(ha
     assert report.numbers["unproven"] == EVENTS - 4
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize(("page", "entries"), [(1, 5), (3, 5), (10, 3)])
 def test_small_pages_prove_the_same(harness: Harness, monkeypatch: pytest.MonkeyPatch, page: int, entries: int) -> None:
@@ -277,6 +280,7 @@ _STEPS = st.lists(
 )
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03")
 @settings(max_examples=150)
 @given(steps=_STEPS, data=st.data())

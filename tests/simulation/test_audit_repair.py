@@ -112,7 +112,7 @@ def test_of_two_operators_at_once_one_makes_each_row(harness: Harness) -> None:
     def restore(*given: object) -> object:
         if not seconds:
             seconds.append(repaired(harness, other))
-        return harness.acme.effects.restore(*given)  # type: ignore[arg-type] # handed on
+        return harness.acme.effects.restore(*given)
 
     first = repair_tenant(with_calls(harness.acme, "effects", restore=restore), harness.runtime(), SAID)
     assert (first.repairs, seconds[0].repairs) == ({E1: Repair.THERE}, {E1: Repair.MADE})
@@ -134,7 +134,7 @@ def test_a_finished_launch_whose_row_is_made_again_is_recognised(harness: Harnes
             slots_free(harness)
             run_whole(harness.acme, runtime)
             gone(harness, E1)
-        return harness.acme.log.get(event_ids)  # type: ignore[arg-type] # handed on
+        return harness.acme.log.get(event_ids)
 
     report = repair_tenant(with_calls(harness.acme, "log", get=log_get), harness.runtime(), SAID)
     assert report.repairs == {E1: Repair.MADE}
@@ -301,6 +301,7 @@ def test_an_answer_that_is_lost_is_asked_for_again(harness: Harness, when: When,
     assert len(harness.acme.audit.rows(code=REPAIRED)) == 2
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03")
 def test_many_rows_are_made_in_several_transactions(harness: Harness) -> None:
     pending(harness, *(f"e{number}" for number in range(1, 231)))

@@ -57,6 +57,7 @@ def test_a_history_with_something_of_each_kind_is_proven(harness: Harness) -> No
     assert report.rows == {"standing": len(harness.raw("trigger_effects"))}
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize("cursor", ["lost", "set back"])
 def test_a_log_that_was_drained_twice_is_proven(harness: Harness, cursor: str) -> None:
@@ -310,6 +311,7 @@ def brief(report: AuditReport) -> tuple[str, ...]:
     return tuple(sorted(map(told, report.findings)))
 
 
+@pytest.mark.long
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize("what", TAMPERED)
 def test_what_a_person_changed_is_found_and_nothing_else(lived_through: Harness, what: str) -> None:

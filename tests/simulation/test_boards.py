@@ -426,6 +426,7 @@ def test_archived_cards_move_along_and_deleted_ones_stay(boards: Boards) -> None
     assert {name: boards.card(name).state for name in "acd"} == {"a": "Todo", "c": "Todo", "d": "todo"}
 
 
+@pytest.mark.long
 def test_a_column_with_more_cards_than_one_transaction_moves_is_refused_and_left(
     harness: Harness, boards: Boards
 ) -> None:
@@ -506,6 +507,7 @@ def image(harness: Harness, tenant: str) -> object:
     return sorted(cards), [one["columns"] for one in harness.raw("boards", tenant_id=tenant)]
 
 
+@pytest.mark.long
 @pytest.mark.promise("E14")
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_change_whose_process_dies_anywhere_is_whole_with_its_events_or_nothing(harness: Harness, name: str) -> None:
@@ -614,7 +616,7 @@ def before_find(store: TenantStore, number: int, other: Callable[[], object]) ->
     """Let another change commit just before the store is asked for known event ids for the `number`th time."""
     calls: list[object] = []
 
-    def find(*args: Any) -> object:  # noqa: ANN401 - as the port
+    def find(*args: Any) -> object:
         calls.append(args)
         if len(calls) == number:
             other()
@@ -652,7 +654,7 @@ def test_a_rename_that_others_undid_before_its_repeat_tells_of_every_move(harnes
     faulty = FaultyStore(harness.store, Fault("transaction.commit", When.AFTER, UnclearCommitError)).tenant(ACME)
     begun: list[int] = []
 
-    def begin() -> Any:  # noqa: ANN401 - as the port
+    def begin() -> Any:
         begun.append(1)
         if len(begun) == 2:
             boards.rename_column("b", "next", "todo")
@@ -691,13 +693,13 @@ def test_a_card_that_enters_a_column_collides_with_its_rename_on_the_board(harne
     store = harness.acme
     get = store.boards.get
 
-    def get_then_rename(board_id: str, transaction: Any = None) -> Board:  # noqa: ANN401 - as the port
+    def get_then_rename(board_id: str, transaction: Any = None) -> Board:
         found = get(board_id, transaction)
         if not renamed:
             renamed.append(boards_of(harness).rename_column("b", "doing", "next"))
         return found
 
-    store.boards.get = get_then_rename  # type: ignore[method-assign] # the race is placed inside the port
+    store.boards.get = get_then_rename
     with pytest.raises(BoardNotFoundError, match="no column 'doing'"):
         boards_of(harness, store).move_card("c", "doing")
     assert boards.card("c").state == "todo"

@@ -1,7 +1,7 @@
 """The crash matrix on both stores: whatever dies, stalls or wakes wherever, the oracle finds every promise kept.
 
-Every point of every play on the twin; on MongoDB, which takes its time, one point for each call of each play, and every
-point with OUTBOX_CRASH_MATRIX=full.
+`make test` runs a fixed sample. `make test-long` and OUTBOX_TEST_CRASH_MATRIX=full run every point on both stores.
+Plain pytest runs every point in memory, and on MongoDB one point for each call.
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ from tests.simulation.crash.matrix import READS, Covered, Mode, MongoStage, Poin
 from tests.simulation.crash.plays import MEMORY, MONGO, Play
 from tests.simulation.crash.scene import RUN, SETTLE
 from tests.simulation.crash.summary import note
+from tests.tiers import LONG
 
 if TYPE_CHECKING:
     from tests.harness.on_mongo import MongoHarness
     from tests.simulation.crash.matrix import Stage
 
-FULL = os.environ.get("OUTBOX_CRASH_MATRIX") == "full"
+FULL = LONG or os.environ.get("OUTBOX_TEST_CRASH_MATRIX") == "full"
 
 FOR_PEOPLE = "for people: nothing is decided by it"
 NOT_STRUCK = {
@@ -98,6 +99,22 @@ def each(store: str) -> list[object]:
     ]
 
 
+@pytest.mark.parametrize("play", each(MEMORY))
+def test_a_fixed_sample_of_crash_points_in_memory(request, twin_stage, play):
+    covered = played(twin_stage, play, chosen(play, points_of(twin_stage, play))[::2])
+    assert covered.points.total() >= 1
+    note(request, MEMORY, covered)
+
+
+@pytest.mark.parametrize("play", each(MONGO)[::8])
+def test_a_fixed_sample_of_crash_points_on_mongodb(request, mongo_harness, play):
+    stage = MongoStage(mongo_harness)
+    covered = played(stage, play, chosen(play, points_of(stage, play))[::3])
+    assert covered.points.total() >= 1
+    note(request, MONGO, covered)
+
+
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("play", each(MEMORY))
 def test_who_dies_or_stalls_at_any_call_leaves_every_promise_kept_on_the_twin(
@@ -111,6 +128,7 @@ def test_who_dies_or_stalls_at_any_call_leaves_every_promise_kept_on_the_twin(
     note(request, MEMORY, covered)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(3_600 if FULL else 600)
 @pytest.mark.parametrize("play", each(MONGO))
 def test_who_dies_or_stalls_at_a_call_leaves_every_promise_kept_on_mongodb(

@@ -65,7 +65,7 @@ class Machine:
         self.ran[run.event.event_id] += 1
 
 
-def failed(harness: Harness, count: int, **limits: Any) -> tuple[Runtime, Machine]:  # noqa: ANN401 - by their names
+def failed(harness: Harness, count: int, **limits: Any) -> tuple[Runtime, Machine]:
     """Leave a dead letter of a launch for each of so many events."""
     machine = Machine()
     runtime = harness.runtime({"bot": machine}, **limits)
@@ -88,7 +88,7 @@ def settle(
     said: Said = SAID,
     store: TenantStore | None = None,
     rate: int = 10_000,
-    tell: Any = None,  # noqa: ANN401 - a callback
+    tell: Any = None,
 ) -> SettleReport:
     return settle_dead_letters(
         store or harness.acme, runtime, settling, said, asked, pace=Pace(runtime, rate), tell=tell
@@ -114,7 +114,7 @@ def gave_up(harness: Harness, runtime: Runtime, count: int) -> list[str]:
     return [letter.event_id for letter in harness.acme.consumers.letters()]
 
 
-def edges(row: Any) -> list[str]:  # noqa: ANN401 - a stored row
+def edges(row: Any) -> list[str]:
     return [entry["edge"] for entry in row["history"]]
 
 
@@ -195,7 +195,7 @@ def test_of_two_operators_at_once_each_letter_is_settled_by_one(harness: Harness
     runtime, _ = failed(harness, 4)
     seconds: list[SettleReport] = []
 
-    def dead(*given: Any, **named: Any) -> object:  # noqa: ANN401 - handed on
+    def dead(*given: Any, **named: Any) -> object:
         page = harness.acme.effects.dead(*given, **named)
         if not seconds:
             theirs = [whole_letter(harness.store, f"acme|e{number}|s").letter for number in (2, 3)]
@@ -219,7 +219,7 @@ def test_what_another_replayed_and_failed_anew_is_not_settled_by_who_had_listed_
     gave_up(harness, runtime, 1)
     theirs: list[SettleReport] = []
 
-    def dead(*given: Any, **named: Any) -> object:  # noqa: ANN401 - handed on
+    def dead(*given: Any, **named: Any) -> object:
         page = harness.acme.consumers.dead(*given, **named)
         if not theirs:
             later(harness)
@@ -327,7 +327,7 @@ def test_a_store_that_stays_away_ends_it_and_what_was_done_stands(harness: Harne
 def test_a_row_that_the_store_refuses_keeps_none_of_its_page(harness: Harness) -> None:
     runtime, _ = failed(harness, 3)
 
-    def replay(transaction: Any, keys: Sequence[str], said: Said, **more: Any) -> object:  # noqa: ANN401 - handed on
+    def replay(transaction: Any, keys: Sequence[str], said: Said, **more: Any) -> object:
         if "acme|e2|s" in keys:
             raise UnstorableRowError("it is too large")
         return harness.acme.effects.replay(transaction, keys, said, **more)
@@ -340,7 +340,7 @@ def test_a_row_that_the_store_refuses_keeps_none_of_its_page(harness: Harness) -
 # --- dead events ---
 
 
-def unreadable(harness: Harness, *event_ids: str, **more: Any) -> Runtime:  # noqa: ANN401 - as append
+def unreadable(harness: Harness, *event_ids: str, **more: Any) -> Runtime:
     """Leave a dead event among others that were drained."""
     runtime = harness.runtime({"bot": Machine()})
     add_subscription(harness.acme, subscription("s"))
@@ -588,7 +588,7 @@ def test_named_letters_are_settled_and_one_that_is_not_there_stops_all_before_an
 
 @pytest.mark.promise("O01", "O06")
 @pytest.mark.parametrize("letter_id", ["", "acme", "acme|e1", "a b|e1|s", 7])
-def test_what_is_no_letters_id_is_refused(harness: Harness, letter_id: Any) -> None:  # noqa: ANN401 - the question
+def test_what_is_no_letters_id_is_refused(harness: Harness, letter_id: Any) -> None:
     with pytest.raises(InvalidInputError):
         whole_letter(harness.store, letter_id)
 

@@ -86,6 +86,7 @@ def test_the_age_of_a_hole_counts_from_first_sight_whatever_an_event_says(harnes
     assert harness.raw("board_events", void=True) == []
 
 
+@pytest.mark.long
 @pytest.mark.promise("E03")
 @pytest.mark.scenario(3)
 def test_a_permanent_hole_is_let_go_of_on_time_with_one_warning_whoever_drains(
@@ -365,6 +366,7 @@ OVERSIZED = tuple(f"{number:04d}-{'x' * 40}" for number in range(300))
 """Labels that no row has room for: an event that carries them fails each time a rule matches it."""
 
 
+@pytest.mark.long
 @pytest.mark.promise("E15")
 @pytest.mark.scenario(54)
 def test_two_adjacent_poison_events_park_after_twenty_ticks_and_hasten_for_nobody(
@@ -493,6 +495,7 @@ def test_an_event_that_carries_a_run_launches_nothing(harness: Harness) -> None:
     assert harness.journal()[0]["skips"] == [{"seq": 1, "reason": "observational"}]
 
 
+@pytest.mark.long
 @pytest.mark.promise("E47")
 def test_a_batch_with_many_rules_is_cut_and_completes_also_after_it_was_lost_at_the_cursor(harness: Harness) -> None:
     store = harness.acme

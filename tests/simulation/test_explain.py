@@ -57,19 +57,19 @@ def pause(kind: Paused, name: str = "", tenant: str = "acme") -> Pause:
     return Pause(scope=Scope(kind, tenant, name), at=AT, by="ann", why="a look")
 
 
-def of_event(harness: Harness, event: str | int, *pauses: Pause, **asked: Any) -> EventExplanation:  # noqa: ANN401
+def of_event(harness: Harness, event: str | int, *pauses: Pause, **asked: Any) -> EventExplanation:
     found = explain(harness.acme, harness.limits, pauses, event=event, **asked)
     assert isinstance(found, EventExplanation)
     return found
 
 
-def of_rule(harness: Harness, sub_id: str = "sub", *pauses: Pause, **asked: Any) -> SubscriptionExplanation:  # noqa: ANN401
+def of_rule(harness: Harness, sub_id: str = "sub", *pauses: Pause, **asked: Any) -> SubscriptionExplanation:
     found = explain(harness.acme, harness.limits, pauses, subscription=sub_id, **asked)
     assert isinstance(found, SubscriptionExplanation)
     return found
 
 
-def of_card(harness: Harness, card_id: str, **asked: Any) -> CardExplanation:  # noqa: ANN401 - what explain takes
+def of_card(harness: Harness, card_id: str, **asked: Any) -> CardExplanation:
     found = explain(harness.acme, harness.limits, [], card=card_id, **asked)
     assert isinstance(found, CardExplanation)
     return found
@@ -94,7 +94,7 @@ def one(rules: Sequence[RuleVerdict], sub_id: str = "sub") -> RuleVerdict:
     return found
 
 
-def drained(harness: Harness, event_id: str = "e1", **event: Any) -> Runtime:  # noqa: ANN401 - as attributes
+def drained(harness: Harness, event_id: str = "e1", **event: Any) -> Runtime:
     """Append one event and drain it."""
     runtime = harness.runtime({"bot": lambda run: {"ran": run.event.event_id}})
     append(harness.acme, runtime, event_id, **event)
@@ -387,7 +387,7 @@ class TestBeforeTheDrain:
         runtime = harness.runtime()
         append(harness.acme, runtime, "e1")
 
-        def drains_then_reads(*args: Any, **asked: Any) -> Any:  # noqa: ANN401 - as the port
+        def drains_then_reads(*args: Any, **asked: Any) -> Any:
             found = harness.acme.effects.history_of(*args, **asked)
             drain_whole(harness.acme, runtime)
             return found
@@ -431,7 +431,7 @@ class TestRows:
         add_subscription(harness.acme, subscription())
         tries: list[str] = []
 
-        def fails(run: Any) -> None:  # noqa: ANN401, ARG001 - a bot's signature
+        def fails(run: Any) -> None:  # noqa: ARG001 - a bot's signature
             tries.append("tried")
             raise KeyError(f"no {len(tries)}")
 
@@ -486,7 +486,7 @@ class TestRows:
     def test_a_row_that_was_put_off_says_by_whom(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
 
-        def later(run: Any) -> None:  # noqa: ANN401, ARG001 - a bot's signature
+        def later(run: Any) -> None:  # noqa: ARG001 - a bot's signature
             raise RetryLater(timedelta(minutes=5), "the shop is closed")
 
         append(harness.acme, harness.runtime(), "e1")
@@ -544,7 +544,7 @@ class TestRows:
     def test_what_operators_did_is_told_with_who_and_why(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
 
-        def fails(run: Any) -> None:  # noqa: ANN401, ARG001 - a bot's signature
+        def fails(run: Any) -> None:  # noqa: ARG001 - a bot's signature
             raise DefinitiveError("no")
 
         append(harness.acme, harness.runtime(), "e1")
@@ -586,6 +586,7 @@ class TestRows:
         assert "its row may have left" in of_event(harness, "e2").verdict
         assert of_rule(harness).rows == {"gone": 2}
 
+    @pytest.mark.long
     def test_what_fired_stays_fired_when_its_rows_have_left(self, harness: Harness) -> None:
         runtime = lived(harness)
         expected = {}
@@ -654,7 +655,7 @@ class TestRows:
 
 
 class TestCards:
-    def put(self, harness: Harness, card_id: str = "c1", **fields: Any) -> None:  # noqa: ANN401 - a card's
+    def put(self, harness: Harness, card_id: str = "c1", **fields: Any) -> None:
         with harness.acme.transactions.begin() as transaction:
             harness.acme.cards.put(Card(tenant_id="acme", card_id=card_id, **fields), transaction)
             transaction.commit()
@@ -801,6 +802,7 @@ def test_what_is_not_there_is_said_in_one_line(harness: Harness) -> None:
             explain(harness.acme, harness.limits, [], **asked)
 
 
+@pytest.mark.long
 def test_a_whole_history_is_explained_as_it_is(harness: Harness) -> None:
     """Of each number: what is said to have matched is what has rows, and what is said to be skipped is recorded."""
     lived(harness)

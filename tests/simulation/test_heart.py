@@ -37,7 +37,7 @@ def long_bot(
     store: FaultyStore,
     *event_ids: str,
     limit: timedelta | None = None,
-    **limits: Any,  # noqa: ANN401 - limits by their names
+    **limits: Any,
 ) -> Iterator[None]:
     """Run a slice whose last row's bot runs as long as the block; it has ended when the block is left."""
     events = event_ids or ("a",)
@@ -70,6 +70,7 @@ def beat(harness: Harness, store: FaultyStore, after: timedelta = BEAT) -> None:
     wait_until(lambda: store.calls.count("slots.extend") > beats, timeout=20, what="a beat")
 
 
+@pytest.mark.long
 @pytest.mark.promise("E32")
 def test_a_row_is_renewed_until_its_own_bots_limit_and_not_beyond(harness: Harness) -> None:
     store = FaultyStore(harness.store)
@@ -84,6 +85,7 @@ def test_a_row_is_renewed_until_its_own_bots_limit_and_not_beyond(harness: Harne
     assert (row["state"], row["attempts"]) == ("done", 0)
 
 
+@pytest.mark.long
 @pytest.mark.promise("E42")
 def test_a_slice_that_lasts_keeps_its_slot(harness: Harness) -> None:
     """Of minutes here: a busy machine may take seconds for a beat."""
@@ -95,6 +97,7 @@ def test_a_slice_that_lasts_keeps_its_slot(harness: Harness) -> None:
         assert [slot["until"] > harness.now() for slot in slots["slice"]] == [True]
 
 
+@pytest.mark.long
 @pytest.mark.promise("E32")
 def test_an_outcome_is_written_within_the_lease_that_was_renewed_last(harness: Harness) -> None:
     """The first lease is long over when the store does not answer to the settle."""

@@ -1,7 +1,7 @@
 """Every order of store calls that a cast of processes may make, within a budget; beyond it, as many seeds as asked for.
 
-A run of all tests begins with each cast's budget; `make test-long` goes further. OUTBOX_INTERLEAVINGS plays so many
-seeds of each cast, and explores its whole budget.
+Plain pytest explores part of each budget and `make test-long` more. OUTBOX_TEST_INTERLEAVINGS=<n> explores the whole
+budget and n seeds.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ import pytest
 
 from tests.simulation.interleave.cast import CASTS
 from tests.simulation.interleave.explore import Given, Seeded, explore, explore_seeds, play
+from tests.tiers import LONG
 
-ASKED = int(os.environ.get("OUTBOX_INTERLEAVINGS", "0"))
-LONG = "OUTBOX_TEST_LONG" in os.environ
+ASKED = int(os.environ.get("OUTBOX_TEST_INTERLEAVINGS", "0"))
 ENOUGH, ENOUGH_SEEDS = 160, 8
 """For a run of all tests: with so many schedules every cast of events and effects has left the straight course once."""
 
-pytestmark = [pytest.mark.timeout(300 + ASKED)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300 + ASKED)]
 
 
 @pytest.mark.promise(

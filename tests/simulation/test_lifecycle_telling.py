@@ -102,7 +102,7 @@ def test_a_letter_is_not_observed_by_who_stalled_beyond_its_lease(harness: Harne
 
     def stall(*asked: object) -> Mapping[str, datetime]:
         harness.advance(OVER)
-        return harness.acme.cards.deletions(*asked)  # type: ignore[arg-type] # as it was called
+        return harness.acme.cards.deletions(*asked)
 
     stalled = without_heart(with_calls(store, "cards", deletions=stall))
     assert observe_lifecycle(stalled, _stalls(harness), observer(cache)).poll is Poll.LOST
@@ -201,7 +201,7 @@ def test_a_hosted_consumer_that_has_nothing_to_do_looks_ever_less_often(harness:
         store.consumers.retire("cache", "ann", "")
     elif why == "stopped":
         store.consumers.require_reconcile("cache", "ann", "")
-    hosted = LifecycleConsumer(Hosting(harness, runtime), ACME, observer(cache, reconcile=None))  # type: ignore[arg-type] # what it asks of an Outbox
+    hosted = LifecycleConsumer(Hosting(harness, runtime), ACME, observer(cache, reconcile=None))
     waits = [hosted._poll() for _ in range(9)]
     wanted = [harness.limits.idle_delay(polls) for polls in range(9)]
     assert waits == wanted

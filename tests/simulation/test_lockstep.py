@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoDatabases
 
+pytestmark = pytest.mark.long
+
 COLLECTIONS = (
     "event_sequences",
     "board_events",

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from tests.harness.base import Document, Harness
     from tests.harness.on_mongo import MongoDatabases
 
+pytestmark = pytest.mark.long
+
 COLLECTIONS = (
     "lifecycle_sequences",
     "lifecycle_outbox",
@@ -164,9 +166,9 @@ class LifecycleLockstep(TwoStores):
         def call(one: Harness) -> object:
             store, lease = one.store.tenant(tenant), leases[one.name]
             if inside is None:
-                return store.consumers.acknowledge(lease, **moved)  # type: ignore[arg-type] # by name
+                return store.consumers.acknowledge(lease, **moved)
             with store.transactions.begin() as transaction:
-                store.consumers.acknowledge_in(transaction, lease, **moved)  # type: ignore[arg-type] # by name
+                store.consumers.acknowledge_in(transaction, lease, **moved)
                 if inside:
                     transaction.commit()
             return None
@@ -251,7 +253,7 @@ class LifecycleLockstep(TwoStores):
         letters = self.twin.store.tenant(tenant).consumers.letters()
         return (letters[number].consumer_id, letters[number].event_id) if number < len(letters) else ("cache", "none")
 
-    def shape(self, collection: str, documents: list[Document], now: datetime) -> Any:  # noqa: ANN401 - any document
+    def shape(self, collection: str, documents: list[Document], now: datetime) -> Any:
         """Leave out what a store keeps for itself: times of writes, ids that are drawn, and what holds nothing."""
         shaped = []
         for document in documents:

@@ -133,6 +133,7 @@ def test_what_a_reader_does_to_a_rule_changes_it_for_nobody(harness: Harness) ->
     assert rules.enabled()[0].vars == {"list": [1]}
 
 
+@pytest.mark.long
 @pytest.mark.promise("E20")
 def test_each_of_many_events_is_owed_to_its_own_of_very_many_rules(harness: Harness) -> None:
     """More rules than share one part of the index, and a few that ask for nothing."""

@@ -391,7 +391,7 @@ def test_a_plain_observer_is_told_again_only_what_was_not_acknowledged(harness: 
         times[0] += 1
         if times[0] == 2:
             raise TransientError("no answer")
-        return real(*args, **kwargs)  # type: ignore[arg-type] # as it was called
+        return real(*args, **kwargs)
 
     with pytest.raises(TransientError):
         observe_lifecycle(with_calls(store, "consumers", acknowledge=lost), runtime, observer(cache))

@@ -77,7 +77,7 @@ def test_a_drain_that_lost_at_a_cursor_which_has_not_moved_clears_no_flag(harnes
     append(store, runtime, "a")
     commits: list[bool] = []
 
-    def commit_late(read: Any, **values: Any) -> bool:  # noqa: ANN401 - as the port
+    def commit_late(read: Any, **values: Any) -> bool:
         if not commits:
             store.progress.commit(read, seq=read.seq, marks=(), poison=read.poison, entry=None)
         commits.append(store.progress.commit(read, **values))

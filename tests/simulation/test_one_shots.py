@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 LEASE = timedelta(seconds=60)
 
 
-def put_card(store: TenantStore, *labels: str, card_id: str = "c1", **fields: Any) -> Card:  # noqa: ANN401 - of a card
+def put_card(store: TenantStore, *labels: str, card_id: str = "c1", **fields: Any) -> Card:
     """Write a card's labels as they are now, whatever it was."""
     with store.transactions.begin() as transaction:
         found = [card for card in [_card(store, card_id)] if card is not None]
@@ -45,7 +45,7 @@ def _card(store: TenantStore, card_id: str) -> Card | None:
     return store.cards.get(card_id) if store.cards.standing([card_id]) else None
 
 
-def one_shot(tenant: str = ACME, sub_id: str = "once", label: str = "go", **more: Any) -> Subscription:  # noqa: ANN401
+def one_shot(tenant: str = ACME, sub_id: str = "once", label: str = "go", **more: Any) -> Subscription:
     terms = {"sources": ("board",), "labels": (label,), "consume_labels": (label,), **more}
     return subscription(sub_id, tenant=tenant, **terms)
 
@@ -59,7 +59,7 @@ def armed(harness: Harness, store: TenantStore, *labels: str, event_id: str = "a
 
 
 def counting(runs: Counter[str], then: Callable[[Run], Any] = lambda _: None) -> Callable[[Run], Any]:
-    def bot(run: Run) -> Any:  # noqa: ANN401 - a bot's result
+    def bot(run: Run) -> Any:
         runs[run.effect_id] += 1
         return then(run)
 
@@ -159,7 +159,7 @@ def test_a_worker_that_stalled_before_its_consume_changes_nothing_when_it_wakes(
     begin = a.transactions.begin
     stalled = False
 
-    def stall_then_begin() -> Any:  # noqa: ANN401 - as the port
+    def stall_then_begin() -> Any:
         nonlocal stalled
         if not stalled:
             stalled = True
@@ -168,7 +168,7 @@ def test_a_worker_that_stalled_before_its_consume_changes_nothing_when_it_wakes(
             put_card(harness.store.tenant(ACME), "go")
         return begin()
 
-    a.transactions.begin = stall_then_begin  # type: ignore[method-assign] # the stall is placed inside the port
+    a.transactions.begin = stall_then_begin
     run_slice(a, harness.runtime({"bot": counting(runs)}, worker="stalled"))
     assert stalled
     assert store.cards.get("c1").labels == ("go",)
@@ -293,7 +293,7 @@ def bind(store: TenantStore, binding: Binding | None = None, board_id: str = "b1
 MIRROR = Binding(kind="mirror", target="there")
 
 
-def moved(harness: Harness, event_id: str = "m", **more: Any) -> None:  # noqa: ANN401 - of attributes
+def moved(harness: Harness, event_id: str = "m", **more: Any) -> None:
     where = {"source": "board", "subject": "c1", "board": "b1", "from_state": "todo", "state": "doing"}
     append(harness.acme, harness.runtime(), event_id, **{**where, **more})
     drain_whole(harness.acme, harness.runtime())

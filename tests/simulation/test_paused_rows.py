@@ -146,7 +146,7 @@ def test_a_row_that_a_slice_lays_down_after_the_pause_was_lifted_goes_on_with_th
 
     def lifted_before(*args: object) -> object:
         go_on(harness, runtime)
-        return settle(*args)  # type: ignore[arg-type] # as they came
+        return settle(*args)
 
     run_slice(with_calls(harness.acme, "effects", settle=lifted_before), runtime)
     assert (harness.row("acme|e1|s")["state"], ran) == ("paused", [])

@@ -141,7 +141,7 @@ def test_a_drain_that_read_the_rule_as_paused_just_before_strands_nothing(
     pause_work(harness.store, runs.runtime, scope, said())
     append(harness.acme, runs.runtime, "a")
 
-    def read_and_resume(*given: Any) -> Sequence[Subscription]:  # noqa: ANN401 - as the port
+    def read_and_resume(*given: Any) -> Sequence[Subscription]:
         rules = harness.acme.subscriptions.enabled(*given)
         resume_work(harness.store, runs.runtime, scope, said())
         return rules

@@ -60,6 +60,7 @@ def woken(harness: Harness, runtime: Runtime) -> list[str | None]:
     return [consumer for _, _, consumer in harness.hints.sent]
 
 
+@pytest.mark.long
 @pytest.mark.promise("L15")
 @pytest.mark.scenario(22)
 def test_44_idle_consumers_are_polled_ever_less_often_and_one_that_fails_is_not_idle(

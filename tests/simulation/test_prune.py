@@ -37,7 +37,7 @@ class Tenants:
         return self._changed.get(tenant_id) or self._store.tenant(tenant_id)
 
 
-def prune(harness: Harness, store: Store | None = None, **limits: Any) -> Pruned | None:  # noqa: ANN401 - by name
+def prune(harness: Harness, store: Store | None = None, **limits: Any) -> Pruned | None:
     """Prune at the next tick."""
     harness.advance(harness.limits.prune_tick)
     return prune_lifecycle(store or harness.store, harness.runtime(**limits))
@@ -141,7 +141,7 @@ def test_a_stream_that_was_pruned_whole_has_a_consumer_from_its_beginning_reconc
     tell_many(store, 3)
     harness.advance(LONG)
 
-    def before_the_rows_go(*told: Any) -> int:  # noqa: ANN401 - as it was called
+    def before_the_rows_go(*told: Any) -> int:
         register(store)
         return harness.acme.stream.prune(*told)
 

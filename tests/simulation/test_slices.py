@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 LEASE = timedelta(seconds=60)
 
 
-def owed(harness: Harness, *event_ids: str, **rule: Any) -> list[str]:  # noqa: ANN401 - of a subscription
+def owed(harness: Harness, *event_ids: str, **rule: Any) -> list[str]:
     """Leave one pending row for each event, for the bot `bot`; return their ids."""
     store, runtime = harness.acme, harness.runtime()
     if not harness.raw("trigger_subscriptions", tenant_id=ACME):
@@ -65,7 +65,7 @@ def states(harness: Harness) -> dict[str, str]:
 
 
 def counting(runs: Counter[str], then: Callable[[Run], Any] = lambda _: None) -> Callable[..., Any]:
-    def bot(run: Run, **_: object) -> Any:  # noqa: ANN401 - a bot's result
+    def bot(run: Run, **_: object) -> Any:
         runs[run.event.event_id] += 1
         return then(run)
 
@@ -646,6 +646,7 @@ def test_a_claim_takes_about_as_many_rows_of_slow_bots_as_its_slice_can_run(twin
     assert set(states(twin).values()) == {"done"}
 
 
+@pytest.mark.long
 @pytest.mark.promise("E41")
 @pytest.mark.parametrize("when", list(When))
 def test_a_release_that_fails_is_sent_again_so_that_no_row_waits_for_its_lease(harness: Harness, when: When) -> None:
@@ -665,7 +666,7 @@ def test_a_release_that_fails_is_sent_again_so_that_no_row_waits_for_its_lease(h
     assert going.wait(20)
     for tries in range(1, 4):
         harness.advance(timedelta(seconds=2))
-        wait_until(lambda seen=tries: failing.calls.count("effects.release") >= seen, what="the heart's next try")  # type: ignore[misc]
+        wait_until(lambda seen=tries: failing.calls.count("effects.release") >= seen, what="the heart's next try")
     wait_until(lambda: Counter(states(harness).values()) == {"claimed": 1, "pending": 4}, what="the heart's release")
     release.set()
     thread.join()

@@ -56,7 +56,7 @@ class Traced:
         self.provider.add_span_processor(SimpleSpanProcessor(self._exporter))
         self.tracer = self.provider.get_tracer("the application")
 
-    def runtime(self, bots: dict[str, Bot | Callable[..., object]] | None = None, **more: Any) -> Runtime:  # noqa: ANN401
+    def runtime(self, bots: dict[str, Bot | Callable[..., object]] | None = None, **more: Any) -> Runtime:
         return replace(self._harness.runtime(bots, **more), spans=OtelSpans(lambda: self.provider))
 
     def spans(self, name: str = "") -> list[ReadableSpan]:
@@ -81,12 +81,12 @@ def traced(harness: Harness) -> Traced:
     return Traced(harness)
 
 
-def trace_of(span: Any) -> str:  # noqa: ANN401 - a span, or a readable one
+def trace_of(span: Any) -> str:
     return f"{span.get_span_context().trace_id:032x}"
 
 
 def id_of(span: ReadableSpan) -> int:
-    return span.get_span_context().span_id  # type: ignore[union-attr]
+    return span.get_span_context().span_id
 
 
 def attributes(span: ReadableSpan) -> dict[str, Any]:
@@ -130,7 +130,7 @@ def test_a_batch_of_two_requests_events_runs_each_in_the_trace_of_its_own_reques
         assert run.parent is not None
         assert run.parent.span_id == id_of(matches[event_id])
         assert matches[event_id].parent is not None
-        assert matches[event_id].parent.span_id == id_of(append)  # type: ignore[union-attr]
+        assert matches[event_id].parent.span_id == id_of(append)
     batch = traced.one("outbox drain")
     assert links_of(batch) == set(appends)
     assert trace_of(batch) not in appends
@@ -222,8 +222,8 @@ def test_every_way_to_append_takes_the_context_of_its_caller_along(harness: Harn
         run_in_transaction(store, runtime, lambda transaction: transaction.append(type="t", event_id="in-transaction"))
     with traced.request("card") as of_card:
         boards.create_card("board", "A card", event_id="card-opened")
-    found = {event.event_id: event for event in store.log.read_after(0, 10)}  # type: ignore[union-attr]
-    traces = {event_id: event.trace["traceparent"].split("-")[1] for event_id, event in found.items()}  # type: ignore[union-attr]
+    found = {event.event_id: event for event in store.log.read_after(0, 10)}
+    traces = {event_id: event.trace["traceparent"].split("-")[1] for event_id, event in found.items()}
     assert traces == {"in-transaction": in_transaction, "card-opened": of_card}
 
 
@@ -237,7 +237,7 @@ def test_an_append_in_a_session_of_the_callers_own_takes_its_context_along(mongo
     ):
         append_in_session(store, traced.runtime(), [new_event("e")], session)
     (event,) = store.log.read_after(0, 1)
-    assert event.trace["traceparent"].split("-")[1] == trace_id  # type: ignore[union-attr]
+    assert event.trace["traceparent"].split("-")[1] == trace_id
 
 
 @pytest.mark.promise("O05")
@@ -278,7 +278,7 @@ def test_a_context_that_comes_with_an_event_is_kept_and_linked(harness: Harness,
     assert trace_of(traced.one("outbox append")) == delivery
     run = traced.one("outbox run bot")
     assert trace_of(run) == theirs.split("-")[1]
-    assert run.get_span_context().trace_state.get("vendor") == "x"  # type: ignore[union-attr]
+    assert run.get_span_context().trace_state.get("vendor") == "x"
 
 
 @pytest.mark.promise("O05")
@@ -407,13 +407,13 @@ def test_a_tracestate_that_is_too_long_is_left_out_and_the_append_goes_on(harnes
     with trace.use_span(trace.NonRecordingSpan(context)):
         append_events(store, runtime, [new_event("e")])
     (event,) = store.log.read_after(0, 1)
-    assert set(event.trace) == {"traceparent"}  # type: ignore[union-attr]
+    assert set(event.trace) == {"traceparent"}
 
 
 class _Raises:
     """A provider, a tracer and a span of which every call raises."""
 
-    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - whatever is asked
+    def __getattr__(self, name: str) -> Any:
         raise RuntimeError(f"tracing is broken: {name}")
 
 
@@ -460,8 +460,8 @@ def test_without_a_provider_the_context_of_whoever_appends_is_handed_on(harness:
         append_events(store, runtime, [new_event("with")])
     append_events(store, runtime, [new_event("without")])
     with_, without = store.log.read_after(0, 2)
-    assert with_.trace == {"traceparent": f"00-{17:032x}-{23:016x}-01"}  # type: ignore[union-attr]
-    assert without.trace == {}  # type: ignore[union-attr]
+    assert with_.trace == {"traceparent": f"00-{17:032x}-{23:016x}-01"}
+    assert without.trace == {}
 
 
 def test_what_was_current_before_a_block_is_current_after_it(harness: Harness, traced: Traced) -> None:

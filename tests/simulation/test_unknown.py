@@ -134,6 +134,7 @@ def harness_document(harness: MongoHarness) -> list[dict[str, object]]:
     return [{**row, "kind": "later"} for row in harness.raw("trigger_effects", tenant_id=ACME)]
 
 
+@pytest.mark.long
 @pytest.mark.promise("E23")
 @pytest.mark.scenario(26)
 def test_five_thousand_rows_that_nobody_knows_do_not_hide_the_one_behind_them(mongo_harness: MongoHarness) -> None:

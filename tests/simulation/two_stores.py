@@ -1,8 +1,8 @@
 """The twin and MongoDB take the same random steps, and are compared, answer and document, after each.
 
 Times are compared as they lie to the server's now, to half of ten seconds: every duration here is a multiple of that.
-The real time that passes on MongoDB between two steps passes on the twin as well. OUTBOX_LOCKSTEP_EXAMPLES sets how
-many sequences are tried, at random; without it a few fixed ones are.
+The real time that passes on MongoDB between two steps passes on the twin as well. OUTBOX_TEST_LOCKSTEP_EXAMPLES sets
+how many sequences are tried, at random; without it a few fixed ones are.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from outbox_core.domain.limits import Limits
 from outbox_core.ports.event_log import Allocation, Head
 from tests.harness.on_mongo import MongoHarness
 from tests.harness.twin import TwinHarness
+from tests.tiers import LONG
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -44,7 +45,7 @@ class Lying:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Lying) and abs(self._ahead - other._ahead) < UNIT / 2
 
-    __hash__ = None  # type: ignore[assignment] # What is near to two others that are not equal has none.
+    __hash__ = None
 
     def __repr__(self) -> str:
         return f"now {self._ahead.total_seconds():+.3f} s"
@@ -104,13 +105,13 @@ class TwoStores(RuleBasedStateMachine):
             assert shaped[0] == shaped[1], f"{name}: {shaped}"
         return answers[0], answers[1]
 
-    def shape(self, collection: str, documents: list[Document], now: datetime) -> Any:  # noqa: ANN401 - any document
+    def shape(self, collection: str, documents: list[Document], now: datetime) -> Any:
         """Return what must be equal of the documents of a collection."""
         del collection
         return comparable(documents, now)
 
 
-def comparable(value: Any, now: datetime) -> Any:  # noqa: ANN401, PLR0911 - any answer; one line a type
+def comparable(value: Any, now: datetime) -> Any:  # noqa: PLR0911 - any answer; one line a type
     """Return what must be equal of an answer or a document."""
     match value:
         case datetime():
@@ -139,13 +140,13 @@ def comparable(value: Any, now: datetime) -> Any:  # noqa: ANN401, PLR0911 - any
 
 def run_in_lockstep(machine: type[TwoStores], examples: int) -> None:
     """Try sequences of a machine's steps; so many `examples` where nobody says how many."""
-    wanted = int(os.environ.get("OUTBOX_LOCKSTEP_EXAMPLES", "0"))
+    wanted = int(os.environ.get("OUTBOX_TEST_LOCKSTEP_EXAMPLES", "0"))
     run_state_machine_as_test(
         machine,
         settings=settings(
             max_examples=wanted or examples,
             stateful_step_count=30,
-            derandomize=not wanted,
+            derandomize=not (wanted or LONG),
             database=None,
             deadline=None,
             # Shrinking a failure would outlast the test's time; it prints the steps that led there.

@@ -39,7 +39,7 @@ class Broker:
     def __init__(self) -> None:
         self.app = Celery(broker="memory://", set_as_current=False)
         self.app.conf.update(
-            task_queues=[Queue(QUEUE), Queue(OTHER)],  # type: ignore[no-untyped-call]  # kombu's
+            task_queues=[Queue(QUEUE), Queue(OTHER)],
             task_default_queue=OTHER,
             beat_schedule={"a": entry(), "b": entry(), "elsewhere": entry(OTHER), "anywhere": entry(None)},
         )

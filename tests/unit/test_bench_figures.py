@@ -38,7 +38,7 @@ def cases(ours: float = 3_000.0) -> dict[str, Any]:
     }
 
 
-def results(**more: Any) -> dict[str, Any]:  # noqa: ANN401 - any part of the results
+def results(**more: Any) -> dict[str, Any]:
     found = cases()
     contestants = {"outbox": {"version": "1", "durability": "majority", "batching": "200", "notes": ""}}
     known: dict[str, Any] = {"machine": {"processor": "one"}, "quick": False, "rounds": 2, "began": "today"}
@@ -125,7 +125,7 @@ def test_a_page_without_the_block_is_refused() -> None:
         with_block("# Title\n<!-- begin cases -->\n", "cases", "text")
 
 
-def test_the_ledger_is_counted_while_a_line_is_written(tmp_path: Any) -> None:  # noqa: ANN401 - a path
+def test_the_ledger_is_counted_while_a_line_is_written(tmp_path: Any) -> None:
     tally, ledger = Tally(tmp_path), tmp_path / "1"
     assert tally.look() == 0
     ledger.write_text("1 10.5\n2 10.6\n3 1")

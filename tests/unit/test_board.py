@@ -15,11 +15,11 @@ NOW = datetime(2030, 1, 1, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
 
 
-def _change(at: datetime = NOW, **said: Any) -> CardChange:  # noqa: ANN401 - fields by name
+def _change(at: datetime = NOW, **said: Any) -> CardChange:
     return CardChange(card_id="c1", at=at, **said)
 
 
-def _card(**more: Any) -> Card:  # noqa: ANN401 - fields by name
+def _card(**more: Any) -> Card:
     return Card(tenant_id="acme", card_id="c1", **{"changed_at": NOW, "version": 3, **more})
 
 

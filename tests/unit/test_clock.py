@@ -37,7 +37,7 @@ def server(ahead: timedelta = timedelta(), error: Exception | None = None) -> Ma
                 raise error
             return datetime.now(UTC) + ahead
 
-    return Server()  # type: ignore[return-value]  # no more than that is asked
+    return Server()
 
 
 @pytest.mark.parametrize(

@@ -26,13 +26,13 @@ STRUCTURED = {"Content-Type": "application/cloudevents+json; charset=utf-8"}
 BATCHED = {"content-type": "application/cloudevents-batch+json"}
 
 
-def ce(**more: Any) -> dict[str, Any]:  # noqa: ANN401 - an attribute, or data
+def ce(**more: Any) -> dict[str, Any]:
     """The smallest CloudEvent, with more to it; None takes an attribute away."""
     whole = {"specversion": "1.0", "id": "1", "source": "/shop/orders", "type": "com.example.order.placed", **more}
     return {name: value for name, value in whole.items() if value is not None}
 
 
-def read(**more: Any) -> NewEvent:  # noqa: ANN401 - as ce
+def read(**more: Any) -> NewEvent:
     return read_json(ce(**more), LIMITS)
 
 
@@ -213,7 +213,7 @@ class TestHttp:
     """Content modes, with the library that other people's senders use at the other end."""
 
     @pytest.mark.parametrize("data", [{"a": [1, "ü"]}, "a text", b"\x00\xff"], ids=["json", "text", "bytes"])
-    def test_what_the_library_sends_in_either_mode_reads_as_the_same_event(self, data: Any) -> None:  # noqa: ANN401
+    def test_what_the_library_sends_in_either_mode_reads_as_the_same_event(self, data: Any) -> None:
         kind = {"dict": "application/json", "str": "text/plain", "bytes": "application/octet-stream"}[
             type(data).__name__
         ]
@@ -390,6 +390,7 @@ class TestFuzz:
             said = [refused]
         assert all(isinstance(one, NewEvent) or "\n" not in str(one) for one in said)
 
+    @pytest.mark.long
     @settings(max_examples=300)
     @given(
         value=JSON
@@ -398,7 +399,7 @@ class TestFuzz:
             optional=dict.fromkeys(FREE, JSON),
         )
     )
-    def test_any_json(self, value: Any) -> None:  # noqa: ANN401 - any
+    def test_any_json(self, value: Any) -> None:
         raw = json.dumps(value).encode(errors="surrogatepass")
         self.takes(STRUCTURED, raw)
         self.takes(BATCHED, raw)

@@ -382,6 +382,7 @@ class TestFuzz:
         else:
             assert isinstance(read, Delivery | Ignored)
 
+    @pytest.mark.long
     @settings(max_examples=300)
     @given(
         st.sampled_from([*CARD_KINDS, *COMMENT_KINDS, *ITEM_KINDS]),
@@ -492,7 +493,7 @@ class TestLines:
                 self.left -= part
                 return b"x" * part
 
-        checked = check_lines(Endless(), secret=None, max_bytes=1_000)  # type: ignore[arg-type]  # only readline is used
+        checked = check_lines(Endless(), secret=None, max_bytes=1_000)
         assert str(checked.errors[0]).startswith("line 1: the body is 60,000,000 bytes")
         assert 0 < Endless.longest < 2_000_000
 

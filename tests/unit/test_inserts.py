@@ -24,7 +24,7 @@ class Answering:
         raise self._error
 
 
-def insert(error: Exception, session: Any = None) -> list[int]:  # noqa: ANN401 - a session, or none
+def insert(error: Exception, session: Any = None) -> list[int]:
     collection: Any = Answering(error)
     return [rejection.index for rejection in insert_all(collection, DOCUMENTS, session)]
 

@@ -131,7 +131,7 @@ def test_an_append_in_a_transaction_calls_for_nothing_before_its_commit() -> Non
     outbox = local(lambda run: ran.append(run.event.event_id))
 
     def body(transaction: object) -> None:
-        transaction.append(type="order", event_id="1")  # type: ignore[attr-defined] # an OutboxTransaction
+        transaction.append(type="order", event_id="1")
         assert ran == []
 
     outbox.run_in_transaction("acme", body)
@@ -270,9 +270,9 @@ def test_what_is_no_bot_is_refused_in_one_line() -> None:
     with pytest.raises(ConfigurationError, match="is not registered; decorate it with @bot"):
         Outbox.local(bots=[print])
     with pytest.raises(ConfigurationError, match="'act': 7 is no function"):
-        Outbox.local(bots={"act": 7})  # type: ignore[arg-type] # what is refused
+        Outbox.local(bots={"act": 7})
     with pytest.raises(ConfigurationError, match="bots: takes a list of bots"):
-        Outbox.local(bots=print)  # type: ignore[arg-type] # what is refused
+        Outbox.local(bots=print)
 
 
 @pytest.mark.promise("O06")
@@ -280,9 +280,9 @@ def test_what_is_no_projector_is_refused_in_one_line() -> None:
     with pytest.raises(ConfigurationError, match="is not registered; decorate it with @projector"):
         Outbox.local(projectors=[print])
     with pytest.raises(ConfigurationError, match="'page': 7 is no function"):
-        Outbox.local(projectors={"page": 7})  # type: ignore[arg-type] # what is refused
+        Outbox.local(projectors={"page": 7})
     with pytest.raises(ConfigurationError, match="projectors: takes a list"):
-        Outbox.local(projectors=print)  # type: ignore[arg-type] # what is refused
+        Outbox.local(projectors=print)
 
 
 def test_projectors_are_given_as_a_list_of_registered_functions_as_bots_are() -> None:
@@ -317,7 +317,7 @@ def test_several_events_are_appended_by_the_keywords_of_append_in_one_block_of_n
     with pytest.raises(InvalidInputError, match="events: 'colour' is no word of an event; use type, action"):
         outbox.append_many("acme", [{"type": "order"}, {"type": "order", "colour": "red"}])
     with pytest.raises(InvalidInputError, match="events: takes dicts of what append takes, not 'type'"):
-        outbox.append_many("acme", {"type": "order"})  # type: ignore[dict-item] # what is refused
+        outbox.append_many("acme", {"type": "order"})
     with pytest.raises(InvalidInputError, match="a source and a type"):
         outbox.append_many("acme", [{"type": "order"}, {"type": ""}])
     assert outbox.tenant("acme").log.head().last_seq == second.seq

@@ -275,7 +275,7 @@ def test_a_drains_lines_carry_its_tenant_in_an_applications_own_logs_too(
     with caplog.at_level(logging.ERROR, "outbox.drain"):
         drain_tenant(store, runtime)
     (record,) = (one for one in caplog.records if one.name == "outbox.drain")
-    assert record.outbox == {"tenant": ACME, "worker": "worker-1"}  # type: ignore[attr-defined]
+    assert record.outbox == {"tenant": ACME, "worker": "worker-1"}
 
 
 def test_an_observers_lines_carry_its_consumer_whoever_hosts_it(twin: TwinHarness) -> None:

@@ -44,6 +44,7 @@ def taken_by_index(index: RuleIndex, seen: Attributes) -> list[str]:
     return [rule.sub_id for rule in index.candidates(seen) if mismatch(rule, seen) is None]
 
 
+@pytest.mark.long
 @pytest.mark.promise("E20")
 @pytest.mark.parametrize("together", [2, 1_024])
 @given(terms=RULES, given_events=st.lists(EVENTS, min_size=1, max_size=5))

@@ -69,6 +69,7 @@ def surroundings(harness: TwinHarness, outlets: ProcessOutlets) -> Runtime:
     )
 
 
+@pytest.mark.long
 @pytest.mark.promise("L16")
 def test_a_sink_that_hangs_is_waited_for_once_then_dropped_at_once_and_called_again_when_it_ends() -> None:
     sink = Hanging()
@@ -86,6 +87,7 @@ def test_a_sink_that_hangs_is_waited_for_once_then_dropped_at_once_and_called_ag
     wait_until(lambda: len(sink.ended) == 2)
 
 
+@pytest.mark.long
 @pytest.mark.promise("L16")
 def test_nothing_is_observed_late_although_the_sink_hangs_at_each_poll() -> None:
     harness, sink, cache = TwinHarness(), Hanging(), Cache()
@@ -103,6 +105,7 @@ def test_nothing_is_observed_late_although_the_sink_hangs_at_each_poll() -> None
     sink.go.set()
 
 
+@pytest.mark.long
 @pytest.mark.promise("L16", "L02")
 def test_a_delete_whose_notice_hangs_returns_within_its_bound_and_listeners_have_heard_it_already() -> None:
     harness, notice = TwinHarness(), Hanging()

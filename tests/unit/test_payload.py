@@ -58,7 +58,7 @@ JSON: st.SearchStrategy[Any] = st.recursive(
 
 @pytest.mark.promise("E09")
 @given(JSON)
-def test_json_is_taken_and_measured_as_it_is_written(value: Any) -> None:  # noqa: ANN401 - any JSON
+def test_json_is_taken_and_measured_as_it_is_written(value: Any) -> None:
     size = len(json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode())
     assert json_bytes(value, "the data") == size
     require_json(value, "the data", size)

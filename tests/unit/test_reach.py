@@ -11,7 +11,7 @@ from outbox_core.domain.subscription import Match, Subscription, mismatch
 from outbox_core.sources.reach import why_it_never_fires
 
 
-def rule(**given: Any) -> Subscription:  # noqa: ANN401 - the fields of a rule and of its match
+def rule(**given: Any) -> Subscription:
     rest = {name: given.pop(name) for name in ("repo", "mode") if name in given}
     return Subscription(tenant_id="t", sub_id="r", bot_id="b", match=Match(**given), **rest)
 

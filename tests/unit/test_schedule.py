@@ -15,7 +15,7 @@ from beat_schedule import TICKS
 from outbox_core.domain.limits import Limits
 
 
-def of_a_fresh_process(program: str, **environment: str) -> Any:  # noqa: ANN401 - what the program prints as JSON
+def of_a_fresh_process(program: str, **environment: str) -> Any:
     """Tasks read the environment at their import, so each question is asked of a process of its own."""
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True, env={"PATH": "", **environment}

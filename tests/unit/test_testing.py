@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def outbox_with(function: Callable[..., object], **more: object) -> OutboxTest:
-    outbox = OutboxTest(bots={"act": function}, **more)  # type: ignore[arg-type] # passed on
+    outbox = OutboxTest(bots={"act": function}, **more)
     outbox.subscribe("orders", "act", types=["order"])
     return outbox
 
@@ -147,7 +147,7 @@ def test_a_transactional_bots_append_is_there_exactly_if_it_did_not_raise() -> N
         if fails.pop(0):
             raise ValueError
 
-    outbox = outbox_with(Bot(bot_id="act", function=act, transactional=True))  # type: ignore[arg-type] # a Bot as well
+    outbox = outbox_with(Bot(bot_id="act", function=act, transactional=True))
     outbox.append(type="order")
     outbox.drain_and_run_all()
     assert outbox.events("invoice") == []

@@ -30,19 +30,19 @@ def _shifted(shift: dt.timedelta) -> type:
     class Shifted(_REAL, metaclass=_Meta):
         """`datetime.datetime` whose now is elsewhere; it makes plain datetimes."""
 
-        def __new__(cls, *given: Any, **named: Any) -> Any:  # noqa: ANN401 - the original's
+        def __new__(cls, *given: Any, **named: Any) -> Any:
             return _REAL(*given, **named)
 
         @classmethod
-        def now(cls, tz: dt.tzinfo | None = None) -> Any:  # noqa: ANN401 - as above
+        def now(cls, tz: dt.tzinfo | None = None) -> Any:
             return _REAL.now(tz) + shift
 
         @classmethod
-        def utcnow(cls) -> Any:  # noqa: ANN401 - as above
+        def utcnow(cls) -> Any:
             return _REAL.now(dt.UTC).replace(tzinfo=None) + shift
 
         @classmethod
-        def today(cls) -> Any:  # noqa: ANN401 - as above
+        def today(cls) -> Any:
             return _REAL.now() + shift
 
     Shifted.__name__ = Shifted.__qualname__ = "datetime"
@@ -54,7 +54,7 @@ def _shift_clock(seconds: float) -> None:
     shift_ns = round(seconds * 1_000_000_000)
     time.time = lambda: real_time() + seconds
     time.time_ns = lambda: real_time_ns() + shift_ns
-    dt.datetime = _shifted(dt.timedelta(seconds=seconds))  # type: ignore[assignment, misc]
+    dt.datetime = _shifted(dt.timedelta(seconds=seconds))
 
 
 if asked := float(os.environ.get("CHAOS_CLOCK_SHIFT_S", "0")):

@@ -100,7 +100,7 @@ def asked(scene: Scene) -> None:
     _ask_replay(scene, scene.store.consumers)
 
 
-def _ask_replay(scene: Scene, consumers: Any) -> None:  # noqa: ANN401 - the port, or a proxy of it
+def _ask_replay(scene: Scene, consumers: Any) -> None:
     known = event_id(scene, "c1")
     scene.journal.ask("consumer-replayed", lambda: consumers.ask_replay("cache", known, "ann", "why"), once=True)
 
@@ -110,7 +110,7 @@ def _ask_replay(scene: Scene, consumers: Any) -> None:  # noqa: ANN401 - the por
 
 def observes(
     function: Callable[[Scene, Observation], object] = lambda _scene, _told: None,
-    **more: Any,  # noqa: ANN401
+    **more: Any,
 ) -> Callable[[Scene, Actor], tuple[Observer, ...]]:
     """Return the observer `cache`, which does this."""
 
@@ -161,7 +161,7 @@ def _fail_first(scene: Scene, told: Observation) -> None:
         raise ValueError("the first try")
 
 
-def cache(**more: Any) -> Callable[[Scene], tuple[Watcher, ...]]:  # noqa: ANN401 - of a Watcher
+def cache(**more: Any) -> Callable[[Scene], tuple[Watcher, ...]]:
     return lambda _scene: (Watcher(consumer_id="cache", **{"began_with": CARDS, **more}),)
 
 
@@ -173,7 +173,7 @@ def poll(_scene: Scene, actor: Actor) -> None:
     actor.poll()
 
 
-def lifecycle_play(**given: Any) -> Play:  # noqa: ANN401 - of a Play
+def lifecycle_play(**given: Any) -> Play:
     """Return a play of deletions, whose cards' events the log holds as well."""
     usual = {"rules": rules(), "observers": observes(), "watchers": cache(), "bots_append": frozenset({"card", "seen"})}
     return Play(**{**usual, **given})

@@ -158,14 +158,14 @@ class TwinStage:
         prepared = self._prepared[play.name]
         twin = TwinHarness(entropy=prepared.harness.entropy)
         twin.advance(prepared.harness.now() - twin.now())
-        kept = prepared.harness._twin.database._tables  # type: ignore[attr-defined] # the twin's own
+        kept = prepared.harness._twin.database._tables
         # A stored document is never changed in place: a copy of the tables is a copy of all.
         twin._twin.database._tables.update({name: dict(table) for name, table in kept.items()})
         return prepared.again(twin, "t")
 
     def abort(self, transaction: Transaction) -> None:
         """End an open transaction, as a server does that has not heard of it for long."""
-        transaction.undo()  # type: ignore[attr-defined] # the twin's own
+        transaction.undo()
 
 
 class MongoStage:

@@ -126,11 +126,11 @@ class Play:
 # --- what plays begin with ---
 
 
-def subscribe(scene: Scene, sub_id: str = "s", **more: Any) -> None:  # noqa: ANN401 - of a rule
+def subscribe(scene: Scene, sub_id: str = "s", **more: Any) -> None:
     add_subscription(scene.store, subscription(sub_id, tenant=scene.tenant, **{"types": ("thing",), **more}))
 
 
-def appended(scene: Scene, *event_ids: str, **more: Any) -> None:  # noqa: ANN401 - of attributes
+def appended(scene: Scene, *event_ids: str, **more: Any) -> None:
     runtime = scene.harness.runtime()
     scene.acknowledge(event_ids, lambda: append(scene.store, runtime, *event_ids, **more))
 
@@ -154,7 +154,7 @@ def drained(scene: Scene) -> None:
     scene.lapse()
 
 
-def logged(*event_ids: str, **rule: Any) -> Callable[[Scene], None]:  # noqa: ANN401 - of a rule
+def logged(*event_ids: str, **rule: Any) -> Callable[[Scene], None]:
     """Prepare events that each owe a launch of the bot `bot`."""
 
     def prepare(scene: Scene) -> None:
@@ -164,7 +164,7 @@ def logged(*event_ids: str, **rule: Any) -> Callable[[Scene], None]:  # noqa: AN
     return prepare
 
 
-def owed(*event_ids: str, **rule: Any) -> Callable[[Scene], None]:  # noqa: ANN401 - of a rule
+def owed(*event_ids: str, **rule: Any) -> Callable[[Scene], None]:
     """Prepare one pending launch of the bot `bot` for each event."""
     return drained_after(logged(*event_ids, **rule))
 
@@ -179,7 +179,7 @@ def drained_after(log: Callable[[Scene], None]) -> Callable[[Scene], None]:
     return prepare
 
 
-def labelled(**rule: Any) -> Callable[[Scene], None]:  # noqa: ANN401 - of a rule
+def labelled(**rule: Any) -> Callable[[Scene], None]:
     """Prepare an event of a card `c1` with the labels go and keep."""
 
     def prepare(scene: Scene) -> None:
@@ -190,7 +190,7 @@ def labelled(**rule: Any) -> Callable[[Scene], None]:  # noqa: ANN401 - of a rul
     return prepare
 
 
-def armed(**rule: Any) -> Callable[[Scene], None]:  # noqa: ANN401 - of a rule
+def armed(**rule: Any) -> Callable[[Scene], None]:
     """Prepare one pending row of a card `c1` with the labels go and keep."""
     return drained_after(labelled(**rule))
 
@@ -211,7 +211,7 @@ def one_drain(_scene: Scene, actor: Actor) -> None:
     drain_tenant(actor.store, actor.runtime)
 
 
-def says(function: Callable[[Run], object], **more: Any) -> Callable[[Scene, Actor], dict[str, Bot]]:  # noqa: ANN401
+def says(function: Callable[[Run], object], **more: Any) -> Callable[[Scene, Actor], dict[str, Bot]]:
     """Return bots of which `bot` does this."""
     return lambda _scene, _actor: {"bot": Bot(bot_id="bot", function=function, **more)}
 
@@ -523,7 +523,7 @@ def _filed(scene: Scene) -> Callable[[str], int]:
     return count
 
 
-def exactly_once(**more: Any) -> Callable[[Scene], tuple[Rule, ...]]:  # noqa: ANN401 - of a Rule
+def exactly_once(**more: Any) -> Callable[[Scene], tuple[Rule, ...]]:
     return lambda scene: (Rule(sub_id="s", types=THINGS, promise=Promise.EXACTLY_ONCE, count=_filed(scene), **more),)
 
 

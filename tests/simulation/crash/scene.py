@@ -260,7 +260,7 @@ class Actor:
 
     def in_hand(self) -> set[str]:
         """Return the effect whose bot is about to begin or runs, if there is one."""
-        return {self._in_turn} - {None}  # type: ignore[return-value] # None is taken out
+        return {self._in_turn} - {None}
 
     def to_rest(self) -> None:
         """Go on until nothing is left, as ticks would; time passes where something must be waited for."""
@@ -321,7 +321,7 @@ class Actor:
     def _noted(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Note down each execution, as a bot does that keeps a journal outside of the store."""
 
-        def body(run: Any, **given: object) -> object:  # noqa: ANN401 - a Run or a Projection
+        def body(run: Any, **given: object) -> object:
             number = len(self.scene.executions)
             begun = Execution(effect_id=run.effect_id, attempt=run.attempt, actor=self.name, ended=False)
             self.scene.executions.append(begun)
@@ -338,7 +338,7 @@ class Actor:
 
         struck = self.faulty.foreign(RUN, body)
 
-        def noted(run: Any, **given: object) -> object:  # noqa: ANN401 - a Run or a Projection
+        def noted(run: Any, **given: object) -> object:
             self._in_turn = run.effect_id
             return struck(run, **given)
 

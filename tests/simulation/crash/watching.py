@@ -159,7 +159,7 @@ class Observers:
 
     def in_hand(self) -> set[tuple[str, str]]:
         """Return what an observer is about to be told, if it is."""
-        return {self._in_turn} - {None}  # type: ignore[return-value] # None is taken out
+        return {self._in_turn} - {None}
 
     def _noted(self, observer: Observer) -> Observer:
         journal, entries = self._journal, self._journal.entries

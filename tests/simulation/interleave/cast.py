@@ -50,7 +50,7 @@ def cast(
     budget: Budget,
     *,
     transient: bool = False,
-    **limits: Any,  # noqa: ANN401 - limits by their names
+    **limits: Any,
 ) -> Callable[[Callable[[Stage], Judge]], None]:
     """Register the function under its name as a cast."""
 

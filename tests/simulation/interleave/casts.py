@@ -49,7 +49,7 @@ def unslotted(store: TenantStore) -> TenantStore:
     )
 
 
-def appends(stage: Stage, *event_ids: str, **more: Any) -> Play:  # noqa: ANN401 - as new_event's
+def appends(stage: Stage, *event_ids: str, **more: Any) -> Play:
     """Return a writer that appends until it has its answer."""
 
     def played(store: TenantStore, runtime: Runtime) -> None:
@@ -60,7 +60,7 @@ def appends(stage: Stage, *event_ids: str, **more: Any) -> Play:  # noqa: ANN401
     return played
 
 
-def appended(stage: Stage, *event_ids: str, **more: Any) -> None:  # noqa: ANN401 - as new_event's
+def appended(stage: Stage, *event_ids: str, **more: Any) -> None:
     """Have events in the log before anybody plays."""
     stage.acknowledged.update(event_ids)
     stage.at_first(lambda first: append(first.store, first.runtime(), *event_ids, **more))
@@ -77,20 +77,20 @@ def carded(stage: Stage, *labels: str) -> None:
     stage.at_first(put)
 
 
-def materialized(stage: Stage, *event_ids: str, **more: Any) -> None:  # noqa: ANN401 - as new_event's
+def materialized(stage: Stage, *event_ids: str, **more: Any) -> None:
     """Bring events to their rows before anybody plays."""
     appended(stage, *event_ids, **more)
     stage.at_first(lambda first: drain_whole(first.store, first.runtime()))
     stage.at_first(lambda first: first.harness.change("tenant_slots", ACME, slice=[]))
 
 
-def rule(stage: Stage, sub_id: str = "s", *, promised: Rule | None = None, **more: Any) -> None:  # noqa: ANN401
+def rule(stage: Stage, sub_id: str = "s", *, promised: Rule | None = None, **more: Any) -> None:
     """Make a subscription, and tell the oracle what it owes."""
     stage.at_first(lambda first: add_subscription(first.store, subscription(sub_id, **more)))
     stage.rules += (promised or Rule(sub_id=sub_id),)
 
 
-def at_rest(stage: Stage, **evidence: Any) -> Judge:  # noqa: ANN401 - the oracle's evidence
+def at_rest(stage: Stage, **evidence: Any) -> Judge:
     def judge() -> None:
         stage.come_to_rest()
         stage.judge(**evidence)
@@ -193,7 +193,7 @@ def two_drains_before_an_event_that_fails(stage: Stage) -> Judge:
     appended(stage, "bad", type="bad")
 
     def failing(store: TenantStore) -> TenantStore:
-        def check(effect: Any) -> None:  # noqa: ANN401 - a NewEffect
+        def check(effect: Any) -> None:
             if effect.event_id == "bad" and effect.kind == "launch":
                 raise RuntimeError("fails every time")
 

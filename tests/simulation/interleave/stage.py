@@ -110,7 +110,7 @@ class SteppedStore(FaultyStore):
         self._stage = stage
         self._scheduler = stage.scheduler
 
-    def _proxy(self, name: str, protocol: type, port: object) -> Any:  # noqa: ANN401 - it stands for any port
+    def _proxy(self, name: str, protocol: type, port: object) -> Any:
         del protocol
         return _Port(lambda method: self._stepped(name, method, port))
 
@@ -187,7 +187,7 @@ def _materialize_each(call: Callable[..., Any], rows: Sequence[NewEffect], now: 
     return frozenset().union(*(call([row], now) for row in rows))
 
 
-def _record_run(effects: Any, claim: Claim, effect_id: str, settlement: Settlement) -> None:  # noqa: ANN401 - the twin's
+def _record_run(effects: Any, claim: Claim, effect_id: str, settlement: Settlement) -> None:
     """Write the run alone, as the first of the commands of a settle."""
     (effect,) = (one for one in claim.effects if one.effect_id == effect_id)
     with effects._database.lock:
@@ -621,7 +621,7 @@ class Stage:
                 return
         raise AssertionError("there is no rest")
 
-    def judge(self, **evidence: Any) -> None:  # noqa: ANN401 - the fields of the oracle's evidence
+    def judge(self, **evidence: Any) -> None:
         """Let the oracle judge what is stored at rest; each thing that went wrong may have cost a repeat."""
         repeats = self.scheduler.leases_passed + len(self.scheduler.dead) + self.scheduler.faults
         rules = (replace(rule, repeats=repeats if rule.promise is Promise.AT_LEAST_ONCE else 0) for rule in self.rules)

@@ -1,4 +1,4 @@
-"""The list of mutants fits the code as it is: one that does not apply any more proves nothing."""
+"""Check that every mutant still applies to the code. Only `make mutants` collects this file."""
 
 from __future__ import annotations
 

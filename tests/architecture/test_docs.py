@@ -1,0 +1,81 @@
+"""The links, commands, settings and collections in the documentation exist."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from outbox_core.adapters.mongo.schema import STEPS
+from outbox_core.cli.group import outbox
+from outbox_core.domain.effect_lifecycle import diagram
+from outbox_core.domain.limits import Limits
+from outbox_core.settings import Settings, parse_count, parse_duration, variable_names
+from tasks.app import app
+
+ROOT = Path(__file__).parents[2]
+DOCUMENTS = sorted(path.relative_to(ROOT) for path in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+
+
+TEXT = "\n".join((ROOT / document).read_text("utf-8") for document in DOCUMENTS)
+ROWS = re.findall(r"^\| `(\w+)` \| *`?([^|]*?)`? *\|(.*)", TEXT, re.MULTILINE)
+"""The first two cells and the remainder of every table row that starts with a name."""
+
+
+def test_the_state_diagram_is_generated_from_the_state_machine() -> None:
+    assert diagram() in TEXT
+
+
+def test_every_setting_is_documented_with_its_default() -> None:
+    rows = {row[:2] for row in ROWS if row[2] and re.match(r"OUTBOX_(?!TEST_|DEV_)", row[0])}
+    assert sorted(name for name, _ in rows) == sorted(variable_names())
+    shown = dict(rows)
+    for limit in dataclasses.fields(Limits):
+        text = shown[f"OUTBOX_{limit.name.upper()}"]
+        assert limit.default == (parse_duration if isinstance(limit.default, timedelta) else parse_count)(text)
+    settings = Settings.model_construct()
+    assert shown["OUTBOX_MONGO_URL"] == settings.mongo_url.get_secret_value()
+    assert shown["OUTBOX_BROKER_URL"] == settings.broker_url.get_secret_value()
+    assert shown["OUTBOX_MONGO_DB"] == settings.mongo_db
+    assert (shown["OUTBOX_HINTS"], settings.hints) == ("on", True)
+    assert (shown["OUTBOX_BOTS"], settings.bots) == ("", ())
+    assert (shown["OUTBOX_GITHUB_SECRET"], settings.github_secret) == ("", None)
+    assert (shown["OUTBOX_WEBHOOK_SECRETS"], settings.webhook_secrets) == ("", {})
+    assert (shown["OUTBOX_WEBHOOK_ALLOW_PRIVATE"], settings.webhook_allow_private) == ("off", ())
+
+
+def test_every_collection_is_documented() -> None:
+    made = {collection.name for step in STEPS for collection in step.collections}
+    assert {name for name, *_ in ROWS} >= made | {"schema_versions"}
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=str)
+def test_every_command_of_ours_that_a_document_shows_exists(document: Path) -> None:
+    commands = set(outbox.list_commands(None))
+    text = (ROOT / document).read_text("utf-8")
+    shown = set(re.findall(r"(?:^|`|bin/)outbox ([a-z]+)", text, re.MULTILINE))
+    assert shown <= commands, shown - commands
+
+
+def test_the_queues_it_names_are_the_queues() -> None:
+    names = {queue.name for queue in app.conf.task_queues}
+    assert names == {"drain", "effects", "lifecycle", "maintenance"}
+    for choice in re.findall(r"-Q ([a-z,]+)", TEXT):
+        assert set(choice.split(",")) <= names
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=str)
+def test_every_link_leads_to_a_file(document: Path) -> None:
+    links = re.findall(r"\]\(([^)#:]+)\)", (ROOT / document).read_text("utf-8"))
+    assert [link for link in links if not (ROOT / document.parent / link).exists()] == []
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=str)
+def test_every_file_that_a_document_names_exists(document: Path) -> None:
+    """Modules are named from the root, or from outbox_core."""
+    named = set(re.findall(r"`((?:[a-z_]+/)+(?:[a-z_]+\.[a-z]+)?)`", (ROOT / document).read_text("utf-8")))
+    places = (ROOT, ROOT / "outbox_core")
+    assert [name for name in named if not any((place / name).exists() for place in places)] == []
