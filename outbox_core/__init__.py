@@ -11,9 +11,12 @@ if TYPE_CHECKING:
     from outbox_core.bots import observer as observer
     from outbox_core.bots import projector as projector
     from outbox_core.domain.bot import Run as Run
+    from outbox_core.domain.errors import AccessDeniedError as AccessDeniedError
+    from outbox_core.domain.errors import ConfigurationError as ConfigurationError
     from outbox_core.domain.errors import DefinitiveError as DefinitiveError
     from outbox_core.domain.errors import InvalidInputError as InvalidInputError
     from outbox_core.domain.errors import RetryLater as RetryLater
+    from outbox_core.domain.errors import SubscriptionNotFoundError as SubscriptionNotFoundError
     from outbox_core.domain.errors import TransientError as TransientError
     from outbox_core.domain.errors import UnclearCommitError as UnclearCommitError
     from outbox_core.domain.observer import Observation as Observation
@@ -25,6 +28,9 @@ if TYPE_CHECKING:
     from outbox_core.ports.log_context import log_context as log_context
 
 _HOMES = {
+    "SubscriptionNotFoundError": "outbox_core.domain.errors",
+    "ConfigurationError": "outbox_core.domain.errors",
+    "AccessDeniedError": "outbox_core.domain.errors",
     "DefinitiveError": "outbox_core.domain.errors",
     "InvalidInputError": "outbox_core.domain.errors",
     "LifecycleConsumer": "outbox_core.lifecycle",
@@ -45,6 +51,8 @@ _HOMES = {
 }
 
 __all__ = [
+    "AccessDeniedError",
+    "ConfigurationError",
     "DefinitiveError",
     "InvalidInputError",
     "LifecycleConsumer",
@@ -56,6 +64,7 @@ __all__ = [
     "Reconciliation",
     "RetryLater",
     "Run",
+    "SubscriptionNotFoundError",
     "TransientError",
     "UnclearCommitError",
     "bot",

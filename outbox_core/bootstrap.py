@@ -37,26 +37,30 @@ from outbox_core.application.repair_undrained import repair_undrained
 from outbox_core.application.run_in_transaction import run_in_transaction
 from outbox_core.application.run_slice import run_slice
 from outbox_core.application.run_turn import run_turn
+from outbox_core.application.update_subscription import update_subscription
 from outbox_core.boards import Boards
 from outbox_core.bots import observers, projectors, registry, require_arguments
 from outbox_core.consumers import Consumers
 from outbox_core.dead_letters import DeadLetters, dead_filter, settle_letters, whole_letter
+from outbox_core.domain.callbacks import require_callbacks
 from outbox_core.domain.dead_letter import require_said
 from outbox_core.domain.errors import ConfigurationError, InvalidInputError, OutboxError
 from outbox_core.domain.event import NewEvent
 from outbox_core.domain.forge_delivery import Ignored
-from outbox_core.domain.identity import require_id
+from outbox_core.domain.identity import Id, as_id, require_id
+from outbox_core.domain.payload import to_json
 from outbox_core.domain.secrecy import keep_secret
 from outbox_core.domain.settling import DEFAULT_RATE, Settling
 from outbox_core.domain.subscription import DIRECT, Match, Subscription
 from outbox_core.pausing import Pausing
 from outbox_core.ports.hints import NoHints
 from outbox_core.ports.log_context import bound
-from outbox_core.ports.runtime import Runtime
+from outbox_core.ports.runtime import RunScope, Runtime, no_scope
 from outbox_core.ports.telemetry import NoSpans
 from outbox_core.settings import Settings, load_settings, secrets_of
 from outbox_core.sources.cloudevents import read_bodies, read_body
 from outbox_core.sources.github import read_delivery
+from outbox_core.sources.reach import why_it_never_fires
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -118,6 +122,7 @@ class Outbox(Pausing):
         offers: Hints,
         stopping: Callable[[], bool],
         outlets: ProcessOutlets | None = None,
+        scope: RunScope = no_scope,
     ) -> None:
         """Wire it; nothing is sent yet. `from_settings` is the usual way."""
         self._settings = settings
@@ -125,7 +130,10 @@ class Outbox(Pausing):
         self._outlets = outlets or ProcessOutlets(settings.limits.audit_bound)
         self._hints = hints
         self._offers = offers
+        require_callbacks(stopping=stopping, scope=scope)
         self._stopping = stopping
+        self._scope = scope
+        self._schema_ready = False
         self._inherited: list[Opened] = []
         self._opened: Opened | None = None
         self._lock = threading.Lock()
@@ -141,18 +149,20 @@ class Outbox(Pausing):
         stopping: Callable[[], bool] | None = None,
         notice: Callable[[LifecycleEvent], object] | None = None,
         sink: Callable[[PollReport], object] | None = None,
+        scope: RunScope = no_scope,
     ) -> Self:
         """Return an outbox over these settings, else over the environment's (ConfigurationError if they are wrong).
 
         `hints` tell a worker at once of what was written or left over; without them ticks find it. `offers` carry what
         a tick found; they are `hints` unless given. `stopping` says that this process shuts down. `notice` is told of
         each deletion and restore that this process commits, at most once, and `sink` of what each poll of a consumer
-        came to: both are best effort, and waited for no longer than AUDIT_BOUND (L16).
+        came to: both are best effort, and waited for no longer than AUDIT_BOUND (L16). `scope(name, run_id)` returns a
+        context manager that wraps each call of a bot, projector or observer.
         """
         sent, given = hints or NoHints(), settings or load_settings()
         outlets = ProcessOutlets(given.limits.audit_bound, notice=notice, sink=sink)
         halt = stopping or (lambda: False)
-        return cls(given, hints=sent, offers=offers or sent, stopping=halt, outlets=outlets)
+        return cls(given, hints=sent, offers=offers or sent, stopping=halt, outlets=outlets, scope=scope)
 
     @staticmethod
     def local(
@@ -185,9 +195,9 @@ class Outbox(Pausing):
         """What use cases are given in this process."""
         return self._process.runtime
 
-    def tenant(self, tenant: str) -> TenantStore:
+    def tenant(self, tenant: Id) -> TenantStore:
         """Return one tenant's handle; InvalidInputError where that is no id."""
-        return self._process.store.tenant(tenant)
+        return self._process.store.tenant(as_id(tenant))
 
     def close(self) -> None:
         """Close this process's connection; the next call makes another."""
@@ -219,7 +229,7 @@ class Outbox(Pausing):
 
     # What an application does.
 
-    def append(self, tenant: str, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as new_event
+    def append(self, tenant: Id, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as new_event
         """Append one event, described by the keywords of `application.new_event`.
 
         The same event_id again is the same event, under its first number (E46); without one, each call is another
@@ -229,7 +239,7 @@ class Outbox(Pausing):
         return self.append_many(tenant, [new_event(self.runtime.entropy, **event)], session=session)[0]
 
     def append_many(
-        self, tenant: str, events: Iterable[NewEvent | Mapping[str, Any]], *, session: object = None
+        self, tenant: Id, events: Iterable[NewEvent | Mapping[str, Any]], *, session: object = None
     ) -> Sequence[Appended]:
         """Append several events, each the keywords of `append` as a mapping, in this order, in one block of numbers.
 
@@ -256,14 +266,14 @@ class Outbox(Pausing):
             raise InvalidInputError("events: an event needs a type")
         return new_event(self.runtime.entropy, **given)
 
-    def hint(self, tenant: str) -> None:
+    def hint(self, tenant: Id) -> None:
         """Tell a worker to look now: after the commit of a session of your own, of which nobody else tells.
 
         It may be lost, and then a tick finds what there is.
         """
         self.runtime.hints.turn(self.tenant(tenant).tenant_id)
 
-    def run_in_transaction(self, tenant: str, body: Callable[[OutboxTransaction], _T]) -> _T:
+    def run_in_transaction(self, tenant: Id, body: Callable[[OutboxTransaction], _T]) -> _T:
         """Run `body` in one transaction: what it writes and what it appends commits together, or not at all (E02).
 
         The body writes through `transaction.database`, passing `session=transaction.session`, and appends with
@@ -273,8 +283,8 @@ class Outbox(Pausing):
 
     def subscribe(  # noqa: PLR0913 - the fields of a rule
         self,
-        tenant: str,
-        sub_id: str,
+        tenant: Id,
+        sub_id: Id,
         bot_id: str,
         *,
         repo: str = "",
@@ -297,29 +307,45 @@ class Outbox(Pausing):
         terms: dict[str, Any] = {name: _listed(values) for name, values in match.items()}
         try:
             rule = Subscription(
-                tenant_id=tenant,
-                sub_id=sub_id,
+                tenant_id=as_id(tenant),
+                sub_id=as_id(sub_id),
                 bot_id=bot_id,
                 match=Match(**terms),
                 repo=repo,
                 mode=mode,
                 consume_labels=_listed(consume_labels),
-                vars={} if vars is None else vars,
+                vars={} if vars is None else to_json(vars, "vars"),
                 args_var=args_var,
                 origin="app",
                 created_by=created_by,
             )
         except TypeError:
             raise InvalidInputError(f"match: no such term among {', '.join(terms)}; see Outbox.subscribe") from None
-        if (known := registry.get(bot_id)) is not None:
-            require_arguments(known, rule.vars, rule.args_var)
+        self._check_subscription(rule)
         return add_subscription(self.tenant(tenant), rule).rule
 
-    def boards(self, tenant: str) -> Boards:
+    def update_subscription(self, tenant: Id, sub_id: Id, **changes: Any) -> Subscription:  # noqa: ANN401 - as subscribe
+        """Change a subscription in place, keeping its queued effects, and return it.
+
+        Takes `bot_id`, `vars`, `args_var`, `repo`, `mode`, `consume_labels` and the match terms of `subscribe`. Each
+        replaces that whole field. Queued effects run with the new bot and arguments; those that no longer match are
+        dropped. Raises SubscriptionNotFoundError or InvalidInputError, with nothing written.
+        """
+        fields = {name: to_json(value, name) if name == "vars" else _listed(value) for name, value in changes.items()}
+        sub_id = require_id(as_id(sub_id), "subscription id")
+        return update_subscription(self.store, self.runtime, as_id(tenant), sub_id, fields, self._check_subscription)
+
+    def _check_subscription(self, rule: Subscription) -> None:
+        if (known := registry.get(rule.bot_id)) is not None:
+            require_arguments(known, rule.vars, rule.args_var)
+        for reason in why_it_never_fires(rule):
+            _logger.warning("tenant %s: subscription %s will not match: %s", rule.tenant_id, rule.sub_id, reason)
+
+    def boards(self, tenant: Id) -> Boards:
         """Return what changes a tenant's boards and cards; InvalidInputError where that is no id."""
         return Boards(self.tenant(tenant), self.runtime)
 
-    def consumers(self, tenant: str) -> Consumers:
+    def consumers(self, tenant: Id) -> Consumers:
         """Return what registers, shows and changes a tenant's consumers; InvalidInputError where that is no id."""
         return Consumers(self.tenant(tenant))
 
@@ -332,7 +358,7 @@ class Outbox(Pausing):
 
     def dead_letters(  # noqa: PLR0913 - the terms of a filter
         self,
-        tenant: str | None = None,
+        tenant: Id | None = None,
         *,
         kind: str | Iterable[str] = (),
         bot: str | None = None,
@@ -351,13 +377,13 @@ class Outbox(Pausing):
         asked = dead_filter(
             kind=kind,
             bot=bot,
-            subscription=subscription,
+            subscription=as_id(subscription),
             consumer=consumer,
             error_class=error_class,
             since=since,
             until=until,
         )
-        return DeadLetters(self.store, self.runtime, tenant, asked)
+        return DeadLetters(self.store, self.runtime, as_id(tenant), asked)
 
     def dead_letter(self, letter_id: str) -> WholeLetter:
         """Return one letter with all that is stored of it, one that was settled too; or LetterNotFoundError."""
@@ -389,10 +415,10 @@ class Outbox(Pausing):
 
     def explain(  # noqa: PLR0913 - what may be asked about
         self,
-        tenant: str,
+        tenant: Id,
         *,
-        event: str | int | None = None,
-        card: str | None = None,
+        event: Id | None = None,
+        card: Id | None = None,
         subscription: str | None = None,
         effect: str | None = None,
         before: int | None = None,
@@ -408,9 +434,9 @@ class Outbox(Pausing):
             self.tenant(tenant),
             self.runtime.limits,
             self.store.pauses.all(),
-            event=event,
-            card=card,
-            subscription=subscription,
+            event=event if isinstance(event, int) else as_id(event),
+            card=as_id(card),
+            subscription=as_id(subscription),
             effect=effect,
             before=before,
             limit=limit,
@@ -418,17 +444,18 @@ class Outbox(Pausing):
         )
 
     def audit(
-        self, tenant: str, *, first_seq: int = 1, last_seq: int | None = None, tell: Tell | None = None
+        self, tenant: Id, *, first_seq: int = 1, last_seq: int | None = None, tell: Tell | None = None
     ) -> AuditReport:
         """Prove that each number up to the cursor, or to `last_seq`, has its rows or a recorded reason for none (O03).
 
         It may take minutes for a million events, and writes nothing. See `application.audit_tenant`.
         """
+        require_callbacks(tell=tell)
         return audit_tenant(self.tenant(tenant), self.runtime, first_seq=first_seq, last_seq=last_seq, tell=tell)
 
     def repair(
         self,
-        tenant: str,
+        tenant: Id,
         *,
         by: str,
         why: str,
@@ -441,6 +468,7 @@ class Outbox(Pausing):
         See `application.repair_tenant`.
         """
         store, said = self.tenant(tenant), require_said(by, why, self.runtime.entropy.token())
+        require_callbacks(tell=tell)
         return repair_tenant(store, self.runtime, said, first_seq=first_seq, last_seq=last_seq, tell=tell)
 
     def listen(self, listener: Callable[[LifecycleEvent], object]) -> Callable[[], None]:
@@ -451,7 +479,7 @@ class Outbox(Pausing):
         """
         return self._outlets.listen(listener)
 
-    def ingest_github(self, tenant: str, headers: Mapping[str, str], raw: bytes) -> Ingested | Ignored:
+    def ingest_github(self, tenant: Id, headers: Mapping[str, str], raw: bytes) -> Ingested | Ignored:
         """Take in one webhook delivery of GitHub: its headers, and its body byte for byte.
 
         Its signature is verified where OUTBOX_GITHUB_SECRET is set. A redelivery is the same event. Raises
@@ -461,7 +489,7 @@ class Outbox(Pausing):
         delivery = read_delivery(headers, raw, secret=secret.get_secret_value() if secret else None)
         return delivery if isinstance(delivery, Ignored) else ingest_delivery(store, self.runtime, delivery)
 
-    def ingest_cloudevent(self, tenant: str, headers: Mapping[str, str], body: bytes) -> Appended:
+    def ingest_cloudevent(self, tenant: Id, headers: Mapping[str, str], body: bytes) -> Appended:
         """Take in an HTTP request that carries one CloudEvent 1.0, in structured or binary content mode.
 
         The same source and id again is the same event. Who may post is the caller's to decide: CloudEvents are not
@@ -470,7 +498,7 @@ class Outbox(Pausing):
         store = self.tenant(tenant)
         return append_events(store, self.runtime, [read_body(headers, body, self._settings.limits)])[0]
 
-    def ingest_cloudevents(self, tenant: str, headers: Mapping[str, str], body: bytes) -> Sequence[Appended]:
+    def ingest_cloudevents(self, tenant: Id, headers: Mapping[str, str], body: bytes) -> Sequence[Appended]:
         """Take in an HTTP request in any of CloudEvents' JSON modes, a batch included; one wrong event refuses all."""
         store = self.tenant(tenant)
         return append_events(store, self.runtime, read_bodies(headers, body, self._settings.limits))
@@ -480,23 +508,30 @@ class Outbox(Pausing):
 
         Raises ConfigurationError where the database is not fit for this.
         """
-        return self.store.maintenance.ensure_schema()
+        applied = self.store.maintenance.ensure_schema()
+        self._schema_ready = True
+        return applied
+
+    def require_schema(self) -> None:
+        """Call `ensure_schema` unless it has already succeeded. Nothing may be processed without its indexes."""
+        if not self._schema_ready:
+            self.ensure_schema()
 
     # What a message starts. Its arguments may be anything: a lie is refused with one log line.
 
     def drain_tick(self) -> None:
         """Offer a drain of every tenant that has undrained events."""
-        with _told("the drain tick"):
+        with self._working("the drain tick"):
             offer_drains(self.store, self._offering)
 
     def sweep_tick(self) -> None:
         """Offer slices to every tenant that has due rows."""
-        with _told("the sweep tick"):
+        with self._working("the sweep tick"):
             offer_slices(self.store, self._offering)
 
     def repair_undrained(self) -> None:
         """Set undrained flags right that are wrong (E16)."""
-        with _told("the repair of undrained flags"):
+        with self._working("the repair of undrained flags"):
             repair_undrained(self.store, self._offering)
 
     def drain_tenant(self, tenant: object, token: object = None) -> DrainReport | None:
@@ -513,19 +548,19 @@ class Outbox(Pausing):
 
     def consumers_tick(self) -> None:
         """Offer a poll to every consumer that is due and has something to do."""
-        with _told("the consumers' tick"):
+        with self._working("the consumers' tick"):
             offer_polls(self.store, self._offering)
 
     def prune(self) -> None:
         """Remove what every consumer has acknowledged and is old enough (L13)."""
-        with _told("the pruning of lifecycle streams"):
+        with self._working("the pruning of lifecycle streams"):
             prune_lifecycle(self.store, self._offering)
 
     def wake_consumers(self, tenant: object) -> None:
         """Offer a poll to the tenant's consumers that wait in idleness."""
         message = self._checked("wake_consumers", tenant, None)
         if message is not None:
-            with _told(f"waking the consumers of tenant {message[0].tenant_id}"):
+            with self._working(f"waking the consumers of tenant {message[0].tenant_id}"):
                 wake_consumers(message[0], self._offering)
 
     def poll_consumer(self, tenant: object, consumer: object) -> PollReport | None:
@@ -540,7 +575,7 @@ class Outbox(Pausing):
         store = message[0]
         what = f"a poll of consumer {known.consumer_id} of tenant {store.tenant_id}"
         names = {"tenant": store.tenant_id, "consumer": known.consumer_id, "worker": self.runtime.worker}
-        with bound(**names), _told(what):
+        with bound(**names), self._working(what):
             report = observe_lifecycle(store, self.runtime, known)
         if report.more:
             self._offers.poll(store.tenant_id, known.consumer_id)
@@ -558,8 +593,21 @@ class Outbox(Pausing):
         if message is None:
             return None
         store, slot = message
-        with bound(tenant=store.tenant_id, worker=self.runtime.worker), _told(f"{said} of tenant {store.tenant_id}"):
+        with (
+            bound(tenant=store.tenant_id, worker=self.runtime.worker),
+            self._working(f"{said} of tenant {store.tenant_id}"),
+        ):
             return work(store, self.runtime, slot)
+
+    @contextmanager
+    def _working(self, what: str) -> Iterator[None]:
+        """Require the schema, and log an error in one line before it reaches Celery. A later tick retries."""
+        try:
+            self.require_schema()
+            yield
+        except OutboxError as error:
+            _logger.warning("%s ended early, a later tick goes on: %s", what, error)
+            raise
 
     def _checked(self, task: str, tenant: object, token: object) -> tuple[TenantStore, str | None] | None:
         try:
@@ -601,6 +649,7 @@ class Outbox(Pausing):
             worker=f"{socket.gethostname()}:{os.getpid()}:{entropy.token()[:8]}",
             writer=writer_id(),
             stopping=self._stopping,
+            scope=self._scope,
         )
         return Opened(store, runtime, meters, database.client.close)
 
@@ -639,13 +688,3 @@ def _start_over_in_children(outbox: Outbox) -> None:
             alive._start_over()  # noqa: SLF001 - this module's own class
 
     os.register_at_fork(after_in_child=start_over)
-
-
-@contextmanager
-def _told(what: str) -> Iterator[None]:
-    """Log what did not succeed, in one line; the error goes on to whoever watches tasks. A later tick tries again."""
-    try:
-        yield
-    except OutboxError as error:
-        _logger.warning("%s ended early, a later tick goes on: %s", what, error)
-        raise

@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from outbox_core.domain.bot import Bot
+from outbox_core.domain.callbacks import require_synchronous
 from outbox_core.domain.consumer import Start, require_consumer_id
 from outbox_core.domain.errors import ConfigurationError, InvalidInputError
 from outbox_core.domain.limits import duration_text
@@ -250,8 +251,9 @@ def _require_callable(added: Bot | Projector | Observer) -> None:
         name, given = f"observer {added.consumer_id!r}", "the observation"
     if not callable(function):
         raise ConfigurationError(f"{name} is no function")
-    if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):
-        raise ConfigurationError(f"{name}: {_place(added)} must be neither async nor a generator")
+    require_synchronous(function, f"{name}: {_place(added)}", ConfigurationError)
+    if isinstance(added, Observer) and added.reconcile is not None:
+        require_synchronous(added.reconcile, f"{name}: reconcile", ConfigurationError)
     parameters = inspect.signature(function).parameters.values()
     if not any(one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD, one.VAR_POSITIONAL} for one in parameters):
         raise ConfigurationError(f"{name}: {_place(added)} must take {given} as its first argument")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.application.list_dead_letters import list_dead_letters
 from outbox_core.application.settle_dead_letters import Pace, settle_dead_letters
 from outbox_core.application.show_dead_letter import WholeLetter, show_dead_letter
+from outbox_core.domain.callbacks import require_callbacks
 from outbox_core.domain.dead_letter import (
     DeadFilter,
     LetterKind,
@@ -143,6 +144,7 @@ class DeadLetters:
         progress: Callable[[SettleReport], object] | None,
         stopping: Callable[[], bool] | None,
     ) -> SettleReport:
+        require_callbacks(progress=progress)
         said, paced = require_said(by, why, self._runtime.entropy.token()), require_rate(rate)
         forbid_in_observer(f"{settling.value} dead letters")
         asked, runtime = self._bounded(), _stopped_by(stopping, self._runtime)
@@ -192,6 +194,7 @@ class DeadLetters:
 
 def _stopped_by(stopping: Callable[[], bool] | None, runtime: Runtime) -> Runtime:
     """Return surroundings that are to stop where `stopping` says so, too."""
+    require_callbacks(stopping=stopping)
     return runtime if stopping is None else replace(runtime, stopping=lambda: stopping() or runtime.stopping())
 
 

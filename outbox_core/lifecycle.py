@@ -11,6 +11,7 @@ from outbox_core.application.observe_lifecycle import observe_lifecycle
 from outbox_core.bots import observers
 from outbox_core.domain.consumer import Poll, PollReport
 from outbox_core.domain.errors import ConfigurationError, OutboxError
+from outbox_core.domain.identity import Id, as_id
 from outbox_core.domain.observer import Observer
 
 if TYPE_CHECKING:
@@ -30,10 +31,10 @@ class LifecycleConsumer:
     thread of your own, `start` and `stop`, or the object as a context manager; or call `poll_once`.
     """
 
-    def __init__(self, outbox: Outbox, tenant: str, observer: Observer | str) -> None:
+    def __init__(self, outbox: Outbox, tenant: Id, observer: Observer | str) -> None:
         """Describe it; nothing is sent yet. Raises ConfigurationError for an observer that is not registered."""
         self._outbox = outbox
-        self._tenant = tenant
+        self._tenant = as_id(tenant)
         self._observer = observer if isinstance(observer, Observer) else _registered(observer)
         self._changed = threading.Condition()
         self._stopping = False
@@ -63,6 +64,7 @@ class LifecycleConsumer:
 
     def poll_once(self) -> PollReport:
         """Poll once, for about a second, in this thread. Raises TransientError: nothing is lost then."""
+        self._outbox.require_schema()
         if not self._registered:
             self.register()
         store, runtime = self._outbox.tenant(self._tenant), self._outbox.runtime

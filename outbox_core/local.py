@@ -16,6 +16,7 @@ from outbox_core.adapters.system import SystemEntropy
 from outbox_core.bootstrap import Opened, Outbox
 from outbox_core.bots import BotRegistry, ProjectorRegistry, observers, projectors, registry
 from outbox_core.domain.bot import Bot
+from outbox_core.domain.callbacks import require_synchronous
 from outbox_core.domain.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.projector import Projector
@@ -308,4 +309,5 @@ def _bot(bot_id: str, one: Callable[..., Any] | Bot) -> Bot:
 def _callable(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     if not callable(function):
         raise ConfigurationError(f"{name!r}: {function!r} is no function")
+    require_synchronous(function, repr(name), ConfigurationError)
     return function

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.application.pause_work import pause_work
 from outbox_core.application.resume_work import resume_work
+from outbox_core.domain.callbacks import require_callbacks
 from outbox_core.domain.dead_letter import require_said
 from outbox_core.domain.observer import forbid_in_observer
 from outbox_core.domain.pause import Paused, Scope, scope_of_bot
@@ -84,5 +85,6 @@ class Pausing:
     def resume(self, scope: Scope, *, by: str, why: str, tell: Callable[[int], object] | None = None) -> Resumed:
         """Resume what a scope names; see `application.resume_work`."""
         forbid_in_observer("resume")
+        require_callbacks(tell=tell)
         said = require_said(by, why, self.runtime.entropy.token())
         return resume_work(self.store, self.runtime, scope, said, tell=tell)

@@ -29,8 +29,21 @@ if TYPE_CHECKING:
 
 PREFIX = "OUTBOX_"
 
-_DURATION = re.compile(r"(\d{1,9}(?:\.\d{1,9})?)\s*(ms|s|m|h|d)?", re.ASCII)
-_UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
+_UNIT_SECONDS = {
+    name: seconds
+    for names, seconds in {
+        "ms": 0.001,
+        "s sec secs second seconds": 1,
+        "m min mins minute minutes": 60,
+        "h hr hrs hour hours": 3_600,
+        "d day days": 86_400,
+        "w week weeks": 604_800,
+    }.items()
+    for name in names.split()
+}
+_NUMBER = re.compile(r"\d{1,9}(?:\.\d{1,9})?", re.ASCII)
+_DURATION_PART = re.compile(rf"({_NUMBER.pattern})\s*({'|'.join(_UNIT_SECONDS)})(?![a-z])\s*", re.ASCII)
+_DURATION = re.compile(rf"(?:{_DURATION_PART.pattern}){{1,6}}", re.ASCII)
 _LONGEST = timedelta(days=3_650)
 _COUNT = re.compile(r"\d{1,12}", re.ASCII)
 _MODULE = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
@@ -54,13 +67,14 @@ _SERVICE_LINK = re.compile(r"OUTBOX_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|POR
 
 
 def parse_duration(text: str) -> timedelta:
-    """Read "500ms", "30s", "10m", "2h", "1d", or a plain number of seconds; raise ValueError otherwise."""
-    found = _DURATION.fullmatch(text.strip())
-    if found is None:
+    """Parse "500ms", "5min", "1h30m", "2 days", "1w" or a number of seconds. Raises ValueError otherwise."""
+    spelled = text.strip() + ("s" if _NUMBER.fullmatch(text.strip()) else "")
+    if _DURATION.fullmatch(spelled) is None:
         raise ValueError(f"{_shown(text)} is not a duration; use for example 500ms, 30s, 10m, 2h or 1d")
-    duration = timedelta(seconds=float(found[1]) * _UNIT_SECONDS[found[2] or "s"])
-    if duration > _LONGEST:
+    seconds = sum(float(number) * _UNIT_SECONDS[unit] for number, unit in _DURATION_PART.findall(spelled))
+    if seconds > _LONGEST.total_seconds():
         raise ValueError(f"{_shown(text)} is longer than ten years; use for example 30s")
+    duration = timedelta(seconds=seconds)
     if timedelta(0) < duration < timedelta(milliseconds=1):
         raise ValueError(f"{_shown(text)} is shorter than a millisecond; use for example 500ms")
     return duration

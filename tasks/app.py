@@ -5,10 +5,11 @@
 
 from __future__ import annotations
 
-import mmap
-from typing import TYPE_CHECKING
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any
 
-from celery import Celery
+from billiard.context import get_spawning_popen
+from celery import Celery, Task
 from kombu.entity import Queue
 
 from beat_schedule import TICKS
@@ -16,7 +17,10 @@ from outbox_core.bootstrap import Outbox
 from outbox_core.ports.hints import NoHints
 from outbox_core.settings import load_settings
 from tasks import transport
+from tasks.broker import IsolatedSettings, broker_settings
 from tasks.hints import CeleryHints
+from tasks.host import Host
+from tasks.stopping import StopFlag
 
 if TYPE_CHECKING:
     from outbox_core.domain.limits import Limits
@@ -48,57 +52,53 @@ def ticks(limits: Limits) -> dict[str, dict[str, object]]:
     }
 
 
-class StopFlag:
-    """One byte that a pool's parent shares with its children: only the parent may hear a SIGTERM.
+class WorkerTask(Task):
+    """A task that a SIGTERM to its pool process does not interrupt."""
 
-    It must be made before the fork, which importing this module is. A child that is told by itself, as where a whole
-    process group is, notes that down for the task that it runs.
-    """
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:  # noqa: ANN401 - Celery's signature
+        """Run the task."""
+        with nullcontext() if self.request.called_directly or self.request.is_eager else stopping.deferring_sigterm():
+            return super().__call__(*args, **kwargs)
 
-    def __init__(self) -> None:
-        self._byte = mmap.mmap(-1, 1)
-        self._this_task = False
 
-    def set(self) -> None:
-        """Say that this worker shuts down."""
-        self._byte[0] = 1
+class WorkerApp(Celery):
+    """The outbox's app, which shares its processes and environment with the application's own."""
 
-    def set_for_this_task(self) -> None:
-        """Say that this process was told to stop, whatever the worker does."""
-        self._this_task = True
+    def send_task(self, name: str, *args: Any, **options: Any) -> Any:  # noqa: ANN401 - Celery's signature
+        """Publish a task, unless it would be dropped."""
+        host.check_sending(name)
+        return super().send_task(name, *args, **options)
 
-    def start_task(self) -> None:
-        """Forget what a task before was told: this worker goes on giving work to this process."""
-        self._this_task = False
+    def __reduce__(self) -> Any:  # noqa: ANN401 - pickle's protocol
+        if get_spawning_popen() is None:
+            return super().__reduce__()
+        return _in_spawned_child, (dict(self.conf.changes), stopping.export())
 
-    def is_set(self) -> bool:
-        """Say whether the work in hand is to be ended."""
-        return self._this_task or self._byte[0] == 1
+
+def _in_spawned_child(conf: dict[str, Any], stop_byte: object) -> Celery:
+    """Return this module's app, so that a spawned pool process has the same tasks and hooks as a forked one."""
+    app.conf.update(conf)
+    stopping.adopt(stop_byte)
+    return app
 
 
 transport.register()
 settings = load_settings()
 stopping = StopFlag()
 
-app = Celery(
+app = WorkerApp(
     "outbox",
+    task_cls=WorkerTask,
     include=["tasks.effects", "tasks.lifecycle", "tasks.maintenance"],
     # An application that imports this for `outbox` keeps its own current app; a worker sets its own anyway.
     set_as_current=False,
 )
+object.__setattr__(app.conf, "__class__", IsolatedSettings)  # Celery has no option for the class of its settings.
 app.conf.update(
-    broker_url=settings.broker_url.get_secret_value(),
+    **broker_settings(settings),
     broker_channel_error_retry=True,  # Else a broker that became read-only ends the worker.
     broker_connection_max_retries=None,
     broker_connection_retry_on_startup=True,
-    broker_transport_options={
-        "socket_timeout": 5,  # Else a publish to a hung broker blocks for ever, beat's too.
-        "socket_connect_timeout": 5,
-        "socket_keepalive": True,
-        "visibility_timeout": 120,
-        "unacked_restore_interval": 5,
-        "unacked_restore_throttle": 1,
-    },
     task_publish_retry_policy={"max_retries": 1, "interval_start": 0, "interval_step": 0.2, "interval_max": 0.2},
     accept_content=["json"],
     task_serializer="json",
@@ -122,9 +122,10 @@ app.conf.update(
     enable_utc=True,
 )
 
+host = Host(app)
 hints = CeleryHints(app, settings.limits.tick_expiry.total_seconds())
 outbox = Outbox.from_settings(
-    settings, hints=hints if settings.hints else NoHints(), offers=hints, stopping=stopping.is_set
+    settings, hints=hints if settings.hints else NoHints(), offers=hints, stopping=stopping.is_set, scope=host.scope
 )
 
 

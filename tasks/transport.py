@@ -11,6 +11,7 @@ A line in a queue that is not even an envelope would likewise end the process th
 from __future__ import annotations
 
 import logging
+import ssl
 from typing import Any
 
 import redis
@@ -52,8 +53,21 @@ class _Sturdy:
         return parameters
 
 
+class _TLSConnection(redis.SSLConnection):
+    def _connect(self) -> Any:  # noqa: ANN401 - redis-py's socket
+        try:
+            return super()._connect()  # type: ignore[no-untyped-call]  # redis-py's
+        except ssl.SSLCertVerificationError as error:
+            raise redis.exceptions.ConnectionError(
+                f"the broker's TLS certificate was rejected ({error.verify_message}); add ?ssl_ca_certs=/path/ca.pem "
+                "to the broker URL to trust a private CA, or ?ssl_cert_reqs=none to skip verification"
+            ) from error
+
+
 class Channel(_Sturdy, upstream.Channel):
     """kombu's channel, which reports a closed connection as lost."""
+
+    connection_class_ssl: Any = _TLSConnection
 
 
 class SentinelChannel(_Sturdy, upstream.SentinelChannel):

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
-import signal
 from typing import TYPE_CHECKING, Any
 
 import billiard.pool
@@ -12,16 +10,15 @@ from celery import signals
 
 from outbox_core.bots import load_bots, observers, registry
 from outbox_core.cli.group import tell
+from outbox_core.cli.opening import import_from_here
 from outbox_core.domain.errors import ConfigurationError, OutboxError
-from tasks import clock
-from tasks.app import app, hints, outbox, settings, slice_hard_limit_s, stopping
+from tasks import clock, deployments
+from tasks.app import app, hints, host, outbox, settings, slice_hard_limit_s, stopping
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from types import FrameType
 
 _logger = logging.getLogger(__name__)
-_imported_in = os.getpid()
 
 TOLD_WITHIN_TENTHS = 20
 """How long, in tenths of a second, a pool's child that ends waits for its parent to read what the last tasks returned.
@@ -44,7 +41,9 @@ def _prepare(**_given: object) -> None:
 
 
 def _load_bots() -> None:
+    import_from_here()
     load_bots(settings.bots)
+    host.attach()
     for task, known in (
         ("outbox.run_turn", registry),
         ("outbox.run_slice", registry),
@@ -100,6 +99,13 @@ def _prune_at_start(**_given: object) -> None:
     hints.prune()
 
 
+@signals.worker_ready.connect
+@signals.task_received.connect
+def _check_broker(sender: Any, **_given: object) -> None:  # noqa: ANN401 - Celery's consumer
+    if sender.app is app:
+        deployments.check_in_background()
+
+
 @signals.task_revoked.connect
 def _note_discarded(expired: bool = False, **_given: object) -> None:  # noqa: FBT001, FBT002 - the signal's
     if expired:
@@ -112,29 +118,12 @@ def _tell_children(**_given: object) -> None:
 
 
 @signals.worker_process_init.connect
-def _finish_when_told(**_given: object) -> None:
-    """Where a whole process group is told to stop, a pool's child too finishes its row and gives the rest back.
-
-    Between tasks a child ends at once, as it is. One that does not end is killed by its parent, with SIGKILL. A pool
-    without children has only the parent's own way of stopping.
-    """
-    if os.getpid() == _imported_in:
-        return
+def _prepare_pool_process(**_given: object) -> None:
+    if billiard.current_process().name == "MainProcess":
+        return  # The solo pool sends this signal too.
     billiard.pool.GUARANTEE_MESSAGE_CONSUMPTION_RETRY_LIMIT = TOLD_WITHIN_TENTHS
-    before: list[Any] = []
-
-    def told(_number: int, _frame: FrameType | None) -> None:
-        stopping.set_for_this_task()
-
-    # The pool sets its own handler after this signal, so ours comes with each task.
-    @signals.task_prerun.connect(weak=False)
-    def started(**_given: object) -> None:
-        stopping.start_task()
-        before.append(signal.signal(signal.SIGTERM, told))
-
-    @signals.task_postrun.connect(weak=False)
-    def ended(**_given: object) -> None:
-        signal.signal(signal.SIGTERM, before.pop())
+    stopping.in_pool_process = True
+    _or_exit(_load_bots)  # A spawned process inherits no imports.
 
 
 @signals.worker_process_shutdown.connect

@@ -5,7 +5,6 @@ from __future__ import annotations
 import gc
 import os
 import shutil
-import signal
 import uuid
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -42,11 +41,6 @@ settings.register_profile(
 )
 settings.load_profile("tests")
 
-# What a shell starts in the background ignores Ctrl-C, and so would every program that a test starts and interrupts.
-if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
 # The shell's own deployment must not reach the tests.
 for variable in list(os.environ):
     if variable.startswith(("OUTBOX_", "CELERY_", "OTEL_")) and not variable.startswith(
@@ -79,6 +73,14 @@ def pytest_collection_modifyitems(items):
 def pytest_collection_finish():
     """Keep the garbage collector from scanning thousands of collected tests again and again."""
     gc.freeze()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    """Escape lone surrogates in captured logs, which pytest-xdist cannot transmit."""
+    report = yield
+    report.sections = [(name, text.encode("utf-8", "backslashreplace").decode()) for name, text in report.sections]
+    return report
 
 
 def pytest_report_header():

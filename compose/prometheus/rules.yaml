@@ -126,6 +126,13 @@ groups:
           summary: A process's clock is off; messages expire early.
           runbook: docs/runbook.md#outboxclockoff
 
+      - alert: OutboxSharedBroker
+        expr: outbox_alarms{alarm="shared_broker"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Two deployments share one broker database.
+          runbook: docs/runbook.md#outboxsharedbroker
+
       - alert: OutboxPausedLong
         expr: outbox_oldest_pause_seconds > 86400
         for: 5m

@@ -301,3 +301,13 @@ tests:
       - {series: 'outbox_alarms{alarm="dead_event"}', values: '1x60'}
     alert_rule_test:
       - {eval_time: 1m, alertname: OutboxUnreadableRule, exp_alerts: []}
+  - interval: 1m
+    input_series:
+      - {series: 'outbox_alarms{alarm="shared_broker"}', values: '1x10 0x20'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OutboxSharedBroker
+        exp_alerts:
+          - exp_labels: {alarm: 'shared_broker', severity: 'warning'}
+            exp_annotations: {summary: 'Two deployments share one broker database.', runbook: docs/runbook.md#outboxsharedbroker}
+      - {eval_time: 20m, alertname: OutboxSharedBroker, exp_alerts: []}

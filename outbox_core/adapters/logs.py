@@ -28,7 +28,8 @@ class ConcealingFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the line."""
-        return concealed(self._formatter.format(record))
+        # A lone surrogate in an exception's message would make a log file's handler drop the whole record.
+        return concealed(self._formatter.format(record)).encode("utf-8", "backslashreplace").decode()
 
 
 def formatter_of(log_format: str, plain: logging.Formatter | None = None) -> logging.Formatter:

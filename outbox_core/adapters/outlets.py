@@ -6,6 +6,8 @@ import logging
 import threading
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.domain.callbacks import require_callbacks, require_finished, require_synchronous
+from outbox_core.domain.failures import reraise_shutdown
 from outbox_core.domain.observer import forbid_in_observer
 
 if TYPE_CHECKING:
@@ -29,12 +31,14 @@ class ProcessOutlets:
         sink: Callable[[PollReport], object] | None = None,
     ) -> None:
         """`bound` is the longest that a notice or a sink is waited for."""
+        require_callbacks(notice=notice, sink=sink)
         self._listeners: list[Callable[[LifecycleEvent], object]] = []
         self._notice = BoundedCall("the notice of a deletion", notice, bound) if notice else None
         self._sink = BoundedCall("the sink of polls", sink, bound) if sink else None
 
     def listen(self, listener: Callable[[LifecycleEvent], object]) -> Callable[[], None]:
         """Have a function called after each commit of this process; return what ends that."""
+        require_synchronous(listener, "listener")
         self._listeners = [*self._listeners, listener]
 
         def leave() -> None:
@@ -46,8 +50,9 @@ class ProcessOutlets:
         """See the port."""
         for listener in self._listeners:
             try:
-                listener(event)
-            except Exception:  # noqa: BLE001 - the named edge: a listener is foreign code
+                require_finished(listener(event), "the listener")
+            except BaseException as error:  # noqa: BLE001 - the named edge: a listener is foreign code
+                reraise_shutdown(error)
                 # The change is committed: what a listener makes of it is its own matter.
                 _log.exception("tenant %s: a listener failed at event %s", event.tenant_id, event.event_id)
         if self._notice is not None:
@@ -92,8 +97,8 @@ class BoundedCall:
 
     def _run(self, argument: object) -> None:
         try:
-            self._function(argument)
-        except Exception as error:  # noqa: BLE001 - the named edge: a notice or a sink is foreign code
+            require_finished(self._function(argument), self._what)
+        except BaseException as error:  # noqa: BLE001 - the named edge: a notice or a sink is foreign code
             _log.warning("%s failed: %s", self._what, type(error).__name__)
         finally:
             self._busy.release()

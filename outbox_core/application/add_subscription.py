@@ -47,7 +47,10 @@ def add_subscription(store: TenantStore, rule: Subscription) -> Added:
     if isinstance(known, str):
         raise InvalidInputError(f"{named}, which cannot be read ({known}); remove it first")
     if differ := differences(known, rule):
-        raise InvalidInputError(f"{named}, with other content: {'; '.join(differ)}; remove it first")
+        raise InvalidInputError(
+            f"{named}, with other content: {'; '.join(differ)}; "
+            "change it with update_subscription() or `outbox subscriptions update`"
+        )
     return Added(known, fresh=False)
 
 

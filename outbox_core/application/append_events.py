@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -47,7 +48,7 @@ def append_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEven
 
 
 def _append(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent]) -> Sequence[Appended]:
-    wanted = {event.event_id: event for event in events}
+    wanted = first_by_id(events)
     settled: dict[str, Appended] = {}
     owed = False
     give_up = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
@@ -58,7 +59,35 @@ def _append(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent]) ->
     if owed:
         # Only where this append turned the tenant from drained to undrained: else a drain is owed already.
         runtime.hints.turn(store.tenant_id)
+    warn_if_reused(store, events, settled)
     return [settled[event.event_id] for event in events]
+
+
+def warn_if_reused(store: TenantStore, events: Sequence[NewEvent], appended: Mapping[str, Appended]) -> None:
+    """Log each event that was discarded as a duplicate although its content differs. Never raises a store error."""
+    duplicates = [event_id for event_id, result in appended.items() if result.duplicate]
+    if not duplicates and len(appended) == len(events):
+        return
+    kept: dict[str, object] = {}
+    with suppress(OutboxError):
+        kept.update(store.log.get(duplicates) if duplicates else {})
+    for event in events:
+        first = kept.setdefault(event.event_id, event)
+        if isinstance(first, Event | NewEvent) and (first.attributes, first.data) != (event.attributes, event.data):
+            _log.warning(
+                "tenant %s: event_id %r was reused with different content, which was not stored; "
+                "give each event its own id",
+                store.tenant_id,
+                event.event_id,
+            )
+
+
+def first_by_id(events: Iterable[NewEvent]) -> dict[str, NewEvent]:
+    """Return the first event with each id, in order."""
+    first: dict[str, NewEvent] = {}
+    for event in events:
+        first.setdefault(event.event_id, event)
+    return first
 
 
 def traced(events: Sequence[NewEvent], carrier: Mapping[str, str]) -> Sequence[NewEvent]:

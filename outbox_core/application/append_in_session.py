@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.application.append_events import Appended, check_event, fill_own_numbers, number_events, traced
+from outbox_core.application.append_events import (
+    Appended,
+    check_event,
+    fill_own_numbers,
+    first_by_id,
+    number_events,
+    traced,
+    warn_if_reused,
+)
 from outbox_core.domain.errors import OutboxError
 
 if TYPE_CHECKING:
@@ -33,7 +41,7 @@ def append_in_session(
 
 
 def _append(store: TenantStore, events: Sequence[NewEvent], session: object) -> Sequence[Appended]:
-    wanted = {event.event_id: event for event in events}
+    wanted = first_by_id(events)
     with store.transactions.adopt(session) as transaction:
         # The first read pins the transaction's snapshot. A number taken before that could be lower than the number of
         # a transaction whose writes this one goes on to see.
@@ -49,4 +57,5 @@ def _append(store: TenantStore, events: Sequence[NewEvent], session: object) -> 
                 fill_own_numbers(store, [event.seq for event in numbered])
                 raise
             appended |= {event.event_id: Appended(event.event_id, event.seq) for event in numbered}
+    warn_if_reused(store, events, appended)
     return [appended[event.event_id] for event in events]

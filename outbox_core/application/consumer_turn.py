@@ -11,16 +11,17 @@ from typing import TYPE_CHECKING
 from outbox_core.application.append_events import fill_own_numbers
 from outbox_core.application.reconcile_consumer import reconcile_consumer, why_reconcile
 from outbox_core.application.run_in_transaction import OutboxTransaction
+from outbox_core.domain.callbacks import require_finished
 from outbox_core.domain.consumer import Poll, PollReport, goes_on_after
 from outbox_core.domain.delivery import MAX_ATTEMPTS, failure_class, retry_delay
 from outbox_core.domain.errors import (
-    BotOverstayedError,
     EventConflictError,
     LeaseLostError,
     TransientError,
     UnclearCommitError,
     UnreadableEventError,
 )
+from outbox_core.domain.failures import log_failure, reraise_shutdown, stored_traceback
 from outbox_core.domain.lifecycle_event import LifecycleEvent, UnreadableEvent, superseded
 from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
 from outbox_core.domain.observer import Observation, observing
@@ -184,7 +185,8 @@ class ConsumerTurn:
             else:
                 try:
                     self.call(event)
-                except (Exception, BotOverstayedError) as error:  # noqa: BLE001 - the named edge: an observer's call
+                except BaseException as error:  # noqa: BLE001 - the named edge: an observer's call
+                    reraise_shutdown(error)
                     failed = (event, error)
                     break
                 seen += 1
@@ -218,7 +220,8 @@ class ConsumerTurn:
             _log.warning("%s: its transaction was undone, and is tried again: %s", self.named, error)
             self.ended(Poll.RETRYING, wait=CONTENDED * self.runtime.entropy.jitter())
             return False
-        except (Exception, BotOverstayedError) as error:  # noqa: BLE001 - the named edge: an observer's call
+        except BaseException as error:  # noqa: BLE001 - the named edge: an observer's call
+            reraise_shutdown(error)
             if event is events[0]:
                 return self._failed(event, error)
             # Undone with it is what came before: that is done again, up to there, and then this one alone.
@@ -257,8 +260,13 @@ class ConsumerTurn:
             replayed=replayed,
             transaction=transaction,
         )
-        with observing(self.observer.consumer_id), self._heart.call(limit), self.runtime.interrupt.limit(limit):
-            self.observer.function(observation)
+        with (
+            self.runtime.scope(self.observer.consumer_id, event.event_id),
+            observing(self.observer.consumer_id),
+            self._heart.call(limit),
+            self.runtime.interrupt.limit(limit),
+        ):
+            require_finished(self.observer.function(observation), "the observer")
 
     def _unreadable(self, entry: UnreadableEvent) -> bool:
         if not entry.unknown:
@@ -277,7 +285,9 @@ class ConsumerTurn:
         self.report = replace(self.report, failed=self.report.failed + 1)
         if attempts < MAX_ATTEMPTS:
             delay = retry_delay(attempts)
-            _log.warning(
+            log_failure(
+                _log,
+                error,
                 "%s: event %s failed, try %d, again in %d s: %s",
                 self.named,
                 entry.event_id,
@@ -290,11 +300,20 @@ class ConsumerTurn:
             )
             self.ended(Poll.RETRYING if noted else Poll.LOST, wait=delay if noted else None)
             return False
-        if not self.store.consumers.park(self.lease, entry, read=self._cursor, attempts=attempts, failure_class=kind):
+        if not self.store.consumers.park(
+            self.lease,
+            entry,
+            read=self._cursor,
+            attempts=attempts,
+            failure_class=kind,
+            traceback=stored_traceback(error, messages=False),
+        ):
             self.ended(Poll.LOST)
             return False
         self.runtime.meters.alarm(Alarm.CONSUMER_PARKED, self.named, kind)
-        _log.error("%s: event %s is a dead letter after %d tries: %s", self.named, entry.event_id, attempts, kind)
+        log_failure(
+            _log, error, "%s: event %s is a dead letter after %d tries: %s", self.named, entry.event_id, attempts, kind
+        )
         self._cursor, self._failing = entry.sequence, None
         self.report = replace(self.report, parked=self.report.parked + 1)
         return True

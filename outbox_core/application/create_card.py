@@ -9,6 +9,7 @@ from outbox_core.application.change_card import CardChanged, Telling, change_car
 from outbox_core.application.enter_column import enter_column
 from outbox_core.domain.board import Card, with_labels
 from outbox_core.domain.errors import InvalidInputError
+from outbox_core.domain.identity import fitting_id
 
 if TYPE_CHECKING:
     from outbox_core.domain.board_input import CardDraft, Cause
@@ -24,7 +25,7 @@ def create_card(store: TenantStore, runtime: Runtime, draft: CardDraft, cause: C
     the card exists, deleted or not, and BoardNotFoundError where there is no such board or column.
     """
     named = replace(cause, event_id=cause.event_id or runtime.entropy.token())
-    card_id = draft.card_id or named.event_id
+    card_id = draft.card_id or fitting_id(named.event_id)
 
     def decide(card: Card | None, transaction: Transaction) -> tuple[Card, tuple[Telling, ...]]:
         if card is not None:

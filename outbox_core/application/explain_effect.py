@@ -10,7 +10,7 @@ from outbox_core.application.known_then import KnownThen
 from outbox_core.domain.dead_letter import AUDIT_DISCARDED, AUDIT_REMATCHED, AUDIT_REPLAYED, REPAIRED
 from outbox_core.domain.errors import CardNotFoundError, EffectNotFoundError
 from outbox_core.domain.explanation import Asked, EffectExplanation, names_alone
-from outbox_core.domain.identity import is_id, split_key
+from outbox_core.domain.identity import is_event_id, split_key
 from outbox_core.domain.row_story import moment, ran, story_of
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ def _event(known: KnownThen, effect_id: str, row: Mapping[str, Any] | None, *, d
     # The last part of a dead event's key, the second of any other.
     parts = split_key(effect_id)
     event_id = parts[-1] if len(parts) > _LAUNCH_PARTS else parts[1] if len(parts) > 1 else ""
-    seq = known.store.log.find([event_id]).get(event_id) if is_id(event_id) else (row or {}).get("seq")
+    seq = known.store.log.find([event_id]).get(event_id) if is_event_id(event_id) else (row or {}).get("seq")
     if not isinstance(seq, int) or not 1 <= seq <= known.head:
         return None
     return explain_number(known, seq, data=data)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.application.decide_batch import POISON, UNDECODABLE, VOID
 from outbox_core.application.judge_event import CARD_GONE
-from outbox_core.domain.audit_report import Fault, Finding
+from outbox_core.domain.audit_report import UNPROVEN, Fault, Finding
 from outbox_core.domain.effect import DEAD_EVENT, NewEffect, bounded
 from outbox_core.domain.event import Event, Tombstone, Undecodable
 from outbox_core.domain.identity import join_key
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from outbox_core.ports.drain_progress import JournalEntry
     from outbox_core.ports.store import TenantStore
 
-UNPROVEN, MATCHED, UNMATCHED = "unproven", "matched", "unmatched"
+MATCHED, UNMATCHED = "matched", "unmatched"
 _MOST_RULE_SETS = 16
 
 

@@ -9,20 +9,17 @@ from outbox_core.application.append_events import fill_own_numbers
 from outbox_core.application.bot_words import what_it_said
 from outbox_core.application.contention import contended
 from outbox_core.application.run_in_transaction import OutboxTransaction
-from outbox_core.application.running import running
+from outbox_core.application.running import attempt, running
 from outbox_core.domain.bot import Run, event_argument
 from outbox_core.domain.effect import Delivered, RunRecord, settlement
 from outbox_core.domain.errors import (
-    BotOverstayedError,
     ClaimLostError,
-    DefinitiveError,
     EventConflictError,
-    InvalidInputError,
     TransientError,
     UnclearCommitError,
 )
 from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
-from outbox_core.domain.payload import json_bytes
+from outbox_core.domain.payload import copy_json, result_as_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -48,22 +45,16 @@ class Launch:
     started_at: datetime
 
     def call(self, transaction: BotTransaction | None = None) -> Any:  # noqa: ANN401 - a bot's result
-        """Call the bot; return its result where that is JSON. It ran: another result parks rather than runs again."""
+        """Call the bot with its own copy of the event and arguments, and return its result as JSON."""
         run = Run(
             effect_id=self.effect.effect_id,
             tenant=self.effect.tenant_id,
-            event=self.event,
+            event=self.event.copy(),
             attempt=self.effect.attempts + 1,
             transaction=transaction,
         )
         named = {self.rule.args_var: event_argument(self.event)} if self.rule.args_var else {}
-        result = self.bot.function(run, **self.rule.vars, **named)
-        if result is not None:
-            try:
-                json_bytes(result, "what the bot returned")
-            except InvalidInputError as error:
-                raise DefinitiveError(f"{error}; a bot returns JSON or None") from error
-        return result
+        return result_as_json(self.bot.function(run, **copy_json(self.rule.vars), **named))
 
     def recorder(self, hand: Hand) -> Callable[[str], RunRecord]:
         """Return what makes the record of a run that failed with a text, now."""
@@ -89,9 +80,12 @@ def launch_bot(store: TenantStore, runtime: Runtime, hand: Hand, launch: Launch)
     if launch.bot.transactional:
         return _in_transaction(store, runtime, hand, launch)
     try:
-        with running(runtime, launch.effect, launch.bot.bot_id, launch.bot.limit(runtime.limits)):
+        with (
+            attempt(runtime, launch.effect, launch.bot.bot_id),
+            running(runtime, launch.effect, launch.bot.bot_id, launch.bot.limit(runtime.limits)),
+        ):
             result = launch.call()
-    except (Exception, BotOverstayedError) as error:  # noqa: BLE001 - the named edge: a bot's call
+    except BaseException as error:  # noqa: BLE001 - the named edge: a bot's call
         return what_it_said(error, launch.recorder(hand))
     return Delivered(launch.record(hand.server_now(), result))
 
@@ -106,7 +100,10 @@ def _in_transaction(store: TenantStore, runtime: Runtime, hand: Hand, launch: La
         raise ClaimLostError(f"{effect.effect_id}: the claim does not hold the row any more")
     unused: list[int] = []
     try:
-        with store.transactions.begin() as transaction:
+        with (
+            attempt(runtime, effect, launch.bot.bot_id, ClaimLostError, TransientError, EventConflictError),
+            store.transactions.begin() as transaction,
+        ):
             inside = OutboxTransaction(store, runtime, transaction, unused)
             with running(runtime, effect, launch.bot.bot_id, limit):
                 result = launch.call(inside)
@@ -120,7 +117,7 @@ def _in_transaction(store: TenantStore, runtime: Runtime, hand: Hand, launch: La
         return None
     except (TransientError, EventConflictError) as error:
         return contended(runtime, effect, hand.server_now(), error)
-    except (Exception, BotOverstayedError) as error:  # noqa: BLE001 - the named edge: a bot's call
+    except BaseException as error:  # noqa: BLE001 - the named edge: a bot's call
         return what_it_said(error, launch.recorder(hand))
     finally:
         fill_own_numbers(store, unused)

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-from copy import deepcopy
-from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -86,13 +84,8 @@ class Newborn:
         since_read = self._runtime.clock.monotonic() - self._read_at
         self._claim = self._claim or self._claim_of((), now - timedelta(seconds=since_read))
         launched = {row.sub_id for row in chosen}
-        # All that were held stay known: a batch that is decided again, shorter, leaves rows behind that are made. What
-        # a bot is given is its own: it may change it, and the store's copy of a rule is every turn's.
-        self._rules |= {
-            rule.sub_id: replace(rule, vars=deepcopy(rule.vars)) if rule.vars else rule
-            for rule in batch.rules
-            if rule.sub_id in launched
-        }
+        # All that were held stay known: a batch that is decided again, shorter, leaves rows behind that are made.
+        self._rules |= {rule.sub_id: rule for rule in batch.rules if rule.sub_id in launched}
         self._known = Known(
             finished=frozenset(),  # What has never been claimed has no run.
             rules=self._rules,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.application.bot_words import what_it_said
-from outbox_core.application.running import running
+from outbox_core.application.running import attempt, running
+from outbox_core.domain.callbacks import require_finished
 from outbox_core.domain.effect import Delivered, Failed, PassedOver
-from outbox_core.domain.errors import BotOverstayedError
 from outbox_core.domain.projector import Projection
 
 if TYPE_CHECKING:
@@ -37,14 +37,17 @@ def project_move(runtime: Runtime, effect: Effect, event: Event, known: Known) -
     projection = Projection(
         effect_id=effect.effect_id,
         tenant=effect.tenant_id,
-        event=event,
+        event=event.copy(),
         board=board,
         target=binding.target,
         attempt=effect.attempts + 1,
     )
     try:
-        with running(runtime, effect, binding.kind, runtime.limits.effect_time_limit):
-            projector.function(projection)
-    except (Exception, BotOverstayedError) as error:  # noqa: BLE001 - the named edge: a projector's call
+        with (
+            attempt(runtime, effect, binding.kind),
+            running(runtime, effect, binding.kind, runtime.limits.effect_time_limit),
+        ):
+            require_finished(projector.function(projection), "the projector")
+    except BaseException as error:  # noqa: BLE001 - the named edge: a projector's call
         return what_it_said(error)
     return Delivered()

@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from outbox_core.domain.callbacks import require_finished
 from outbox_core.domain.consumer import Poll, Start
-from outbox_core.domain.delivery import MAX_ATTEMPTS, failure_class, retry_delay
-from outbox_core.domain.errors import BotOverstayedError
+from outbox_core.domain.delivery import failure_class, retry_delay
+from outbox_core.domain.failures import log_failure, reraise_shutdown
 from outbox_core.domain.observer import Reconciliation, observing
 from outbox_core.ports.telemetry import Alarm
 
@@ -46,7 +47,7 @@ def reconcile_consumer(
     """Give the observer every live card, then set the cursor to `head`, which was read before the cards.
 
     A change that commits meanwhile stands above that head, and is observed afterwards. One that fails is tried again,
-    after the times of an event's retries, and never given up: an alarm is raised from the tenth failure on. Where the
+    after the times of an event's retries, and never given up. Where the
     observer has no `reconcile` the consumer stops and waits for an operator. Returns what it came to, and when to try
     again. Never raises for what foreign code does.
     """
@@ -66,13 +67,18 @@ def reconcile_consumer(
     given = Reconciliation(tenant=store.tenant_id, consumer_id=observer.consumer_id, why=why, cards=_live_cards(store))
     limit = runtime.limits.max_time_limit
     try:
-        with observing(observer.consumer_id), heart.call(limit), runtime.interrupt.limit(limit):
-            observer.reconcile(given)
-    except (Exception, BotOverstayedError) as error:  # noqa: BLE001 - the named edge: an observer's call
+        with (
+            runtime.scope(observer.consumer_id, RECONCILING),
+            observing(observer.consumer_id),
+            heart.call(limit),
+            runtime.interrupt.limit(limit),
+        ):
+            require_finished(observer.reconcile(given), "reconcile")
+    except BaseException as error:  # noqa: BLE001 - the named edge: an observer's call
+        reraise_shutdown(error)
         failing = lease.consumer.failing
         attempts = 1 + (failing.attempts if failing and failing.event_id == RECONCILING else 0)
-        level = logging.ERROR if attempts >= MAX_ATTEMPTS else logging.WARNING
-        _log.log(level, "%s could not reconcile (%s), try %d: %s", named, why, attempts, type(error).__name__)
+        log_failure(_log, error, "%s could not reconcile (%s), try %d: %s", named, why, attempts, type(error).__name__)
         delay, kind = retry_delay(attempts), failure_class(error)
         noted = store.consumers.fail(lease, event_id=RECONCILING, attempts=attempts, delay=delay, failure_class=kind)
         return (Poll.RETRYING, delay) if noted else (Poll.LOST, None)

@@ -10,13 +10,13 @@ from outbox_core.application.consumer_turn import CONTENDED
 from outbox_core.domain.consumer import LetterState, Poll
 from outbox_core.domain.delivery import failure_class
 from outbox_core.domain.errors import (
-    BotOverstayedError,
     EventConflictError,
     LeaseLostError,
     TransientError,
     UnclearCommitError,
     UnreadableEventError,
 )
+from outbox_core.domain.failures import log_failure, reraise_shutdown, stored_traceback
 from outbox_core.domain.lifecycle_event import superseded
 
 if TYPE_CHECKING:
@@ -54,7 +54,8 @@ def _replay(turn: ConsumerTurn, letter: DeliveryLetter) -> Poll:
         _observe(turn, event)
     except (LeaseLostError, UnclearCommitError):
         return Poll.LOST
-    except (Exception, BotOverstayedError) as error:  # noqa: BLE001 - the named edge: an observer's call
+    except BaseException as error:  # noqa: BLE001 - the named edge: an observer's call
+        reraise_shutdown(error)
         # Where its transaction met another one, the letter still waits for its replay.
         met = turn.observer.transactional and isinstance(error, TransientError | EventConflictError)
         return Poll.RETRYING if met else _failed(turn, event_id, error)
@@ -78,8 +79,9 @@ def _observe(turn: ConsumerTurn, event: LifecycleEvent) -> None:
 def _failed(turn: ConsumerTurn, event_id: str, error: BaseException) -> Poll:
     kind = failure_class(error)
     turn.report = replace(turn.report, failed=turn.report.failed + 1)
-    _log.warning("%s: its letter %s failed again: %s", turn.named, event_id, kind)
-    return _held(turn.store.consumers.replay_failed(turn.lease, event_id, failure_class=kind))
+    log_failure(_log, error, "%s: its letter %s failed again: %s", turn.named, event_id, kind)
+    traceback = stored_traceback(error, messages=False)
+    return _held(turn.store.consumers.replay_failed(turn.lease, event_id, failure_class=kind, traceback=traceback))
 
 
 def _held(matched: bool) -> Poll:  # noqa: FBT001 - what a port's write said

@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
+from inspect import isgenerator
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from outbox_core.application.append_events import Appended, check_event, fill_own_numbers, number_events, traced
+from outbox_core.application.append_events import (
+    Appended,
+    check_event,
+    fill_own_numbers,
+    first_by_id,
+    number_events,
+    traced,
+    warn_if_reused,
+)
 from outbox_core.application.new_event import new_event
-from outbox_core.domain.errors import ContentionError, EventConflictError
+from outbox_core.domain.callbacks import require_finished, require_synchronous
+from outbox_core.domain.errors import ContentionError, EventConflictError, InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -35,7 +45,7 @@ class OutboxTransaction:
         self._runtime = runtime
         self._transaction = transaction
         self._unused = unused
-        self._buffered: dict[str, NewEvent] = {}
+        self._buffered: list[NewEvent] = []
         self._new: set[str] = set()
         self._last_writes: list[Callable[[Transaction], None]] = []
         self._published: dict[str, Appended] = {}
@@ -69,7 +79,7 @@ class OutboxTransaction:
         if new:
             self._new.add(event.event_id)
         with self._runtime.spans.append(self._store.tenant_id, [event]) as carrier:
-            self._buffered.setdefault(event.event_id, *traced([event], carrier))
+            self._buffered += traced([event], carrier)
 
     def append(self, **event: Any) -> str:  # noqa: ANN401 - the keywords of new_event
         """As `append_event`, from the keywords of `new_event`; return the event id."""
@@ -88,10 +98,11 @@ class OutboxTransaction:
         may have happened.
         """
         log = self._store.log
-        present = log.find(self._buffered) if self._buffered else {}
+        wanted = first_by_id(self._buffered)
+        present = log.find(wanted) if wanted else {}
         if self._new & present.keys():
             raise EventConflictError(duplicates=self._new & present.keys())
-        fresh = [event for event_id, event in self._buffered.items() if event_id not in present]
+        fresh = [event for event_id, event in wanted.items() if event_id not in present]
         allocation = log.allocate(len(fresh)) if fresh else None
         if allocation is not None:
             self._unused.extend(allocation.seqs)
@@ -107,6 +118,7 @@ class OutboxTransaction:
             }
             if not allocation.was_undrained:
                 self._runtime.hints.turn(self._store.tenant_id)
+        warn_if_reused(self._store, self._buffered, self._published)
 
 
 def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
@@ -118,6 +130,7 @@ def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Out
     commit may have happened: running again with the same event ids then appends nothing twice, but repeats the body's
     other writes.
     """
+    require_synchronous(body, "body")
     give_up = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
     pause = _CONTENTION_PAUSE
     while True:
@@ -126,6 +139,9 @@ def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Out
             with store.transactions.begin() as transaction:
                 outbox_transaction = OutboxTransaction(store, runtime, transaction, unused)
                 result = body(outbox_transaction)
+                # The caller consumes a lazy view of results, but an unstarted function body has written nothing.
+                if not isinstance(result, map) and not (isgenerator(result) and result.__name__ == "<genexpr>"):
+                    require_finished(result, "body", InvalidInputError)
                 outbox_transaction.commit()
                 return result
         except (ContentionError, EventConflictError) as error:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from outbox_core.domain.errors import RetryLater
+from outbox_core.domain.failures import log_failure, reraise_shutdown
 from outbox_core.ports.telemetry import Count
 
 if TYPE_CHECKING:
@@ -13,6 +16,24 @@ if TYPE_CHECKING:
 
     from outbox_core.domain.effect import Effect
     from outbox_core.ports.runtime import Runtime
+
+
+_log = logging.getLogger("outbox.run")
+
+
+@contextmanager
+def attempt(runtime: Runtime, effect: Effect, name: str, *not_failures: type[Exception]) -> Iterator[None]:
+    """Enter the host's per-run scope, and log a failure inside it so that error trackers see the run's context."""
+    with runtime.scope(name, effect.effect_id):
+        try:
+            yield
+        except BaseException as error:
+            reraise_shutdown(error)
+            if not isinstance(error, (RetryLater, *not_failures)):
+                log_failure(
+                    _log, error, "%s failed on effect %s, attempt %d", name, effect.effect_id, effect.attempts + 1
+                )
+            raise
 
 
 @contextmanager

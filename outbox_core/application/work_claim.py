@@ -126,7 +126,12 @@ class _Work:
             self._report.more = self._report.more or self._hand.gave_back
             if unrun:
                 # Left to their lease's end they would each pay an attempt, and run alone.
-                patiently(self._runtime.clock, give_up, lambda: self._store.effects.release(self._claim, unrun))
+                patiently(
+                    self._runtime.clock,
+                    give_up,
+                    lambda: self._store.effects.release(self._claim, unrun),
+                    retry_denied=True,
+                )
                 self._hand.let_go()
 
     def _write_decided(self, give_up: float) -> None:
@@ -135,7 +140,12 @@ class _Work:
         if not decided:
             return
         try:
-            settled = patiently(self._runtime.clock, give_up, lambda: self._store.effects.settle(self._claim, decided))
+            settled = patiently(
+                self._runtime.clock,
+                give_up,
+                lambda: self._store.effects.settle(self._claim, decided),
+                retry_denied=True,
+            )
         except TransientError:
             self._hand.put_back(decided)
             raise

@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.application.audit_tenant import ROWS
-from outbox_core.application.judge_page import UNPROVEN
 from outbox_core.cli.consumers import said_options
 from outbox_core.cli.group import Exit
 from outbox_core.cli.opening import opened, say_if_unknown
-from outbox_core.cli.output import json_option, print_json, print_table, say
-from outbox_core.domain.audit_report import Fault
+from outbox_core.cli.output import echo, json_option, print_json, print_table, say
+from outbox_core.domain.audit_report import UNPROVEN, Fault
 from outbox_core.domain.errors import InvalidInputError, InvariantError
 
 if TYPE_CHECKING:
@@ -54,12 +53,12 @@ def audit(  # noqa: PLR0913 - the options of a command
     The other way round, each row has its event and its rule. What the tenant does meanwhile is no finding.
 
     A missing row is made again by --repair: due, or paused, as its rule is now, and audited. A launch whose run had
-    finished is not repeated. All else is for a person; each finding says what to do. The exit code is 0 where all is
-    proven or mended, 1 where something is left.
+    finished is not repeated. All else is for a person; each finding says what to do. The exit code is 0 if no fault
+    remains ("consistent"), otherwise 1. "proven" also requires that no event is unproven.
 
     \b
-    JSON: {"proven": BOOL, "unreadable": {TENANT: TEXT},
-      "tenants": [{"tenant_id", "proven", "now",
+    JSON: {"proven": BOOL, "consistent": BOOL, "unreadable": {TENANT: TEXT},
+      "tenants": [{"tenant_id", "proven", "consistent", "now",
       "cursor_seq", "first_seq", "last_seq", "numbers": {NAME: N},
       "rows": {NAME: N}, "found": {FAULT: N}, "findings": [{"fault",
       "first_seq", "last_seq", "effect_id", "event_id", "entry_id",
@@ -96,11 +95,19 @@ def audit(  # noqa: PLR0913 - the options of a command
     if repair and not as_json:
         _say_what_runs(reports, dry_run=dry_run)
     proven = not unreadable and all(report.proven for report in reports)
+    consistent = not unreadable and all(report.consistent for report in reports)
     if as_json:
-        print_json({"proven": proven, "unreadable": unreadable, "tenants": [_document(report) for report in reports]})
+        print_json(
+            {
+                "proven": proven,
+                "consistent": consistent,
+                "unreadable": unreadable,
+                "tenants": [_document(report) for report in reports],
+            }
+        )
     elif not reports and not unreadable:
         say("no tenant has a log yet")
-    ctx.exit(Exit.OK if proven else Exit.REFUSED)
+    ctx.exit(Exit.OK if consistent else Exit.REFUSED)
 
 
 def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:
@@ -119,7 +126,7 @@ def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:
         ],
     )
     for finding in report.findings:
-        click.echo(_line(finding, report.repairs.get(finding.effect_id)))
+        echo(_line(finding, report.repairs.get(finding.effect_id)))
     if report.more:
         say(f"and {report.more} more findings: audit shorter ranges with --from and --to")
 
@@ -133,10 +140,10 @@ def _say_what_runs(reports: Sequence[AuditReport], *, dry_run: bool) -> None:
 
 
 def _proven(report: AuditReport) -> str:
-    if not report.proven:
+    if not report.consistent:
         return "no"
     unproven = report.numbers.get(UNPROVEN, 0)
-    return f"as far as is known: of {unproven} numbers the rules of then are not" if unproven else "yes"
+    return f"no: no fault was found, but {unproven} events predate stored subscription versions" if unproven else "yes"
 
 
 def _line(finding: Finding, became: str | None) -> str:
@@ -150,7 +157,13 @@ def _line(finding: Finding, became: str | None) -> str:
 
 def _document(report: AuditReport) -> Mapping[str, Any]:
     told = {field.name: getattr(report, field.name) for field in dataclasses.fields(report)}
-    return {**told, "proven": report.proven, "more": report.more, "findings": _findings(report.findings)}
+    return {
+        **told,
+        "proven": report.proven,
+        "consistent": report.consistent,
+        "more": report.more,
+        "findings": _findings(report.findings),
+    }
 
 
 def _findings(findings: Sequence[Finding]) -> Sequence[Mapping[str, Any]]:

@@ -8,7 +8,7 @@ import click
 
 from outbox_core.bots import load_bots, projectors
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import json_option, print_json, print_table, say, tenant_option
+from outbox_core.cli.output import echo, json_option, print_json, print_table, say, tenant_option
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -176,7 +176,7 @@ def _print_board(board: Board, text: str, *, as_json: bool) -> None:
     if as_json:
         print_json({"board": board_document(board)})
     else:
-        click.echo(text)
+        echo(text)
 
 
 def _print_changed(changed: ColumnChanged, *, as_json: bool) -> None:
@@ -185,4 +185,4 @@ def _print_changed(changed: ColumnChanged, *, as_json: bool) -> None:
     else:
         columns = ", ".join(changed.board.columns)
         cards = "1 card" if changed.cards == 1 else f"{changed.cards} cards"
-        click.echo(f"board {changed.board.board_id} has the columns {columns}; {cards} moved along")
+        echo(f"board {changed.board.board_id} has the columns {columns}; {cards} moved along")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import instant_text, json_option, print_json, print_table, say, tenant_option
+from outbox_core.cli.output import echo, instant_text, json_option, print_json, print_table, say, tenant_option
 from outbox_core.domain.errors import BoardNotFoundError
 
 if TYPE_CHECKING:
@@ -252,7 +252,7 @@ def _print_changed(changed: CardChanged, text: str, *, as_json: bool) -> None:
         print_json({"card": card_document(changed.card), "seqs": list(changed.seqs)})
         return
     told = ", ".join(f"event {seq}" for seq in changed.seqs) or "nothing changed"
-    click.echo(f"card {changed.card.card_id} {text} ({told})")
+    echo(f"card {changed.card.card_id} {text} ({told})")
 
 
 def _told(value: object) -> str:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import json_option, print_json, print_table, say, tenant_option
+from outbox_core.cli.output import echo, json_option, print_json, print_table, say, tenant_option
 from outbox_core.domain.consumer import Consumer, Start
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def register(*, tenant: str, consumer_id: str, start: str, by: str, as_json: boo
     if as_json:
         print_json({"consumer": consumer_document(stored)})
         return
-    click.echo(f"{consumer_id} is registered, and {_goes_on(stored)}")
+    echo(f"{consumer_id} is registered, and {_goes_on(stored)}")
     if stored.start != start:
         say(f"it was registered before, with start {stored.start.value}: that is left as it is")
 
@@ -155,11 +155,11 @@ def lag(*, tenant: str, as_json: bool) -> None:
         return
     kept = max(0, state.head - state.floor + 1)
     if not state.head:
-        click.echo(f"tenant {tenant} has no lifecycle events yet")
+        echo(f"tenant {tenant} has no lifecycle events yet")
     elif not kept:
-        click.echo(f"head {state.head}, no events kept")
+        echo(f"head {state.head}, no events kept")
     else:
-        click.echo(f"head {state.head}, {kept} events kept from {state.floor} on: {prunable.why}")
+        echo(f"head {state.head}, {kept} events kept from {state.floor} on: {prunable.why}")
     print_table(
         ("consumer", "lag", "waiting since"),
         ((one, behind, state.waiting_since.get(one)) for one, behind in sorted(state.lags.items())),
@@ -203,9 +203,9 @@ def reconcile(*, tenant: str, consumer_id: str, skip: bool, by: str, why: str, a
     if as_json:
         print_json({"consumer_id": consumer_id, "head": head})
     elif skip:
-        click.echo(f"{consumer_id} goes on after event {head}; what came before is skipped")
+        echo(f"{consumer_id} goes on after event {head}; what came before is skipped")
     else:
-        click.echo(f"{consumer_id} reconciles at its next poll")
+        echo(f"{consumer_id} reconciles at its next poll")
 
 
 def state_of(one: Consumer) -> str:
@@ -246,7 +246,7 @@ def print_changed(named: Mapping[str, Any], text: str, *, changed: bool, as_json
     if as_json:
         print_json({**named, "changed": changed})
     else:
-        click.echo(text if changed else f"nothing to do: {text} already")
+        echo(text if changed else f"nothing to do: {text} already")
 
 
 def _with_lag(one: Consumer, lags: Mapping[str, int], since: Mapping[str, Any]) -> Mapping[str, Any]:

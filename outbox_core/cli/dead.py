@@ -10,7 +10,7 @@ import click
 from outbox_core.cli.dead_filter import LetterTerms, filter_options
 from outbox_core.cli.dead_settling import settling_command
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import json_option, print_json, print_table, say
+from outbox_core.cli.output import json_option, print_json, print_table, print_traceback, say
 from outbox_core.domain.settling import Settling
 
 if TYPE_CHECKING:
@@ -103,7 +103,8 @@ def show(*, letter_id: str, as_json: bool) -> None:
     JSON: {"letter": as `list` prints it, "dead": BOOL, "state",
       "row": the stored row with its "history" and "run", or null,
       "delivery": {"consumer_id", "event_id", "state", "settled_at",
-      "settled_by", "settled_why", "event": {...} or null}, or null}
+      "settled_by", "settled_why", "traceback",
+      "event": {...} or null}, or null}
     One that was settled is shown as long as it is there; "dead" is false.
     """  # noqa: D301 - click's mark for text that it must not wrap
     with opened() as outbox:
@@ -114,7 +115,9 @@ def show(*, letter_id: str, as_json: bool) -> None:
         print_json({**document, "row": row, "delivery": delivery})
         return
     told = {**_listed(found.letter), "state": found.state, **(row or {}), **(delivery or {})}
+    traceback = told.pop("traceback", None)
     print_table(("field", "value"), ((n, v) for n, v in _flat(told) if v not in (None, "")), folds=("value",))
+    print_traceback(traceback)
 
 
 dead.add_command(settling_command(Settling.REPLAY))
@@ -145,6 +148,7 @@ def _delivery(found: WholeLetter) -> dict[str, Any] | None:
         "settled_at": letter.settled_at,
         "settled_by": letter.settled_by or None,
         "settled_why": letter.settled_why or None,
+        "traceback": letter.traceback or None,
         "event": event,
     }
 

@@ -14,7 +14,7 @@ import click
 from outbox_core.cli.dead_filter import LetterTerms, filter_options
 from outbox_core.cli.group import Exit
 from outbox_core.cli.opening import login, opened
-from outbox_core.cli.output import json_option, print_json, print_table, say
+from outbox_core.cli.output import echo, json_option, print_json, print_table, say
 from outbox_core.domain.consumer import LetterState
 from outbox_core.domain.errors import InvalidInputError, TransientError
 from outbox_core.domain.settling import DEFAULT_RATE, MAX_RATE, SettleReport, Settling
@@ -198,13 +198,13 @@ def _print(settling: Settling, report: SettleReport, found: _Found | None, *, as
         return
     if found is not None:
         print_table(("tenant", "kind", "bot or consumer", "failed with", "letters"), (tuple(o.values()) for o in found))
-        click.echo(f"{report.settled} dead letters would be {_DONE[settling]}")
+        echo(f"{report.settled} dead letters would be {_DONE[settling]}")
         return
     parts = [f"{report.settled} dead letters {_DONE[settling]}"]
     parts += [f"{report.rows} rows made for events that were matched again"] * bool(report.rows)
     parts += [f"{report.taken} were settled already, or by somebody else meanwhile"] * bool(report.taken)
     parts += [f"{report.failed} failed"] * bool(report.failed)
-    click.echo("; ".join(parts))
+    echo("; ".join(parts))
     for letter_id, why in report.failures.items():
         say(f"{letter_id}: {' '.join(why.split())}")
 

@@ -9,7 +9,15 @@ import click
 
 from outbox_core.application.list_effects import list_effects as list_rows
 from outbox_core.cli.opening import opened, say_if_unknown
-from outbox_core.cli.output import instant_text, json_option, print_json, print_table, say, tenant_option
+from outbox_core.cli.output import (
+    instant_text,
+    json_option,
+    print_json,
+    print_table,
+    print_traceback,
+    say,
+    tenant_option,
+)
 from outbox_core.domain.effect import DELIVERED
 from outbox_core.domain.effect_lifecycle import LIVE, State
 
@@ -104,7 +112,9 @@ def show_effect(*, tenant: str, effect_id: str, as_json: bool) -> None:
     if as_json:
         print_json({"effect": document})
         return
+    traceback = document.pop("traceback", None)
     print_table(("field", "value"), ((name, _told(value)) for name, value in _flat(document)), folds=("value",))
+    print_traceback(traceback)
 
 
 def _row(row: Mapping[str, Any]) -> tuple[object, ...]:

@@ -11,7 +11,7 @@ import click
 
 from outbox_core.application.explain import MOST, Explanation
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import json_option, print_json, say, tenant_option
+from outbox_core.cli.output import echo, json_option, print_json, say, tenant_option
 from outbox_core.domain.errors import EventNotFoundError
 from outbox_core.domain.explanation import (
     CardExplanation,
@@ -87,7 +87,7 @@ def explain(
         print_json(_document(found))
         return
     for line in _lines(found, limit or _RULES_SHOWN):
-        click.echo(line)
+        echo(line)
     if isinstance(found, CardExplanation) and found.next_before is not None:
         more = "" if limit is None else f" --limit {limit}"
         words = f"--tenant {shlex.quote(tenant)} card {shlex.quote(named)} --before {found.next_before}{more}"
@@ -176,6 +176,8 @@ def _row_lines(row: RowStory) -> Iterator[str]:
         until = "" if one.ended_at is None else f" to {moment(one.ended_at)}"
         error = f": {one.error}" if one.error else ""
         yield f"    {number}. {one.worker or 'a worker'}, {moment(one.claimed_at)}{until}: {one.text}{error}"
+    for line in row.traceback.splitlines():
+        yield f"       {line}"
     for asked in row.asked:
         yield f"    {_asked_said(asked)}"
     if row.run is not None:

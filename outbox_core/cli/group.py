@@ -8,7 +8,14 @@ from typing import Any
 
 import click
 
-from outbox_core.domain.errors import ConfigurationError, InvalidInputError, OutboxError, TransientError
+from outbox_core.cli.output import say
+from outbox_core.domain.errors import (
+    AccessDeniedError,
+    ConfigurationError,
+    InvalidInputError,
+    OutboxError,
+    TransientError,
+)
 from outbox_core.domain.identity import is_text
 from outbox_core.domain.secrecy import concealed
 
@@ -51,16 +58,16 @@ Exit codes:
 
 def exit_code(error: OutboxError) -> Exit:
     """Return what an error ends a command as."""
+    if isinstance(error, ConfigurationError | InvalidInputError | AccessDeniedError):
+        return Exit.BAD_INPUT
     if isinstance(error, TransientError):
         return Exit.UNREACHABLE
-    if isinstance(error, ConfigurationError | InvalidInputError):
-        return Exit.BAD_INPUT
     return Exit.REFUSED
 
 
 def tell(error: OutboxError) -> Exit:
     """Print an error as one line on stderr; return what it ends a command as."""
-    click.echo("outbox: " + " ".join(concealed(str(error)).split()), err=True)
+    say("outbox: " + " ".join(concealed(str(error)).split()))
     return exit_code(error)
 
 

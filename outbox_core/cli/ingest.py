@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import shutil
 import sys
@@ -57,7 +58,7 @@ _BLOCK = 50
 @json_option
 @click.pass_context
 def ingest(ctx: click.Context, *, file: Path, tenant: str, form: str, keep_going: bool, as_json: bool) -> None:
-    """Take in FILE, or standard input for `-`: one GitHub delivery a line.
+    """Take in FILE, or standard input for `-`: GitHub deliveries, one per line or as a JSON array.
 
     \b
       {"event": "issues", "delivery": ID, "payload": {...}}
@@ -154,7 +155,9 @@ def _take(outbox: Outbox, tenant: str, lines: Iterator[Line], events: int, *, qu
 
 
 def _bar(label: str, length: int, *, hidden: bool) -> ProgressBar[int]:
-    return click.progressbar(length=length, label=label, file=sys.stderr, hidden=hidden or not sys.stderr.isatty())
+    # click 8.1 has no `hidden` option.
+    target = io.StringIO() if hidden or not sys.stderr.isatty() else sys.stderr
+    return click.progressbar(length=length, label=label, file=target)
 
 
 def _print(counts: Counter[str], checked: Checked, *, as_json: bool) -> None:

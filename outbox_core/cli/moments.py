@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+from outbox_core.cli.output import say
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.settings import parse_duration
 
@@ -17,11 +18,14 @@ def moment_of(option: str, text: str | None, now: datetime) -> datetime | None:
         return None
     try:
         read = datetime.fromisoformat(text)
-        return read.replace(tzinfo=UTC) if read.tzinfo is None else read.astimezone(UTC)
+        if read.tzinfo is None:
+            say(f"{option} {text} has no time zone and is read as UTC")
+            read = read.replace(tzinfo=UTC)
+        return read.astimezone(UTC)
     except (ValueError, OverflowError):
         pass
     try:
-        return now - parse_duration(text)
+        return now - parse_duration(text.strip().removesuffix("ago"))
     except (ValueError, OverflowError):
         raise InvalidInputError(
             f"{option}: {text[:60]!r} is no time; use for example 2026-11-30T15:00:00Z, or 2h for two hours ago"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -18,14 +19,34 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print one JS
 tenant_option = click.option("--tenant", required=True, metavar="TENANT", help="The tenant.")
 
 
+# Control characters, except newline and tab, and those that reorder text.
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+
+
+def printable(text: str) -> str:
+    """Replace characters that a terminal would interpret by their JSON escapes."""
+    return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
+def echo(text: str) -> None:
+    """Print plain text on stdout."""
+    click.echo(printable(text))
+
+
 def say(text: str) -> None:
-    """Print a message for a person, on stderr."""
-    click.echo(text, err=True)
+    """Print plain text on stderr."""
+    click.echo(printable(text), err=True)
+
+
+def print_traceback(traceback: object) -> None:
+    """Print a stored traceback, if there is one, with its line breaks."""
+    if traceback:
+        echo(f"\nLast failure:\n{traceback}")
 
 
 def print_json(document: Mapping[str, Any]) -> None:
     """Print one JSON document on one line of stdout; instants as ISO 8601 in UTC, sets sorted."""
-    click.echo(json.dumps(document, ensure_ascii=False, default=_plain))
+    echo(json.dumps(document, ensure_ascii=False, default=_plain))
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, folds: Sequence[str] = ()) -> None:
@@ -67,16 +88,16 @@ def _rendered(table: Table) -> str:
     on_terminal = sys.stdout.isatty()
     width = shutil.get_terminal_size().columns if on_terminal else 100_000
     # A pipe gets plain words: no colour, no width, nothing cut.
-    console = Console(file=io.StringIO(), width=width, force_terminal=on_terminal, legacy_windows=False)
+    console = Console(
+        file=io.StringIO(), width=width, force_terminal=on_terminal, legacy_windows=False, markup=False, emoji=False
+    )
     with console.capture() as captured:
         console.print(table, soft_wrap=False)
     return "".join(f"{line.rstrip()}\n" for line in captured.get().splitlines())
 
 
 def _cell(value: object) -> str:
-    from rich.markup import escape  # noqa: PLC0415 - see table_text
-
-    return escape(" ".join(instant_text(value).split()))
+    return printable(" ".join(instant_text(value).split()))
 
 
 def _plain(value: object) -> object:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from outbox_core.cli.opening import login, opened
-from outbox_core.cli.output import json_option, print_json, print_table, say, tenant_option
+from outbox_core.cli.output import echo, json_option, print_json, print_table, say, tenant_option
 from outbox_core.domain.errors import ConsumerNotFoundError, InvalidInputError
 from outbox_core.domain.pause import Paused, Scope, scope_of_bot
 
@@ -197,7 +197,7 @@ def _pause(asked: _Asked, why: str, by: str, *, as_json: bool) -> None:
         print_json({"paused": [{**_named(scope), "changed": one} for scope, one in changed.items()]})
         return
     for scope, one in changed.items():
-        click.echo(f"{scope} is paused" if one else f"nothing to do: {scope} is paused already")
+        echo(f"{scope} is paused" if one else f"nothing to do: {scope} is paused already")
 
 
 def _resume(asked: _Asked, why: str, by: str, *, as_json: bool) -> None:
@@ -212,7 +212,7 @@ def _resume(asked: _Asked, why: str, by: str, *, as_json: bool) -> None:
         return
     for scope, one in became.items():
         rows = f"; {one.rows} rows go on" if one.rows else ""
-        click.echo(
+        echo(
             f"{scope} is resumed{rows}"
             if one.changed
             else f"nothing to do: {scope} is not paused; `outbox paused` lists what is"

@@ -12,7 +12,15 @@ import click
 
 from outbox_core.application.tenant_stats import tenant_stats
 from outbox_core.cli.opening import opened, say_if_unknown
-from outbox_core.cli.output import instant_text, json_option, print_json, print_table, table_text, tenant_option
+from outbox_core.cli.output import (
+    instant_text,
+    json_option,
+    print_json,
+    print_table,
+    say,
+    table_text,
+    tenant_option,
+)
 from outbox_core.cli.pausing import pause_document
 from outbox_core.domain.errors import TransientError
 
@@ -61,7 +69,7 @@ def _patiently(outbox: Outbox, tenant: str, interval: float) -> tuple[TenantStat
             return tenant_stats(outbox.tenant(tenant)), _pauses(outbox, tenant)
         except TransientError as error:
             if not said:
-                click.echo(f"outbox: {error}; looking again until it answers", err=True)
+                say(f"outbox: {error}; looking again until it answers")
             said = True
             time.sleep(interval)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from codecs import BOM_UTF8
 from collections import Counter
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -15,7 +16,7 @@ from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.subscription import DIRECT, Match, Subscription
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
     from pathlib import Path
 
 MAX_FILE_BYTES = 1024 * 1024
@@ -65,7 +66,7 @@ def from_options(tenant: str, given: Mapping[str, Any]) -> Subscription:
             id=given["sub_id"],
             bot=given["bot_id"],
             match=_GivenMatch(**match),
-            vars=_once([_pair(text) for text in given["pairs"]]),
+            vars=parse_vars(given["pairs"]),
             consume_labels=given["consume_labels"],
             enabled=not given["disabled"],
             **{name: given[name] for name in ("repo", "args_var", "mode", "origin", "created_by")},
@@ -77,7 +78,7 @@ def from_file(tenant: str, file: Path) -> Subscription:
     """Return the rule that a JSON file holds, `-` being standard input; raise InvalidInputError."""
     try:
         with sys.stdin.buffer if str(file) == "-" else file.open("rb") as stream:
-            text = stream.read(MAX_FILE_BYTES + 1)
+            text = stream.read(MAX_FILE_BYTES + 1).removeprefix(BOM_UTF8)
     except OSError as error:
         raise InvalidInputError(f"{file} cannot be read: {error.strerror}") from error
     if len(text) > MAX_FILE_BYTES:
@@ -90,6 +91,11 @@ def from_file(tenant: str, file: Path) -> Subscription:
         place = ".".join(str(part) for part in first["loc"])
         raise InvalidInputError(f"{file}: {place + ': ' if place else ''}{first['msg']}") from None
     return _rule(tenant, given)
+
+
+def parse_vars(pairs: Iterable[str]) -> dict[str, Any]:
+    """Parse the values of --var."""
+    return _once([_pair(text) for text in pairs])
 
 
 def _rule(tenant: str, given: _GivenRule) -> Subscription:

@@ -10,12 +10,13 @@ import click
 
 from outbox_core.application.add_subscription import add_subscription
 from outbox_core.application.enable_subscription import enable_subscription
+from outbox_core.application.update_subscription import update_subscription
 from outbox_core.bots import load_bots, registry, require_arguments
 from outbox_core.cli.opening import opened, say_if_unknown
-from outbox_core.cli.output import json_option, print_json, print_table, tenant_option
-from outbox_core.cli.subscription_input import from_file, from_options
+from outbox_core.cli.output import echo, json_option, print_json, print_table, tenant_option
+from outbox_core.cli.subscription_input import from_file, from_options, parse_vars
 from outbox_core.domain.errors import InvalidInputError, SubscriptionNotFoundError
-from outbox_core.domain.subscription import DIRECT
+from outbox_core.domain.subscription import DIRECT, Match
 from outbox_core.sources.reach import why_it_never_fires
 
 if TYPE_CHECKING:
@@ -26,40 +27,60 @@ if TYPE_CHECKING:
 
 _Command = TypeVar("_Command", bound="Callable[..., Any]")
 
+_EMPTY = {**dict.fromkeys((*Match.__slots__, "consume_labels"), ()), "vars": {}, "args_var": "", "repo": ""}
+
 _sub_id = click.argument("sub_id", metavar="ID")
 
 
-@click.group(short_help="Add, list, disable, enable and remove rules.")
+@click.group(short_help="Add, update, list, disable, enable and remove rules.")
 def subscriptions() -> None:
-    """Add, list, disable, enable and remove subscriptions: which events launch which bot."""
+    """Add, update, list, disable, enable and remove subscriptions: which events launch which bot."""
 
 
 def _terms(option: str, name: str, text: str) -> Callable[[_Command], _Command]:
     return click.option(option, name, multiple=True, metavar=option.strip("-").upper(), help=text)
 
 
+def _rule_options(command: _Command) -> _Command:
+    """Add the options that `add` and `update` share."""
+    options = (
+        click.option("--bot", "bot_id", metavar="BOT", help="The bot that a match launches."),
+        _terms("--source", "sources", "Match this source: board, forge, app, cloudevents."),
+        _terms("--type", "types", "Match this type, such as issues or pull_request."),
+        _terms("--action", "actions", "Match this action, such as opened."),
+        _terms("--state", "subject_states", "Match this state of the subject, such as closed."),
+        _terms("--author", "authors", "Match who acted."),
+        _terms("--label", "labels", "Match subjects that bear this label; all of several."),
+        _terms("--match-repo", "repos", "Match this repo."),
+        click.option("--repo", default="", help="Limit the subscription to this repository."),
+        click.option(
+            "--var", "pairs", multiple=True, metavar="NAME=VALUE", help="A fixed argument; a JSON value, else text."
+        ),
+        click.option("--args-var", default="", metavar="NAME", help="The argument that receives the event."),
+        click.option(
+            "--mode", default=DIRECT, help="direct (the usual mode) runs the bot; board assigns it to the card."
+        ),
+        _terms(
+            "--consume-label", "consume_labels", "Take this label off the card first, once; it must be a --label too."
+        ),
+        click.option(
+            "--allow-unknown-bot", is_flag=True, help="Accept it though no module in OUTBOX_BOTS has the bot."
+        ),
+        click.option("--anyway", is_flag=True, help="Accept it though it can never fire, as far as is known here."),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
 @subscriptions.command("add")
 @tenant_option
 @click.argument("sub_id", metavar="[ID]", required=False)
 @click.option("--file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), help="Read it from JSON.")
-@click.option("--bot", "bot_id", metavar="BOT", help="The bot that a match launches.")
-@_terms("--source", "sources", "Match this source: board, forge, app, cloudevents.")
-@_terms("--type", "types", "Match this type, such as issues or pull_request.")
-@_terms("--action", "actions", "Match this action, such as opened.")
-@_terms("--state", "subject_states", "Match this state of the subject, such as closed.")
-@_terms("--author", "authors", "Match who acted.")
-@_terms("--label", "labels", "Match subjects that bear this label; all of several.")
-@_terms("--match-repo", "repos", "Match this repo.")
-@click.option("--repo", default="", help="Belong to one repo; without it, to the tenant.")
-@click.option("--var", "pairs", multiple=True, metavar="NAME=VALUE", help="A fixed argument; a JSON value, else text.")
-@click.option("--args-var", default="", metavar="NAME", help="The argument that receives the event.")
-@click.option("--mode", default=DIRECT, show_default=True, help="How: direct launches, board stamps the card.")
-@_terms("--consume-label", "consume_labels", "Take this label off the card first, once; it must be a --label too.")
+@_rule_options
 @click.option("--disabled", is_flag=True, help="Add it disabled.")
 @click.option("--origin", default="cli", show_default=True, help="Where the rule comes from.")
 @click.option("--created-by", default="", metavar="WHO", help="Who made the rule.")
-@click.option("--allow-unknown-bot", is_flag=True, help="Add it though no module in OUTBOX_BOTS has the bot.")
-@click.option("--anyway", is_flag=True, help="Add it though it can never fire, as far as is known here.")
 @json_option
 @click.pass_context
 def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - click's options
@@ -79,9 +100,8 @@ def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool,
     """  # noqa: D301 - click's mark for text that it must not wrap
     allow_unknown_bot, anyway = given.pop("allow_unknown_bot"), given.pop("anyway")
     rule = _asked_for(ctx, tenant, file, given)
-    never = why_it_never_fires(rule)
-    if never and not anyway:
-        raise InvalidInputError(f"{rule.sub_id} can never fire: {'; '.join(never)} (--anyway adds it all the same)")
+    if not anyway:
+        _require_reachable(rule)
     with opened() as outbox:
         if not allow_unknown_bot:
             _require_bot(outbox, rule)
@@ -92,7 +112,45 @@ def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool,
     else:
         state = "matches" if stored.enabled else "is disabled; enabled, it matches"
         unchanged = "" if added.fresh else " unchanged:"
-        click.echo(f"{stored.sub_id}{unchanged} {state} events from number {stored.horizon.highest + 1} on")
+        echo(f"{stored.sub_id}{unchanged} {state} events from number {stored.horizon.highest + 1} on")
+
+
+@subscriptions.command("update")
+@tenant_option
+@_sub_id
+@_rule_options
+@click.option("--clear", multiple=True, type=click.Choice(list(_EMPTY)), help="Empty this field.")
+@json_option
+@click.pass_context
+def update(ctx: click.Context, /, *, tenant: str, sub_id: str, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - click's options
+    """Change a subscription in place, keeping its queued effects.
+
+    Each option replaces that whole field, so repeat every --var or --type that should remain. Other fields are
+    unchanged. Queued effects run with the new bot and arguments; those that no longer match are dropped.
+
+    \b
+    JSON: {"subscription": as `list` prints it}
+    """  # noqa: D301 - click's mark for text that it must not wrap
+    allow_unknown_bot, anyway = given.pop("allow_unknown_bot"), given.pop("anyway")
+    changes: dict[str, Any] = {name: _EMPTY[name] for name in given.pop("clear")}
+    changes |= _typed(ctx, given)
+    if "pairs" in changes:
+        changes["vars"] = parse_vars(changes.pop("pairs"))
+    if not changes:
+        raise click.UsageError("nothing to update; give an option such as --var or --type")
+    with opened() as outbox:
+
+        def check(rule: Subscription) -> None:
+            if not anyway:
+                _require_reachable(rule)
+            if not allow_unknown_bot and changes.keys() & {"bot_id", "vars", "args_var"}:
+                _require_bot(outbox, rule)
+
+        stored = update_subscription(outbox.store, outbox.runtime, tenant, sub_id, changes, check)
+    if as_json:
+        print_json({"subscription": subscription_document(stored)})
+    else:
+        echo(f"{sub_id} is updated and matches {_terms_of(stored)}")
 
 
 @subscriptions.command("list")
@@ -196,13 +254,23 @@ def subscription_document(rule: Subscription) -> Mapping[str, Any]:
     }
 
 
+def _typed(ctx: click.Context, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that were given on the command line."""
+    source = click.core.ParameterSource.COMMANDLINE
+    return {name: value for name, value in given.items() if ctx.get_parameter_source(name) is source}
+
+
 def _asked_for(ctx: click.Context, tenant: str, file: Path | None, given: dict[str, Any]) -> Subscription:
     if file is None:
         return from_options(tenant, given)
-    typed = [name for name in given if ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE]
-    if typed:
+    if _typed(ctx, given):
         raise click.UsageError("give the rule either by --file or by ID and options, not both")
     return from_file(tenant, file)
+
+
+def _require_reachable(rule: Subscription) -> None:
+    if never := why_it_never_fires(rule):
+        raise InvalidInputError(f"{rule.sub_id} can never fire: {'; '.join(never)} (--anyway adds it all the same)")
 
 
 def _require_bot(outbox: Outbox, rule: Subscription) -> None:
@@ -228,4 +296,4 @@ def _print_changed(sub_id: str, state: str, *, changed: bool, as_json: bool) -> 
     if as_json:
         print_json({"sub_id": sub_id, "changed": changed})
     else:
-        click.echo(f"{sub_id} {'is' if changed else 'was already'} {state}")
+        echo(f"{sub_id} {'is' if changed else 'was already'} {state}")

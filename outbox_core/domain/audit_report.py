@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 MAX_FINDINGS = 1_000
 """How many findings a report holds; it counts the rest."""
 
+UNPROVEN = "unproven"
+
 
 class Fault(StrEnum):
     """What is wrong with a stretch of a log, or with one row."""
@@ -131,7 +133,12 @@ class AuditReport:
 
     @property
     def proven(self) -> bool:
-        """Whether nothing was found, or all that was is mended."""
+        """Whether the log is consistent and every event could be checked."""
+        return self.consistent and not self.numbers.get(UNPROVEN)
+
+    @property
+    def consistent(self) -> bool:
+        """Whether no fault was found, or all were repaired."""
         return sum(self.found.values()) == self.mended
 
 

@@ -9,6 +9,18 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from datetime import datetime
 
+_OTHER_LABELS = ""
+_MAX_LABEL_CHANGES = 300
+
+
+@dataclass(frozen=True, slots=True)
+class LabelChange:
+    """The source's newest statement about a case-folded label. The empty label stands for all that have no entry."""
+
+    label: str
+    at: datetime
+    present: bool
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Card:
@@ -35,6 +47,7 @@ class Card:
     archived_at: datetime | None = None
     deleted_at: datetime | None = None
     last_deleted_at: datetime | None = None
+    label_changes: tuple[LabelChange, ...] = ()
     version: int = 0
 
     @property
@@ -70,7 +83,7 @@ class CardChange:
     """What one delivery says of a card; None means that it says nothing of that field.
 
     Labels change only by what is added or removed: a stale list must not bring back a label that was taken away.
-    `opening_labels` is the list of the delivery that opened the card; it counts only where it creates the card.
+    `opening_labels` is the delivery's whole list; it counts only if it creates the card.
     `from_state` is what the delivery says that the card was before it; it changes nothing of the card.
     """
 
@@ -86,7 +99,8 @@ class CardChange:
     author: str | None = None
     from_state: str | None = None
     archived: bool | None = None
-    opening_labels: tuple[str, ...] = ()
+    dated: bool = True
+    opening_labels: tuple[str, ...] | None = None
     labels_added: tuple[str, ...] = ()
     labels_removed: tuple[str, ...] = ()
     deletes: bool = False
@@ -98,23 +112,50 @@ _FIELDS = ("board", "title", "body", "state", "assignee", "link", "repo", "autho
 def apply_change(tenant_id: str, card: Card | None, change: CardChange) -> Card:
     """Return the card after a change; a repeated change returns an equal card.
 
-    A change strictly older than the card leaves the card's fields (real deliveries tie to the second), but adds and
-    removes its labels all the same: those are relative. A field the card does not know yet is filled by an older change
-    too. What is deleted outside stays deleted.
+    A change strictly older than the card leaves the card's fields (real deliveries tie to the second). Labels are
+    ordered one by one. An older change still fills a field that is empty. A deleted card stays deleted.
     """
-    if card is None:
-        card = Card(tenant_id=tenant_id, card_id=change.card_id, labels=with_labels((), change.opening_labels, ()))
+    card = _relabel(card or _first_seen(tenant_id, change), change)
     stale = card.changed_at is not None and change.at < card.changed_at
     said = {name: value for name in _FIELDS if (value := getattr(change, name)) is not None}
     fields = {name: value for name, value in said.items() if not (stale and getattr(card, name))}
     return replace(
         card,
         **fields,
-        labels=with_labels(card.labels, change.labels_added, change.labels_removed),
         changed_at=card.changed_at if stale else change.at,
         archived_at=card.archived_at if stale or change.archived is None else _archived_at(card, change),
         deleted_at=card.deleted_at or (change.at if change.deletes else None),
     )
+
+
+def _first_seen(tenant_id: str, change: CardChange) -> Card:
+    labels = with_labels((), change.opening_labels or (), ())
+    listed = (_OTHER_LABELS, *labels) if change.dated and change.opening_labels is not None else ()
+    changes = tuple(LabelChange(label.casefold(), change.at, present=label != _OTHER_LABELS) for label in listed)
+    return Card(tenant_id=tenant_id, card_id=change.card_id, labels=labels, label_changes=changes)
+
+
+def _relabel(card: Card, change: CardChange) -> Card:
+    """Apply each label change that is neither out of date nor already applied.
+
+    GitHub reports one labelling both in a list and as `labeled`. Applying both would re-arm a consumed label.
+    """
+    newest = {entry.label: entry for entry in card.label_changes}
+
+    def is_news(label: str, *, present: bool) -> bool:
+        if not change.dated:
+            return True
+        entry = LabelChange(label.casefold(), change.at, present)
+        last = newest.get(entry.label) or newest.get(_OTHER_LABELS)
+        if last is not None and (entry.at < last.at or entry == last):
+            return False
+        newest[entry.label] = entry
+        return True
+
+    added = [label for label in change.labels_added if is_news(label, present=True)]
+    removed = [label for label in change.labels_removed if is_news(label, present=False)]
+    kept = sorted(newest.values(), key=lambda entry: (entry.at, entry.label))[-_MAX_LABEL_CHANGES:]
+    return replace(card, labels=with_labels(card.labels, added, removed), label_changes=tuple(kept))
 
 
 def _archived_at(card: Card, change: CardChange) -> datetime | None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from outbox_core.domain.board import Binding
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.event import MACHINE_REASONS
-from outbox_core.domain.identity import require_id
+from outbox_core.domain.identity import as_id, require_event_id, require_id
 
 MAX_COLUMNS = 100
 MAX_COLUMN_CHARS = 100
@@ -36,13 +36,15 @@ class Cause:
     event_id: str = ""
 
     def __post_init__(self) -> None:
+        for name in ("author", "run_id", "event_id"):
+            object.__setattr__(self, name, as_id(getattr(self, name)))
         require_text(self.author, "author", _MAX_NAME_CHARS)
         require_text(self.reason, "reason", _MAX_REASON_CHARS)
         require_text(self.run_id, "run_id", _MAX_REASON_CHARS)
         if self.reason in MACHINE_REASONS:
             raise InvalidInputError(f"reason {self.reason!r} is a machine's own; say in other words why you change it")
         if self.event_id != "":
-            require_id(self.event_id, "event id")
+            require_event_id(self.event_id)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

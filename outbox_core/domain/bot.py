@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 from outbox_core.domain.identity import require_id
+from outbox_core.domain.payload import copy_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,7 +50,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bot:
-    """A registered bot. It returns JSON or None (done); raises RetryLater, a DefinitiveError (park), or anything else.
+    """A registered bot. It returns (done); raises RetryLater, a DefinitiveError (park), or anything else.
 
     `time_limit` None means the deployment's.
     """
@@ -84,5 +85,5 @@ def event_argument(event: Event) -> dict[str, Any]:
         "repo": seen.snapshot.repo,
         "author": seen.snapshot.author,
         "board": seen.snapshot.board,
-        "data": dict(event.data),
+        "data": copy_json(event.data),
     }

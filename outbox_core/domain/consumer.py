@@ -116,6 +116,7 @@ class DeliveryLetter:
     settled_at: datetime | None = None
     settled_by: str = ""
     settled_why: str = ""
+    traceback: str = ""
 
 
 class Poll(StrEnum):

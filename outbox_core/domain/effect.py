@@ -233,6 +233,7 @@ class Failed:
     definitive: bool = False
     run: RunRecord | None = None
     error_class: str = ""
+    traceback: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,6 +279,7 @@ class Settlement:
     outcome: str = ""
     error: str = ""
     error_class: str = ""
+    traceback: str = ""
     delay: timedelta = timedelta(0)
     run: RunRecord | None = None
 
@@ -306,8 +308,14 @@ def settlement(  # noqa: PLR0911 - one line an outcome
             return Settlement(edge=lifecycle.PASS_OVER, error=bounded(error), error_class="Unknown", delay=delay)
         case Postponed(delay, error):
             return _postpone(effect, delay, error, now, limits)
-        case Failed(error, definitive, run, error_class):
-            told = Settlement(edge=lifecycle.FAIL, error=bounded(error), error_class=classed(error_class), run=run)
+        case Failed(error, definitive, run, error_class, traceback):
+            told = Settlement(
+                edge=lifecycle.FAIL,
+                error=bounded(error),
+                error_class=classed(error_class),
+                traceback=traceback,
+                run=run,
+            )
             if definitive or effect.attempts + 1 >= limits.max_effect_attempts:
                 return told
             delay = min(limits.backoff_base * 2**effect.attempts, limits.backoff_cap) * jitter

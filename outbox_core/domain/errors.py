@@ -24,6 +24,10 @@ class UnreachableError(TransientError):
     """No server of the store answered at its address."""
 
 
+class AccessDeniedError(TransientError):
+    """The store refused the credentials or a privilege. Stored work waits until an operator corrects them."""
+
+
 class ContentionError(TransientError):
     """A transaction met another one and was undone; its body may run again at once."""
 

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
 from outbox_core.domain.errors import InvalidInputError
-from outbox_core.domain.identity import require_id
+from outbox_core.domain.identity import require_event_id
 from outbox_core.domain.limits import MAX_RULE_ATTRIBUTES_BYTES
-from outbox_core.domain.payload import require_json
+from outbox_core.domain.payload import copy_json, require_json, to_json
 
 BOARD = "board"
 FORGE = "forge"
@@ -121,8 +121,10 @@ class NewEvent:
     occurred_at: datetime | None = None
 
     def __post_init__(self) -> None:
-        require_id(self.event_id, "event id")
+        require_event_id(self.event_id)
         _require_types(self)
+        # A copy, because a transaction stores the event later and the caller may reuse its dict.
+        object.__setattr__(self, "data", to_json(self.data, f"event {self.event_id}: data") if self.data else {})
         if not self.attributes.source or not self.attributes.type:
             msg = "an event needs a source and a type"
             raise InvalidInputError(msg)
@@ -165,6 +167,10 @@ class Event:
     trace: Mapping[str, str]
     occurred_at: datetime | None
     recorded_at: datetime
+
+    def copy(self) -> Event:
+        """Return a copy that user code may modify without affecting other runs."""
+        return replace(self, data=copy_json(self.data), trace=dict(self.trace))
 
 
 @dataclass(frozen=True, slots=True)

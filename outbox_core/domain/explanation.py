@@ -143,6 +143,7 @@ class RowStory:
     tries: tuple[Try, ...] = ()
     asked: tuple[Asked, ...] = ()
     run: Ran | None = None
+    traceback: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ignored:
-    """A delivery of a known `kind` that becomes no event; `reason` is one of a few fixed texts, fit for counting."""
+    """A delivery of a `kind` that becomes no event; `reason` is one of a few fixed texts, fit for counting."""
 
     event_id: str
     kind: str

@@ -8,15 +8,52 @@ from __future__ import annotations
 
 import hashlib
 import re
+from typing import Any, Protocol, TypeAlias
+from uuid import UUID
 
 from outbox_core.domain.errors import InvalidInputError, InvariantError
-from outbox_core.domain.limits import MAX_ID_CHARS
+from outbox_core.domain.limits import MAX_EVENT_ID_CHARS, MAX_ID_CHARS
 
 _ID = re.compile(rf"[A-Za-z0-9._-]{{1,{MAX_ID_CHARS}}}", re.ASCII)
+_EVENT_ID = re.compile(rf"[A-Za-z0-9._:/@+=-]{{1,{MAX_EVENT_ID_CHARS}}}", re.ASCII)
+_INT_BITS = 256
 _JOIN = "|"
 
 _PROJECTION = "#projection"
 DEAD_EVENT = "#event"
+
+
+class _ObjectId(Protocol):
+    @property
+    def binary(self) -> bytes: ...
+
+
+Id: TypeAlias = str | int | UUID | _ObjectId
+"""An id as applications pass it. It is stored as a string."""
+
+
+def as_id(value: Any) -> Any:  # noqa: ANN401 - other values are left for validation to refuse
+    """Return an int, UUID or ObjectId as a string, and any other value unchanged."""
+    if isinstance(value, str | bool):
+        return value
+    if isinstance(value, int):
+        return str(int(value)) if value.bit_length() <= _INT_BITS else value
+    object_id = any((base.__module__, base.__name__) == ("bson.objectid", "ObjectId") for base in type(value).__mro__)
+    return str(value) if object_id or isinstance(value, UUID) else value
+
+
+def is_event_id(text: object) -> bool:
+    """Return whether `text` is a valid event id, which allows more characters than other ids."""
+    return isinstance(text, str) and _EVENT_ID.fullmatch(text) is not None
+
+
+def require_event_id(text: object) -> None:
+    """Raise InvalidInputError unless `text` is a valid event id."""
+    if not is_event_id(text):
+        raise InvalidInputError(
+            f"event id: {text!r:.80} is not an id; use an int, a UUID, an ObjectId, "
+            f"or up to {MAX_EVENT_ID_CHARS} of A-Z a-z 0-9 . _ - : / @ + ="
+        )
 
 
 def is_id(text: object) -> bool:

@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from outbox_core.domain.errors import InvalidInputError
-from outbox_core.domain.identity import join_key, require_id
+from outbox_core.domain.identity import as_id, join_key, require_id
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -47,6 +47,8 @@ class Scope:
     name: str = ""
 
     def __post_init__(self) -> None:
+        for field in ("tenant_id", "name"):
+            object.__setattr__(self, field, as_id(getattr(self, field)))
         if self.kind is not Paused.BOT or self.tenant_id:
             require_id(self.tenant_id, "tenant")
         if self.kind is not Paused.TENANT:
@@ -87,7 +89,7 @@ class Scope:
 
 def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
     """Return a bot of one tenant, or of all for None; an empty id, as of a variable that is not set, is refused."""
-    return Scope(Paused.BOT, "" if tenant_id is None else require_id(tenant_id, "tenant"), bot_id)
+    return Scope(Paused.BOT, "" if tenant_id is None else require_id(as_id(tenant_id), "tenant"), bot_id)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,7 +113,8 @@ class Lifted:
 
 MARKS = {Paused.TENANT: "paused_at", Paused.SUBSCRIPTION: "paused_at", Paused.BOT: "bot_paused_at"}
 EVERYWHERE_MARK = "everywhere_paused_at"
-RULE_MARKS = (MARKS[Paused.SUBSCRIPTION], MARKS[Paused.BOT], EVERYWHERE_MARK)
+BOT_MARKS = (MARKS[Paused.BOT], EVERYWHERE_MARK)
+RULE_MARKS = (MARKS[Paused.SUBSCRIPTION], *BOT_MARKS)
 
 
 def mark_of(scope: Scope) -> str:

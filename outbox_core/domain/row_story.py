@@ -61,6 +61,7 @@ def story_of(row: Mapping[str, Any], now: datetime, waits: Iterable[str] = ()) -
         tries=tuple(_tries(row, history, now)),
         asked=tuple(_asked(entry) for entry in history if _is_asked(entry)),
         run=ran(run) if isinstance(run, Mapping) else None,
+        traceback=_text(row, "traceback"),
     )
 
 

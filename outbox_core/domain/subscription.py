@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.errors import InvalidInputError
+from outbox_core.domain.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.domain.event import BOARD
 from outbox_core.domain.identity import require_id
 from outbox_core.domain.sequence import Horizon
@@ -27,6 +27,9 @@ VERSION_BYTES = 12
 
 DIRECT = "direct"
 BOARD_MODE = "board"
+
+EDITABLE = ("bot_id", "match", "repo", "mode", "consume_labels", "vars", "args_var")
+"""The fields that an update may change."""
 
 
 class Term(StrEnum):
@@ -234,3 +237,12 @@ def mismatch(  # noqa: PLR0911 - a term after the other
 
 def _folded(values: Iterable[str]) -> frozenset[str]:
     return frozenset(value.casefold() for value in values)
+
+
+def require_readable(found: Subscription | str | None, tenant_id: str, sub_id: str) -> Subscription:
+    """Return a subscription that was looked up; raise if it is missing (None) or cannot be decoded (an error text)."""
+    if found is None:
+        raise SubscriptionNotFoundError(f"tenant {tenant_id} has no subscription {sub_id!r}")
+    if isinstance(found, str):
+        raise InvalidInputError(f"subscription {sub_id!r} cannot be read ({found}); remove it and add it again")
+    return found

@@ -68,7 +68,16 @@ class Consumers(Protocol):
         """Note the failed tries of the event that the consumer stands before, and when the next may be (L09)."""
         ...
 
-    def park(self, lease: Lease, entry: StreamEntry, *, read: int | None, attempts: int, failure_class: str) -> bool:
+    def park(
+        self,
+        lease: Lease,
+        entry: StreamEntry,
+        *,
+        read: int | None,
+        attempts: int,
+        failure_class: str,
+        traceback: str = "",
+    ) -> bool:
         """Store the dead letter, audit `consumer-poisoned`, and move the cursor, in one transaction (L10)."""
         ...
 
@@ -175,7 +184,7 @@ class Consumers(Protocol):
         """As `replayed`, inside the observer's own transaction; raises LeaseLostError, which undoes it."""
         ...
 
-    def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str) -> bool:
+    def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
         """Put a letter whose replay failed back to unresolved, parked now."""
         ...
 

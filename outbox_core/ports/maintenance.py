@@ -75,6 +75,10 @@ class Maintenance(Protocol):
         """
         ...
 
+    def identity(self) -> str:
+        """Return a name that distinguishes this database from all others; "" while it has no schema."""
+        ...
+
     def pending_schema(self) -> Sequence[str]:
         """Return the names of the steps that are not applied yet."""
         ...

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.pace import Pace
@@ -142,6 +142,15 @@ class NoOutlets:
         """Do nothing."""
 
 
+RunScope: TypeAlias = "Callable[[str, str], AbstractContextManager[None]]"
+"""Wraps each call of a bot, projector or observer. Its arguments are the handler's name and an id for the call."""
+
+
+def no_scope(_name: str, _run_id: str) -> AbstractContextManager[None]:
+    """Return a scope that does nothing."""
+    return nullcontext()
+
+
 def _never() -> bool:
     return False
 
@@ -171,3 +180,4 @@ class Runtime:
     worker: str = "local"
     writer: str = "local"
     stopping: Callable[[], bool] = _never
+    scope: RunScope = no_scope

@@ -38,6 +38,14 @@ class Subscriptions(Protocol):
         """Return these rules by id; one that does not exist is missing, one that does not decode is its error."""
         ...
 
+    def update(self, sub_id: str, change: Callable[[Subscription], Subscription]) -> Subscription:
+        """Atomically store the EDITABLE fields of `change(current)` and return the result. `change` may run twice.
+
+        The pauses of a new bot replace those of the old one. Raises SubscriptionNotFoundError, or InvalidInputError
+        if the stored subscription cannot be decoded.
+        """
+        ...
+
     def set_enabled(self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None) -> bool:
         """Enable (with a new horizon) or disable; say whether that changed anything.
 

@@ -64,6 +64,9 @@ class Alarm(StrEnum):
     UNKNOWN_LIFECYCLE_EVENT = "unknown_lifecycle_event"
     """A newer version wrote a type of event that a consumer's process does not know."""
 
+    SHARED_BROKER = "shared_broker"
+    """Workers of another deployment consume from the same broker database."""
+
     CLOCK_OFF = "clock_off"
     """A process's clock is off by so much that messages may expire early."""
 

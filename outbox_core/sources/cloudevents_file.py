@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.sources.cloudevents import MAX_BODY_BYTES, parse, read_json
+from outbox_core.sources.json_array import first_byte, read_array
 from outbox_core.sources.lines import BYTE_ORDER_MARK, Line, raw_lines, tally
 
 if TYPE_CHECKING:
@@ -16,12 +17,6 @@ if TYPE_CHECKING:
 
     from outbox_core.domain.limits import Limits
     from outbox_core.sources.lines import Checked
-
-MAX_WHOLE_BYTES = 64 * 1024 * 1024
-"""The bound of a file that is read whole; reading takes about ten times that in memory."""
-
-_HEAD_BYTES = 64 * 1024
-"""Its form shows in the first of these bytes that is not blank."""
 
 
 def check_file(stream: BinaryIO, limits: Limits, *, max_bytes: int = MAX_BODY_BYTES) -> Checked:
@@ -35,10 +30,9 @@ def read_file(stream: BinaryIO, limits: Limits, *, max_bytes: int = MAX_BODY_BYT
     A file that begins with a bracket is a batch, whose places are counted from 1. Else each line is one event, unless
     the first line is no JSON and the file as a whole is one event.
     """
-    start = stream.read(_HEAD_BYTES).removeprefix(BYTE_ORDER_MARK).lstrip()[:1]
-    stream.seek(0)
+    start = first_byte(stream)
     if start == b"[":
-        yield from _batch(stream, limits)
+        yield from read_array(stream, max_bytes, lambda number, raw: _line(number, f"event {number}", raw, limits))
     elif start == b"{" and (one := _one_over_lines(stream, max_bytes)) is not None:
         yield _line(1, "the event", one, limits)
     else:
@@ -49,21 +43,6 @@ def read_file(stream: BinaryIO, limits: Limits, *, max_bytes: int = MAX_BODY_BYT
                 yield Line(number, InvalidInputError(said))
             elif raw.strip():
                 yield _line(number, f"line {number}", raw, limits)
-
-
-def _batch(stream: BinaryIO, limits: Limits) -> Iterator[Line]:
-    raw = stream.read(MAX_WHOLE_BYTES + 1)
-    if len(raw) > MAX_WHOLE_BYTES:
-        said = f"the batch is over {MAX_WHOLE_BYTES:,} bytes; write one event a line instead"
-        yield Line(1, InvalidInputError(said))
-        return
-    try:
-        events = parse(raw.removeprefix(BYTE_ORDER_MARK))
-    except InvalidInputError as error:
-        yield Line(1, InvalidInputError(f"the batch: {error}"))
-        return
-    for number, value in enumerate(events if isinstance(events, list) else (), 1):
-        yield _line(number, f"event {number}", value, limits)
 
 
 def _one_over_lines(stream: BinaryIO, max_bytes: int) -> object | None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 import hmac
 from dataclasses import replace
-from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote_to_bytes
 
 from pydantic_core import from_json
 
@@ -14,7 +14,7 @@ from outbox_core.domain.errors import ConfigurationError, InvalidInputError
 from outbox_core.domain.forge_delivery import Delivery, Ignored
 from outbox_core.domain.identity import fitting_id
 from outbox_core.sources.github_items import read_item
-from outbox_core.sources.github_kinds import CARD_KINDS, COMMENT_KINDS, CONCERNS_NO_CARD, ITEM_KINDS, OTHER_KINDS
+from outbox_core.sources.github_kinds import CARD_KINDS, COMMENT_KINDS, CONCERNS_NO_CARD, ITEM_KINDS
 from outbox_core.sources.github_payloads import read_payload
 from outbox_core.sources.request import named_headers
 
@@ -36,7 +36,7 @@ _SIGNATURE_PREFIX = "sha256="
 def read_delivery(
     headers: Mapping[str, str], raw: bytes, *, secret: str | None, max_bytes: int = MAX_BODY_BYTES
 ) -> Delivery | Ignored:
-    """Return what a delivery says, or that it is of a known kind which becomes no event.
+    """Return what a delivery says, or that it is of a kind which becomes no event.
 
     Args:
         headers: the request's headers; their names are compared without case.
@@ -45,8 +45,8 @@ def read_delivery(
         max_bytes: the largest body that is read at all.
 
     Raises:
-        InvalidInputError: the body is too large, not signed with the secret, no JSON object, of a kind that GitHub does
-            not have, or lacks what its kind must have; one line that says what to do.
+        InvalidInputError: the body is too large, not signed with the secret, no JSON object,
+            or lacks what its kind must have; one line that says what to do.
         ConfigurationError: the secret is empty, which would take any signature for granted.
     """
     named = named_headers(headers, raw)
@@ -70,8 +70,7 @@ def read_verified(kind: str, delivery: str, payload: object) -> Delivery | Ignor
         raise InvalidInputError(f"the payload is {_json_name(payload)}; GitHub sends a JSON object")
     place = CARD_KINDS.get(kind) or COMMENT_KINDS.get(kind)
     if place is None and kind not in ITEM_KINDS:
-        _require_known(kind)
-        return Ignored(event_id=event_id, kind=kind, reason=CONCERNS_NO_CARD)
+        return Ignored(event_id=event_id, kind=kind[:80].encode(errors="replace").decode(), reason=CONCERNS_NO_CARD)
     try:
         read = (
             read_item(event_id, kind, payload)
@@ -87,7 +86,9 @@ def read_verified(kind: str, delivery: str, payload: object) -> Delivery | Ignor
 
 
 def parse_json(raw: bytes) -> object:
-    """Return the value of a JSON text; raise InvalidInputError where it is none."""
+    """Parse a body in either of GitHub's content types: JSON, or a form with the JSON in `payload`."""
+    if raw.startswith(b"payload="):
+        raw = unquote_to_bytes(raw.removeprefix(b"payload=").partition(b"&")[0].replace(b"+", b" "))
     try:
         value: object = from_json(raw)
     except ValueError as error:
@@ -120,14 +121,6 @@ def _required(headers: Mapping[str, str], name: str) -> str:
     if not value:
         raise InvalidInputError(f"the header {name} is missing; send the request as GitHub made it")
     return value
-
-
-def _require_known(kind: str) -> None:
-    if kind in OTHER_KINDS:
-        return
-    near = get_close_matches(kind[:80], [*CARD_KINDS, *COMMENT_KINDS, *ITEM_KINDS, *sorted(OTHER_KINDS)], n=1)
-    hint = f"; did you mean {near[0]}?" if near else ""
-    raise InvalidInputError(f"GitHub has no event {kind[:80]!r}{hint}")
 
 
 def _json_name(value: Any) -> str:  # noqa: ANN401 - any JSON value

@@ -1,4 +1,4 @@
-"""A file of GitHub deliveries, one JSON object a line, read as a stream: no more than one line is held at a time.
+"""A file of GitHub deliveries, one JSON object per line or a JSON array of such objects.
 
 A line is `{"event": …, "delivery": …, "payload": {…}}`, or, where its signature is to be verified,
 `{"event": …, "delivery": …, "body": "<the body as text>", "signature": "sha256=…"}`. Empty lines are passed over.
@@ -14,6 +14,7 @@ from pydantic_core import from_json
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.sources.github import MAX_BODY_BYTES, parse_json, read_verified, require_signature, require_size
 from outbox_core.sources.github_payloads import where_and_why
+from outbox_core.sources.json_array import first_byte, read_array
 from outbox_core.sources.lines import Line, raw_lines, tally
 
 if TYPE_CHECKING:
@@ -54,16 +55,21 @@ def read_lines(stream: BinaryIO, *, secret: str | None, max_bytes: int = MAX_BOD
     """
     # A body stands in its line as a JSON text, which quoting lengthens.
     longest = 2 * max_bytes + _QUOTED_BYTES
-    for number, raw, size in raw_lines(stream, longest):
+
+    def read(unit: str, number: int, raw: bytes, size: int) -> Line:
         try:
             if size > longest:
                 require_size(size, max_bytes)
-            if not raw.strip():
-                continue
-            said: Delivery | Ignored | InvalidInputError = _read(raw, secret, max_bytes)
+            return Line(number, _read(raw, secret, max_bytes))
         except InvalidInputError as error:
-            said = InvalidInputError(f"line {number}: {error}")
-        yield Line(number, said)
+            return Line(number, InvalidInputError(f"{unit} {number}: {error}"))
+
+    if stream.seekable() and first_byte(stream) == b"[":
+        yield from read_array(stream, longest, lambda number, raw: read("item", number, raw, len(raw)))
+        return
+    for number, raw, size in raw_lines(stream, longest):
+        if size > longest or raw.strip():
+            yield read("line", number, raw, size)
 
 
 def _read(raw: bytes, secret: str | None, max_bytes: int) -> Delivery | Ignored:

@@ -198,9 +198,8 @@ def read_payload(event_id: str, kind: str, place: str, payload: dict[str, Any], 
 def _card_change(card_id: str, said: _Payload, subject: _Subject) -> CardChange:
     """Return the change of a card.
 
-    The list of labels counts only in `opened`, and there only where it creates the card: any other list may be older
-    than a label that was taken away here. A card that is first seen by another action therefore begins without labels,
-    but for the one that this delivery adds. A delivery without any time counts as older than everything.
+    The label list counts only if this delivery creates the card: a later list may still show a label that was consumed
+    here. A delivery without a time counts as older than all others.
     """
     label = (said.label.name,) if said.label else ()
     return CardChange(
@@ -213,7 +212,8 @@ def _card_change(card_id: str, said: _Payload, subject: _Subject) -> CardChange:
         link=url_of(subject.html_url),
         repo=said.repository.full_name if said.repository else None,
         author=subject.user.login if subject.user else None,
-        opening_labels=subject.label_names if said.action == "opened" else (),
+        opening_labels=subject.label_names if "labels" in subject.model_fields_set else None,
+        dated=subject.last_changed is not None,
         labels_added=label if said.action == "labeled" else (),
         labels_removed=label if said.action == "unlabeled" else (),
         deletes=said.action in DELETION_ACTIONS,

@@ -24,13 +24,14 @@ class Line:
 
     number: int
     said: Delivery | Ignored | NewEvent | InvalidInputError
+    ends_reading: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Checked:
     """What a file holds: what becomes events, what is ignored by kind, and the errors of bad lines.
 
-    `errors` holds the first MOST_ERRORS, `bad` counts all of them.
+    `errors` holds the first MOST_ERRORS and any that ended the reading; `bad` counts all of them.
     """
 
     deliveries: int
@@ -51,7 +52,7 @@ def tally(lines: Iterable[Line]) -> Checked:
                 ignored[kind] += 1
             case InvalidInputError() as error:
                 bad += 1
-                errors += [error] if len(errors) < MOST_ERRORS else []
+                errors += [error] if len(errors) < MOST_ERRORS or line.ends_reading else []
     return Checked(deliveries, ignored, bad, tuple(errors))
 
 

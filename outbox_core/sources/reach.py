@@ -45,6 +45,9 @@ def _clauses(subscription: Subscription) -> Iterator[str]:
     for name in match.__slots__:
         if any(not value.strip() for value in getattr(match, name)):
             yield f"{name} holds an empty text"
+    for term in (subscription.repo, *(term for name in match.__slots__ for term in getattr(match, name))):
+        if term.strip() not in {term, ""}:
+            yield f"the term {term!r} has surrounding white space (did you mean {term.strip()!r}?)"
     unknown = [source for source in match.sources if source not in SOURCES]
     for source in unknown:
         yield f"no source is called {source!r}{_hint(source, SOURCES)}; there are {', '.join(SOURCES)}"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from outbox_core.domain.errors import InvalidInputError
 
 
@@ -12,12 +10,13 @@ def named_headers(headers: object, body: object) -> dict[str, str]:
 
     A framework that gives bytes (ASGI does) or pairs is told so, rather than found out by a header that is missing.
     """
-    if not isinstance(headers, Mapping):
+    items = getattr(headers, "items", None)  # The header classes of Flask and http.server are not Mappings.
+    if not callable(items):
         raise InvalidInputError(f"headers: a mapping of names to texts is needed, not a {type(headers).__name__}")
     if not isinstance(body, bytes):
         raise InvalidInputError(f"body: bytes as they came are needed, not a {type(body).__name__}")
     named: dict[str, str] = {}
-    for name, value in headers.items():
+    for name, value in items():
         if not isinstance(name, str) or not isinstance(value, str):
             raise InvalidInputError(f"headers: {name!r:.60} is {value!r:.20}; names and values are text, decoded")
         named[name.lower()] = value

@@ -44,6 +44,7 @@ NAMED_EDGES = {
     "outbox_core/lifecycle.py": (1, "a thread that hosts a consumer: it goes on polling"),
     "outbox_core/bots.py": (1, "importing a module of bots: the worker ends with one line that names it"),
     "outbox_core/embedded/installer.py": (1, "rattler's errors have no common base class"),
+    "outbox_core/domain/payload.py": (1, "converting a bot's result: the bot has succeeded"),
     "tasks/beat.py": (1, "a look into a queue: beat sends as it would without one"),
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
     "tasks/hints.py": (3, "the hint queue: sending, asking what waits, closing what failed; a tick covers it"),
@@ -154,5 +155,6 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "lifecycle_tenants",  # Tenants' names alone.
         "dead_tenants",  # As above.
         "ensure_schema",  # The schema belongs to no tenant.
+        "identity",  # As above.
         "pending_schema",  # As above.
     }

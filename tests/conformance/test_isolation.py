@@ -272,6 +272,10 @@ ATTACKS: dict[str, Attack] = {
     "subscriptions.enabled": (lambda acme, _: list(acme.subscriptions.enabled()), []),
     "subscriptions.all": (lambda acme, _: list(acme.subscriptions.all()), []),
     "subscriptions.get": (lambda acme, _: dict(acme.subscriptions.get(["sub", "other|sub"])), {}),
+    "subscriptions.update": (
+        lambda acme, _: _raises(SubscriptionNotFoundError, lambda: acme.subscriptions.update("sub", lambda rule: rule)),
+        True,
+    ),
     "subscriptions.set_enabled": (
         lambda acme, _: _raises(
             SubscriptionNotFoundError, lambda: acme.subscriptions.set_enabled("sub", enabled=False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
 from enum import Enum
@@ -54,7 +55,12 @@ def port_methods(protocol: type) -> tuple[str, ...]:
     return tuple(name for name, value in vars(protocol).items() if callable(value) and not name.startswith("_"))
 
 
-class Death(BaseException):
+# A background shell job ignores Ctrl-C. Tests need it, both for `Death` and to interrupt the programs they start.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+class Death(KeyboardInterrupt):
     """The process is gone: nothing of it may catch this, and it makes no further call."""
 
 

@@ -78,10 +78,9 @@ def refused(words: list[str], code: int, *said: str, given: str | None = None) -
             "line 3: this issues delivery is not as GitHub sends it: $.issue: Field required",
         ),
         (line(payload=issue_payload(id="7")), "$.issue.id: "),
-        (line(event="isues"), "line 3: GitHub has no event 'isues'; did you mean issues?"),
         (line(payload=issue_payload(body="x" * 20 * 1024 * 1024)), "bytes, the limit is"),
     ],
-    ids=["cut short", "no delivery id", "no issue", "wrong type", "unknown kind", "20 MB"],
+    ids=["cut short", "no delivery id", "no issue", "wrong type", "20 MB"],
 )
 def test_a_file_with_one_bad_delivery_is_refused_whole(
     database: Database[dict[str, Any]], tmp_path: Path, bad: str, said: str
@@ -166,7 +165,7 @@ def test_an_unknown_bot_is_taken_where_a_worker_elsewhere_knows_it(database: Dat
     assert database["trigger_subscriptions"].count_documents({"sub_id": "r"}) == 1
     same = ["subscriptions", "add", "--tenant", "t", "r", "--bot", "theirs", "--allow-unknown-bot"]
     assert run(*same) == (0, "r unchanged: matches events from number 1 on\n", [])
-    refused([*same, "--type", "issues"], 2, "already, with other content: types are [], not ['issues']; remove it")
+    refused([*same, "--type", "issues"], 2, "already, with other content: types are [], not ['issues']; change it")
     assert database["trigger_subscriptions"].count_documents({"match.types": "issues"}) == 0
 
 

@@ -114,9 +114,9 @@ def test_what_a_transaction_writes_and_appends_commits_together_or_not_at_all(ou
     [
         ("two words", {"type": "order"}, "tenant"),
         ("acme", {"type": ""}, "type"),
-        ("acme", {"type": "order", "event_id": "a/b"}, "event id"),
+        ("acme", {"type": "order", "event_id": "a|b"}, "event id"),
         ("acme", {"type": "order", "labels": "urgent"}, "labels"),
-        ("acme", {"type": "order", "subject": 7}, "subject"),
+        ("acme", {"type": "order", "subject": 7.5}, "subject"),
         ("acme", {"type": "order", "data": ["no", "mapping"]}, "data"),
         ("acme", {"type": "order", "data": {"when": object()}}, "data"),
         ("acme", {"type": "order", "occurred_at": "yesterday"}, "occurred_at"),

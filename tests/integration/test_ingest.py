@@ -183,11 +183,14 @@ def test_an_older_delivery_appends_its_event_and_leaves_newer_fields_and_a_tie_a
     assert place.card().title == "A newer title"
 
 
-def test_a_card_first_seen_through_a_label_begins_with_that_label_alone(place: Place) -> None:
+def test_a_card_first_seen_through_a_label_begins_with_its_whole_list(place: Place) -> None:
     place.ingest(delivery(issue_payload("labeled", labels=[{"name": "old"}, {"name": "new"}], label={"name": "new"})))
-    assert place.card().labels == ("new",)
+    assert place.card().labels == ("old", "new")
     (event,) = place.events()
-    assert (event.attributes.snapshot.labels, event.occurred_at) == (("new",), datetime(2026, 11, 2, 9, tzinfo=UTC))
+    assert (event.attributes.snapshot.labels, event.occurred_at) == (
+        ("old", "new"),
+        datetime(2026, 11, 2, 9, tzinfo=UTC),
+    )
 
 
 def test_a_comment_sees_the_stored_card_and_without_one_what_it_says_itself(place: Place) -> None:

@@ -141,7 +141,7 @@ def test_no_row_is_read_however_many_there_are(harness: MongoHarness) -> None:
     with profiled(harness.database, found):
         seen = harness.store.figures.read(20)
     assert seen.rows["pending", "acme"] == seen.rows["failed", "acme"] == 400
-    of_rows = [one for one in found if one["ns"].endswith(".trigger_effects")]
+    of_rows = [one for one in found if one["ns"].endswith(".trigger_effects") and "listIndexes" not in one["command"]]
     assert len(of_rows) >= 6
     assert {one["docsExamined"] for one in of_rows} == {0}
     assert all("COLLSCAN" not in one.get("planSummary", "") for one in of_rows)

@@ -186,6 +186,7 @@ def test_entries_from_before_rules_were_kept_prove_nothing_and_are_no_finding(ha
     assert told(report) == []
     assert (report.numbers["matched"], report.numbers["void"]) == (1, 1)
     assert report.numbers["unproven"] == EVENTS - 4
+    assert (report.consistent, report.proven) == (True, False)
 
 
 @pytest.mark.long

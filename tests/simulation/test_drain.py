@@ -187,7 +187,7 @@ def test_a_rule_that_is_made_again_is_the_first_one_and_another_under_its_id_is_
     assert (again.rule.horizon, again.rule.enabled, again.rule.created_by) == (first.rule.horizon, False, "")
     kept = harness.raw("trigger_subscriptions")
     for other, said in (
-        ({"bot_id": "second"}, r"bot_id is 'bot', not 'second'; remove it first"),
+        ({"bot_id": "second"}, r"bot_id is 'bot', not 'second'; change it with update_subscription"),
         ({"types": ()}, r"types are \['other', 'thing'\], not \[\]"),
         ({"vars": {"to": ["a"], "deep": {"n": 1}, "more": 1}}, "vars differ in more; vars differ in to;"),
         ({"vars": {"to": ["a", "b"], "deep": {"n": True}}}, "vars differ in deep"),

@@ -214,6 +214,7 @@ class Hosting:
 
     def __init__(self, harness: Harness, runtime: Runtime) -> None:
         self.runtime, self.settings, self._harness = runtime, runtime, harness
+        self.require_schema = lambda: None
 
     def consumers(self, tenant: str) -> Consumers:
         return Consumers(self._harness.store.tenant(tenant))

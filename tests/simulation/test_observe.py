@@ -122,7 +122,7 @@ def test_the_tenth_failure_parks_audits_and_goes_on_with_later_events(
     watched(store, runtime, 3)
     with caplog.at_level(logging.ERROR, "outbox.lifecycle"):
         poll_to_rest(harness, store, runtime, observer(cache))
-    assert len(caplog.records) == 1
+    assert ["dead letter" in record.message for record in caplog.records] == [False] * 9 + [True]
     assert cache.ids == ["-c1", *["-c2"] * 10, "-c3"]
     (letter,) = store.consumers.letters()
     assert (letter.consumer_id, letter.sequence, letter.attempts, letter.failure_class) == (
@@ -342,7 +342,7 @@ def test_a_reconciliation_that_fails_is_tried_again_and_never_given_up(
         for tries in range(1, 13):
             assert observe_lifecycle(store, runtime, broken).wait == retry_delay(tries)
             harness.advance(LONG)
-    assert len(caplog.records) == 3
+    assert len(caplog.records) == 12
     assert not store.consumers.letters()
     assert observe_lifecycle(store, runtime, observer(cache)).reconciled
 

@@ -95,14 +95,14 @@ def test_what_a_bot_returns_is_kept_and_its_row_says_delivered(harness: Harness)
 
 
 @pytest.mark.promise("E37")
-def test_a_result_that_is_too_large_is_dropped_and_one_that_is_no_json_parks(harness: Harness) -> None:
+def test_a_result_that_is_too_large_is_dropped_and_one_that_is_no_json_is_described(harness: Harness) -> None:
     large, odd = owed(harness, "large", "odd")
     bot = counting(Counter(), lambda run: "x" * 70_000 if run.event.event_id == "large" else {1, 2})
     run_whole(harness.acme, harness.runtime({"bot": bot}))
     assert harness.acme.effects.get(large)["run"]["result"] is None
     assert harness.acme.effects.get(large)["run"]["result_dropped"] is True
-    assert harness.row(odd)["state"] == "failed"
-    assert "JSON" in harness.row(odd)["last_error"]
+    assert harness.row(odd)["state"] == "done"
+    assert harness.acme.effects.get(odd)["run"]["result"] == "{1, 2}"
 
 
 @pytest.mark.promise("E33")

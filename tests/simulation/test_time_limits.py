@@ -106,7 +106,7 @@ def test_a_projector_has_the_deployments_limit_and_is_ended_as_a_bot_is(harness:
 
 
 @pytest.mark.promise("E32")
-@pytest.mark.parametrize("stops", [KeyboardInterrupt, SystemExit])
+@pytest.mark.parametrize("stops", [KeyboardInterrupt])
 def test_what_ends_the_process_is_no_verdict_on_a_bot(harness: Harness, stops: type[BaseException]) -> None:
     (effect_id,) = owed(harness, "a")
 

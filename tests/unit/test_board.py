@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -25,7 +26,7 @@ def _card(**more: Any) -> Card:
 
 def test_a_change_creates_the_card_that_is_not_there() -> None:
     card = apply_change("acme", None, _change(title="T", state="open", opening_labels=("Bug", "bug", "wip")))
-    assert card == Card(
+    assert replace(card, label_changes=()) == Card(
         tenant_id="acme", card_id="c1", title="T", state="open", labels=("Bug", "wip"), changed_at=NOW, version=0
     )
 

@@ -19,7 +19,7 @@ from outbox_core.domain.errors import ConfigurationError, InvalidInputError
 from outbox_core.domain.event import BOARD, FORGE
 from outbox_core.domain.forge_delivery import Delivery, Ignored
 from outbox_core.sources.github import read_delivery
-from outbox_core.sources.github_kinds import CARD_KINDS, COMMENT_KINDS, ITEM_KINDS, OTHER_KINDS
+from outbox_core.sources.github_kinds import CARD_KINDS, COMMENT_KINDS, ITEM_KINDS
 from outbox_core.sources.github_lines import check_lines, read_lines
 from outbox_core.sources.github_payloads import MAX_BODY_CHARS, MAX_LABELS, MOST_DATA_BYTES
 from outbox_core.sources.lines import MOST_ERRORS
@@ -119,17 +119,12 @@ class TestEnvelope:
         with pytest.raises(InvalidInputError, match=missing):
             read_delivery(given_headers, json.dumps(issue_payload()).encode(), secret=None)
 
-    @pytest.mark.promise("O06")
-    def test_a_kind_that_github_does_not_have_is_refused_with_the_nearest_one(self) -> None:
-        assert refused({"action": "opened"}, "issue") == "GitHub has no event 'issue'; did you mean issues?"
-        assert refused({}, "🛸" * 500).startswith("GitHub has no event ")
-
-    @pytest.mark.parametrize("kind", sorted(OTHER_KINDS))
-    def test_a_known_kind_that_concerns_no_card_is_ignored_with_its_reason(self, kind: str) -> None:
+    @pytest.mark.parametrize("kind", ["ping", "push", "workflow_run", "added_next_year"])
+    def test_a_kind_that_concerns_no_card_is_ignored_with_its_reason(self, kind: str) -> None:
         assert said({"zen": "anything"}, kind) == Ignored(event_id="d-1", kind=kind, reason="concerns no card")
 
     def test_no_kind_is_listed_twice(self) -> None:
-        kinds = [*CARD_KINDS, *COMMENT_KINDS, *ITEM_KINDS, *OTHER_KINDS]
+        kinds = [*CARD_KINDS, *COMMENT_KINDS, *ITEM_KINDS]
         assert len(kinds) == len(set(kinds))
 
     @pytest.mark.promise("E46")
@@ -162,10 +157,10 @@ class TestCards:
         payload = issue_payload(action, labels=[{"name": "stale"}, {"name": "Bug"}], label={"name": "Bug"})
         change = taken(payload).change
         assert change is not None
-        assert change.opening_labels == ()
+        assert "stale" not in apply_change("acme", Card(tenant_id="acme", card_id=change.card_id), change).labels
         assert change.labels_added == (("Bug",) if action == "labeled" else ())
         assert change.labels_removed == (("Bug",) if action == "unlabeled" else ())
-        assert "stale" not in apply_change("t", None, change).labels
+        assert "stale" in apply_change("t", None, change).labels
 
     def test_labeled_without_its_label_adds_none(self) -> None:
         change = taken(issue_payload("unlabeled", labels=[{"name": "bug"}])).change
@@ -436,7 +431,7 @@ class TestLines:
     @pytest.mark.parametrize(
         ("line", "why"),
         [
-            (b"[]", "should be a valid dictionary"),
+            (b"null", "should be a valid dictionary"),
             (b"7", "should be a valid dictionary"),
             ({"delivery": "d", "payload": {}}, "$.event: Field required"),
             ({"event": "issues", "payload": {}}, "$.delivery: Field required"),
@@ -444,7 +439,6 @@ class TestLines:
             ({"event": "issues", "delivery": "d"}, "neither payload nor body"),
             ({"event": "issues", "delivery": "d", "payload": None}, "the payload is null"),
             ({"event": "issues", "delivery": "d", "body": "{"}, "the body is not JSON"),
-            ({"event": "isues", "delivery": "d", "payload": {}}, "did you mean issues?"),
             ({"event": "issues", "delivery": "d", "payload": {}}, "$.action: Field required"),
         ],
     )

@@ -42,7 +42,7 @@ def nested(levels: int, inner: object) -> object:
     ],
 )
 def test_what_a_store_could_not_hold_is_refused_by_name(value: object, said: str) -> None:
-    with pytest.raises(InvalidInputError, match=f"^the data .*{said}"):
+    with pytest.raises(InvalidInputError, match=rf"^the data(\[\S*)? .*{said}"):
         json_bytes(value, "the data")
 
 

@@ -58,7 +58,7 @@ def test_a_duration_is_a_number_with_its_unit_or_plain_seconds(text: str, durati
 @pytest.mark.scenario(32)
 @pytest.mark.promise("E06", "O06")
 @pytest.mark.parametrize(
-    "text", ["", " ", "s", "-5s", "5 minutes", "1e3", "inf", "nan", "0.00001s", "99999999d", "5,5s", "٣s", "1m30s"]
+    "text", ["", " ", "s", "-5s", "5 months", "1e3", "inf", "nan", "0.00001s", "99999999d", "5,5s", "٣s", "1m30"]
 )
 def test_a_duration_that_does_not_parse_is_refused_with_its_name_and_an_example(
     text: str, monkeypatch: pytest.MonkeyPatch

@@ -11,7 +11,7 @@ import pytest
 # Forked in a process of its own: this one has threads.
 PROGRAM = """
 import json, os
-from tasks.app import StopFlag
+from tasks.stopping import StopFlag
 
 def in_a_child(flag, tell):
     to_child, told = os.pipe()

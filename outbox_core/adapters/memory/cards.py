@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 from outbox_core.adapters.memory.documents import Fields, storable_document
 from outbox_core.adapters.memory.transactions import inside
-from outbox_core.domain.board import Card
+from outbox_core.domain.board import Card, LabelChange
 from outbox_core.domain.errors import CardNotFoundError, ContentionError, InvalidInputError
 from outbox_core.domain.identity import join_key, require_own
+from outbox_core.domain.payload import copy_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -121,7 +122,11 @@ def _card(document: Document) -> Card:
         repo=fields.text("repo"),
         author=fields.text("author"),
         bot=fields.text("bot"),
-        bot_args=document.get("bot_args") or {},
+        bot_args=copy_json(document.get("bot_args") or {}),
+        label_changes=tuple(
+            LabelChange(entry.text("label"), entry.instant("at"), entry.flag("present", default=False))
+            for entry in map(Fields, fields.sequence("label_changes"))
+        ),
         changed_at=fields.instant_or_none("changed_at"),
         archived_at=fields.instant_or_none("archived_at"),
         deleted_at=fields.instant_or_none("deleted_at"),

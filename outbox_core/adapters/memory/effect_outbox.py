@@ -295,4 +295,5 @@ def _values(settlement: Settlement) -> Values:
         outcome=settlement.outcome,
         error=settlement.error,
         error_class=settlement.error_class,
+        traceback=settlement.traceback,
     )

@@ -32,6 +32,7 @@ class Values:
     outcome: str = ""
     error: str = ""
     error_class: str = ""
+    traceback: str = ""
     by: str = ""
     why: str = ""
     operation: str = ""
@@ -138,7 +139,9 @@ def over(row: Document, edge: Edge, now: datetime, values: Values) -> Document: 
     if values.outcome:
         moved["outcome"] = values.outcome
     if values.error:
-        moved.update(last_error=values.error, error_class=values.error_class)
+        moved.update(last_error=values.error, error_class=values.error_class, traceback=values.traceback)
+        if not values.traceback:
+            del moved["traceback"]
     if edge.remembered:
         moved["history"] = _history(row, edge, now, values)
     return moved

@@ -34,7 +34,16 @@ if TYPE_CHECKING:
 class LetterRows(ConsumerRows):
     """The dead letters of one tenant."""
 
-    def park(self, lease: Lease, entry: StreamEntry, *, read: int | None, attempts: int, failure_class: str) -> bool:
+    def park(
+        self,
+        lease: Lease,
+        entry: StreamEntry,
+        *,
+        read: int | None,
+        attempts: int,
+        failure_class: str,
+        traceback: str = "",
+    ) -> bool:
         """See the port."""
         with self._database.lock:
             held = self._held(lease, delivery.PARK, read=read)
@@ -50,6 +59,7 @@ class LetterRows(ConsumerRows):
                 "event": event_document(entry) if isinstance(entry, LifecycleEvent) else None,
                 "attempts": attempts,
                 "failure_class": failure_class,
+                "traceback": traceback,
                 "parked_at": self._now(),
                 "state": LetterState.UNRESOLVED.value,
                 "replays": 0,
@@ -155,7 +165,7 @@ class LetterRows(ConsumerRows):
             if not (held and self._settle_replayed(lease, event_id, why, opened)):
                 raise self._lost(lease, opened)
 
-    def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str) -> bool:
+    def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
         """See the port."""
         with self._database.lock:
             if self._held(lease, delivery.RENEW) is None:
@@ -163,7 +173,13 @@ class LetterRows(ConsumerRows):
             letter = self._database.get(LETTERS, self._letter_key(lease.consumer.consumer_id, event_id))
             if letter is not None and letter["state"] == LetterState.REPLAYING:
                 state = LetterState.UNRESOLVED.value
-                back = {**letter, "state": state, "failure_class": failure_class, "parked_at": self._now()}
+                back = {
+                    **letter,
+                    "state": state,
+                    "failure_class": failure_class,
+                    "traceback": traceback,
+                    "parked_at": self._now(),
+                }
                 self._database.put(LETTERS, back)
             return True
 

@@ -148,6 +148,7 @@ def letter_of(document: Document) -> DeliveryLetter:
         event=event,
         attempts=fields.count("attempts"),
         failure_class=fields.text("failure_class"),
+        traceback=fields.text("traceback"),
         parked_at=fields.instant("parked_at"),
         state=LetterState(fields.text("state", None)),
         replays=fields.count("replays"),

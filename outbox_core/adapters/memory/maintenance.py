@@ -158,6 +158,10 @@ class MemoryMaintenance:
         """Return nothing: the twin has no schema."""
         return ()
 
+    def identity(self) -> str:
+        """See the port."""
+        return f"memory ({id(self._database):x})"
+
     def pending_schema(self) -> Sequence[str]:
         """Return nothing: the twin has no schema."""
         return ()

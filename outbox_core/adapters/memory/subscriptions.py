@@ -12,8 +12,9 @@ from outbox_core.domain.errors import (
     SubscriptionNotFoundError,
 )
 from outbox_core.domain.identity import join_key, require_own
+from outbox_core.domain.pause import BOT_MARKS
 from outbox_core.domain.sequence import Horizon
-from outbox_core.domain.subscription import DIRECT, Match, Subscription, name_of_set
+from outbox_core.domain.subscription import DIRECT, EDITABLE, Match, Subscription, name_of_set, require_readable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -64,6 +65,16 @@ class MemorySubscriptions:
         with self._database.lock:
             found = {sub_id: self._database.get(_SUBSCRIPTIONS, self._key(sub_id)) for sub_id in sub_ids}
         return {sub_id: _rule(document) for sub_id, document in found.items() if document is not None}
+
+    def update(self, sub_id: str, change: Callable[[Subscription], Subscription]) -> Subscription:
+        """See the port."""
+        with self._database.lock:
+            rule = change(require_readable(self.get([sub_id]).get(sub_id), self._tenant_id, sub_id))
+            stored, document = self._database.get(_SUBSCRIPTIONS, self._key(sub_id)) or {}, _document(rule)
+            kept = {name: value for name, value in stored.items() if name not in BOT_MARKS}
+            self._database.put(_SUBSCRIPTIONS, storable_document(kept | {name: document[name] for name in EDITABLE}))
+            mark_rule(self._database, rule)
+            return require_readable(self.get([sub_id]).get(sub_id), self._tenant_id, sub_id)
 
     def set_enabled(self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None) -> bool:
         """See the port."""

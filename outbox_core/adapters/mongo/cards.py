@@ -12,7 +12,7 @@ from outbox_core.adapters.mongo.documents import StoredDocument, Text, Whole, wh
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.adapters.mongo.inserts import insert_all
 from outbox_core.adapters.mongo.transactions import session_of
-from outbox_core.domain.board import Card
+from outbox_core.domain.board import Card, LabelChange
 from outbox_core.domain.errors import (
     CardNotFoundError,
     ContentionError,
@@ -31,6 +31,14 @@ if TYPE_CHECKING:
     from outbox_core.ports.transactions import Transaction
 
 
+class StoredLabelChange(StoredDocument):
+    """An entry of a card's `label_changes`."""
+
+    label: str
+    at: datetime
+    present: bool
+
+
 class CardDocument(StoredDocument):
     """A card in board_cards."""
 
@@ -47,6 +55,7 @@ class CardDocument(StoredDocument):
     author: Text = ""
     bot: Text = ""
     bot_args: dict[str, Any] = Field(default_factory=dict)
+    label_changes: list[StoredLabelChange] = []
     changed_at: datetime | None = None
     archived_at: datetime | None = None
     deleted_at: datetime | None = None
@@ -55,7 +64,8 @@ class CardDocument(StoredDocument):
 
     def to_domain(self) -> Card:
         """Return the domain's form."""
-        return Card(**{**self.model_dump(), "labels": tuple(self.labels)})
+        changes = tuple(LabelChange(**entry.model_dump()) for entry in self.label_changes)
+        return Card(**{**self.model_dump(), "labels": tuple(self.labels), "label_changes": changes})
 
 
 class MongoCards:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from datetime import UTC
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from bson.codec_options import CodecOptions, DatetimeConversion
@@ -55,7 +57,19 @@ def connect(url: str, db_name: str, limits: Limits) -> Database[dict[str, Any]]:
             )
     except (ValueError, OSError, ConfigurationError) as error:  # A port or an option that is none; a file of TLS.
         raise ConfigurationError(f"OUTBOX_MONGO_URL: {' '.join(str(error).split())}") from None
+    _warn_if_ignored(client.get_default_database(db_name).name, db_name)
     return database_of(client, db_name)
+
+
+@cache
+def _warn_if_ignored(in_url: str, used: str) -> None:
+    if in_url not in {used, "admin"}:
+        logging.getLogger("outbox.bootstrap").warning(
+            "the database %r in OUTBOX_MONGO_URL is used for authentication only; data is stored in %r. "
+            "Set OUTBOX_MONGO_DB to choose the database (existing data is not moved), or use ?authSource= in the URL",
+            in_url,
+            used,
+        )
 
 
 def database_of(client: MongoClient[Any], db_name: str) -> Database[dict[str, Any]]:

@@ -41,6 +41,7 @@ class Values:
     outcome: str = ""
     error: str = ""
     error_class: str = ""
+    traceback: str = ""
     by: str = ""
     why: str = ""
     operation: str = ""
@@ -84,6 +85,7 @@ def edge_update(edge: Edge, values: Values) -> list[dict[str, Any]]:
         fields["outcome"] = {"$literal": values.outcome}
     if values.error:
         fields |= {"last_error": {"$literal": values.error}, "error_class": {"$literal": values.error_class}}
+        fields["traceback"] = {"$literal": values.traceback} if values.traceback else "$$REMOVE"
     if edge.remembered:
         fields["history"] = _history(edge, values)
     return [{"$set": fields}]

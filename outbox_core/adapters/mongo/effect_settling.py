@@ -100,8 +100,7 @@ class SettlingRows(EffectRows):
                 )
             except BulkWriteError as error:
                 # A duplicate is a record that a newer claim has written: ours is fenced out.
-                codes = {item.get("code") for item in error.details.get("writeErrors", [])}
-                if error.details.get("writeConcernErrors") or codes != {DUPLICATE_KEY}:
+                if not _only_duplicates(error):
                     raise
 
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
@@ -119,7 +118,7 @@ class SettlingRows(EffectRows):
             # The done mark is the last write; where it meets no row the transaction must not commit.
             self._take_in(transaction, settlement.edge, claim, effect_id, _values(settlement))
         except BulkWriteError as error:
-            if is_contention(error):
+            if is_contention(error) or not _only_duplicates(error):
                 raise as_outbox_error(error) from error
             raise ClaimLostError(f"{effect_id}: a newer claim has written the run record") from error
         except DRIVER_ERRORS as error:
@@ -137,10 +136,16 @@ class SettlingRows(EffectRows):
             raise ClaimLostError(f"{effect_id}: the claim does not hold the row any more")
 
 
+def _only_duplicates(error: BulkWriteError) -> bool:
+    codes = {item.get("code") for item in error.details.get("writeErrors", [])}
+    return codes == {DUPLICATE_KEY} and not error.details.get("writeConcernErrors")
+
+
 def _values(settlement: Settlement) -> Values:
     return Values(
         outcome=settlement.outcome,
         error=settlement.error,
         error_class=settlement.error_class,
+        traceback=settlement.traceback,
         duration=settlement.delay,
     )

@@ -5,6 +5,7 @@ An error is judged by its class, its labels and its code, never by its text. Wha
 
 from __future__ import annotations
 
+import re
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -21,6 +22,7 @@ from pymongo.errors import (
 )
 
 from outbox_core.domain.errors import (
+    AccessDeniedError,
     ConfigurationError,
     ContentionError,
     OutboxError,
@@ -32,6 +34,8 @@ from outbox_core.domain.errors import (
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+UNAUTHORIZED = 13
+_AUTHENTICATION_FAILED = 18
 DUPLICATE_KEY = 11000
 _REFUSED_FOR_GOOD = frozenset(
     {
@@ -76,9 +80,28 @@ def as_outbox_error(error: BaseException) -> OutboxError:
         # The driver's text goes on with its time-outs and what it knows of each server.
         said = _brief(error).split(" (configured timeouts", 1)[0].split(", Timeout:", 1)[0]
         return UnreachableError(f"MongoDB cannot be reached: {said}")
-    if isinstance(error, OperationFailure) and is_refused_for_good(error.code):
-        return UnstorableRowError(f"MongoDB refused this: {_brief(error)}")
+    if isinstance(error, OperationFailure):
+        return server_error(error.code, _brief(error), type(error).__name__)
     return TransientError(text)
+
+
+def server_error(code: int | None, message: str, kind: str) -> OutboxError:
+    """Return the error for a code that the server reported, for a command or for one of its documents."""
+    if code == _AUTHENTICATION_FAILED:
+        return AccessDeniedError(
+            "MongoDB authentication failed; check the user name, password and authSource in OUTBOX_MONGO_URL"
+        )
+    if code == UNAUTHORIZED:
+        # The server's message quotes the whole command, which may contain application data.
+        found = re.search(r'on (\S+) to execute command \{ (\w+)(?:: "([\w.]+)")?', message)
+        action = f"{found[2]} on {'.'.join(filter(None, (found[1], found[3])))}" if found else "a command"
+        return AccessDeniedError(
+            f"MongoDB did not authorize {action}; OUTBOX_MONGO_URL needs a user with the readWrite role on "
+            "the database in OUTBOX_MONGO_DB"
+        )
+    if is_refused_for_good(code):
+        return UnstorableRowError(f"MongoDB refused this: {message}")
+    return TransientError(f"{kind}: {message}")
 
 
 def _brief(error: BaseException) -> str:

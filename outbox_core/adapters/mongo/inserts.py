@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 from pymongo.errors import BulkWriteError
 
-from outbox_core.adapters.mongo.errors import as_outbox_error, is_contention, translated
+from outbox_core.adapters.mongo.errors import (
+    DUPLICATE_KEY,
+    as_outbox_error,
+    is_contention,
+    is_refused_for_good,
+    server_error,
+    translated,
+)
 from outbox_core.domain.errors import TransientError
 
 if TYPE_CHECKING:
@@ -55,9 +62,14 @@ def _rejections(error: BulkWriteError, sent: int, *, in_transaction: bool) -> li
         raise TransientError("the rows were written, but not to a majority") from error
     if not errors or (not in_transaction and details.get("nInserted", 0) + len(errors) != sent):
         raise as_outbox_error(error) from error
-    return [
+    rejections = [
         Rejection(
             item["index"], item.get("code", 0), tuple(item.get("keyPattern", ())), str(item.get("errmsg", ""))[:300]
         )
         for item in errors
     ]
+    for rejection in rejections:
+        # mongos reports a shard's timeout or failover per document, although the document is not at fault.
+        if rejection.code != DUPLICATE_KEY and not is_refused_for_good(rejection.code):
+            raise server_error(rejection.code, rejection.reason, f"write error {rejection.code}") from error
+    return rejections

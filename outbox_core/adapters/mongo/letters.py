@@ -40,7 +40,16 @@ _REPLAYING = [LetterState.REPLAYING.value]
 class LetterRows(ConsumerRows):
     """The dead letters of one tenant."""
 
-    def park(self, lease: Lease, entry: StreamEntry, *, read: int | None, attempts: int, failure_class: str) -> bool:
+    def park(
+        self,
+        lease: Lease,
+        entry: StreamEntry,
+        *,
+        read: int | None,
+        attempts: int,
+        failure_class: str,
+        traceback: str = "",
+    ) -> bool:
         """See the port; a letter of the same event, from before its consumer began anew, is opened again."""
         edge, consumer_id = delivery.PARK, lease.consumer.consumer_id
         update = edge_update(edge, number=entry.sequence)
@@ -52,6 +61,7 @@ class LetterRows(ConsumerRows):
             "event": event_document(entry) if isinstance(entry, LifecycleEvent) else None,
             "attempts": attempts,
             "failure_class": failure_class[:MAX_FAILURE_CLASS_CHARS],
+            "traceback": traceback,
             "state": LetterState.UNRESOLVED.value,
             "replays": 0,
             "settled_at": None,
@@ -161,11 +171,12 @@ class LetterRows(ConsumerRows):
         if not self._settle(transaction, consumer_id, event_id, _REPLAYING, _resolved(at, lease, why)):
             raise LeaseLostError(f"{consumer_id}: the letter {event_id} does not wait for its replay any more")
 
-    def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str) -> bool:
+    def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
         """See the port."""
         back = {
             "state": LetterState.UNRESOLVED.value,
             "failure_class": literal(failure_class[:MAX_FAILURE_CLASS_CHARS]),
+            "traceback": literal(traceback),
             "parked_at": NOW,
         }
 

@@ -99,6 +99,7 @@ class LetterDocument(StoredDocument):
     settled_at: datetime | None = None
     settled_by: Text = ""
     settled_why: Text = ""
+    traceback: Text = ""
 
 
 def event_document(event: LifecycleEvent) -> dict[str, Any]:

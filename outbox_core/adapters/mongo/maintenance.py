@@ -15,7 +15,7 @@ from outbox_core.adapters.mongo.consumers_due import due_consumers
 from outbox_core.adapters.mongo.edges import LAST_DATE, NOW
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.mongo.lifecycle_stream import SEQUENCES
-from outbox_core.adapters.mongo.schema import apply_steps, pending_steps
+from outbox_core.adapters.mongo.schema import apply_steps, database_identity, pending_steps
 from outbox_core.adapters.mongo.slots import take_slots
 from outbox_core.domain.consumer import LetterState
 from outbox_core.domain.effect_lifecycle import LIVE, State
@@ -159,6 +159,10 @@ class MongoMaintenance:
     def ensure_schema(self) -> Sequence[str]:
         """See the port."""
         return apply_steps(self._database)
+
+    def identity(self) -> str:
+        """See the port."""
+        return database_identity(self._database)
 
     def pending_schema(self) -> Sequence[str]:
         """See the port."""

@@ -260,6 +260,18 @@ class MongoPauses:
             return refused.rejection
         return None
 
+    def rewrite(self, write_rule: Callable[[ClientSession | None], Subscription]) -> None:
+        """Update a subscription and set the marks of its active pauses in one transaction."""
+
+        def write(transaction: Transaction) -> Subscription:
+            with translated():
+                rule = write_rule(session_of(transaction))
+                for scope in self._standing_over(rule, session_of(transaction)):
+                    _mark_while_it_stands(transaction, scope, rule)
+            return rule
+
+        self.mark(self._transact(write))
+
     def mark(self, rule: Subscription) -> None:
         """Mark a rule by the pauses that stand: one may have come while it was stored.
 

@@ -6,15 +6,17 @@ equal. Each index names the query that it serves.
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from pymongo import ASCENDING, IndexModel
-from pymongo.errors import CollectionInvalid, DuplicateKeyError, OperationFailure
+from pymongo.errors import DuplicateKeyError, OperationFailure
 
-from outbox_core.adapters.mongo.errors import translated
+from outbox_core.adapters.mongo.errors import UNAUTHORIZED, translated
 from outbox_core.domain.consumer import LetterState
 from outbox_core.domain.effect_lifecycle import LIVE, State
 from outbox_core.domain.errors import ConfigurationError
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 
 _OLDEST_SERVER = (6, 0)
 _NO_SUCH_INDEX = 27
+_NAMESPACE_EXISTS = 48
+_log = logging.getLogger("outbox.schema")
 _OF_TENANT: dict[str, Any] = {
     "validator": {
         "$jsonSchema": {"required": ["tenant_id"], "properties": {"tenant_id": {"bsonType": "string", "minLength": 1}}}
@@ -282,10 +286,25 @@ STEPS = (
 
 
 def pending_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
-    """Return the names of the steps that are not recorded."""
+    """Return the names of the steps that are not recorded or lack an index, as after a restore without indexes."""
+
+    @cache
+    def existing(collection: str) -> set[str]:
+        return {index["name"] for index in database[collection].list_indexes()}
+
+    def is_indexed(step: Step) -> bool:
+        return all(model.document["name"] in existing(one.name) for one in step.collections for model in _indexes(one))
+
     with translated():
         applied = {found["_id"] for found in database["schema_versions"].find({}, {"_id": 1})}
-    return [step.name for step in STEPS if step.number not in applied]
+        return [step.name for step in STEPS if step.number not in applied or not is_indexed(step)]
+
+
+def database_identity(database: Database[dict[str, Any]]) -> str:
+    """Return the name and a collection's UUID, which differs between servers and between a database and its copy."""
+    with translated():
+        found = next(database.list_collections(filter={"name": "schema_versions"}), None)
+    return "" if found is None else f"{database.name} ({bytes(found['info']['uuid']).hex()[:8]})"
 
 
 def apply_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
@@ -309,19 +328,36 @@ def apply_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
     return names
 
 
-def _ensure(database: Database[dict[str, Any]], collection: Collection) -> None:
-    options: dict[str, Any] = _OF_TENANT if collection.of_tenant else {}
-    try:
-        database.create_collection(collection.name, **options)
-    except CollectionInvalid:
-        if options:
-            database.command("collMod", collection.name, **options)
-    # One that a later step replaces would only be built to be dropped.
+def _indexes(collection: Collection) -> list[IndexModel]:
+    """Return the indexes that no later step replaces."""
     replaced = {
         name for step in STEPS for later in step.collections if later.name == collection.name for name in later.replaces
     }
-    indexes = [model for model in collection.indexes if model.document["name"] not in replaced]
-    if indexes:
+    return [model for model in collection.indexes if model.document["name"] not in replaced]
+
+
+def _create(database: Database[dict[str, Any]], name: str, options: dict[str, Any]) -> None:
+    try:
+        database.create_collection(name, check_exists=False, **options)
+    except OperationFailure as error:
+        if error.code != _NAMESPACE_EXISTS:
+            raise
+    else:
+        return
+    if options.items() <= database[name].options().items():
+        return
+    try:
+        database.command("collMod", name, **options)
+    except OperationFailure as error:
+        if error.code != UNAUTHORIZED:
+            raise
+        # The readWrite role lacks collMod. The validator only guards against writes by other programs.
+        _log.warning("%s already existed and gets no tenant_id validator: this MongoDB user may not run collMod", name)
+
+
+def _ensure(database: Database[dict[str, Any]], collection: Collection) -> None:
+    _create(database, collection.name, _OF_TENANT if collection.of_tenant else {})
+    if indexes := _indexes(collection):
         database[collection.name].create_indexes(indexes)
     for name in collection.replaces:
         try:

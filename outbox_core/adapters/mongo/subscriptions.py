@@ -21,12 +21,14 @@ from outbox_core.adapters.mongo.documents import (
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.domain.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.domain.identity import join_key, require_own
+from outbox_core.domain.pause import BOT_MARKS
 from outbox_core.domain.sequence import Horizon
-from outbox_core.domain.subscription import DIRECT, Match, Subscription, name_of_set
+from outbox_core.domain.subscription import DIRECT, EDITABLE, Match, Subscription, name_of_set, require_readable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
+    from pymongo.client_session import ClientSession
     from pymongo.database import Database
 
     from outbox_core.adapters.mongo.pauses import MongoPauses
@@ -122,6 +124,21 @@ class MongoSubscriptions:
         found = self._find({"sub_id": {"$in": list(sub_ids)}})
         return {str(decode_leniently(document).get("sub_id")): _to_subscription(document) for document in found}
 
+    def update(self, sub_id: str, change: Callable[[Subscription], Subscription]) -> Subscription:
+        """See the port."""
+        query = {"tenant_id": self._tenant, "sub_id": sub_id}
+
+        def write(session: ClientSession | None) -> Subscription:
+            found = raw(self._rules).find_one(query, session=session)
+            rule = change(require_readable(None if found is None else _to_subscription(found), self._tenant, sub_id))
+            document = _to_document(rule)
+            update = {"$set": {name: document[name] for name in EDITABLE}, "$unset": dict.fromkeys(BOT_MARKS, "")}
+            self._rules.update_one(query, update, session=session)
+            return rule
+
+        self._pauses.rewrite(write)
+        return require_readable(self.get([sub_id]).get(sub_id), self._tenant, sub_id)
+
     def set_enabled(self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None) -> bool:
         """See the port."""
         changed = {"enabled": enabled, **(_horizon_document(horizon) if horizon is not None else {})}
@@ -202,8 +219,7 @@ def _horizon_document(horizon: Horizon) -> dict[str, Any]:
 def _known(stored: bytes) -> Subscription | str:
     """Return what these bytes say, decoded once: a drain reads every rule for each batch, and few have changed.
 
-    The bytes are the whole key, so nothing older than what was just read can come of it. A bot may change the `vars`
-    that it is given: a slice has the rule decoded for it, and a turn copies them.
+    The bytes are the whole key, so nothing older than what was just read can come of it.
     """
     return _to_subscription(RawBSONDocument(stored))
 

@@ -95,6 +95,7 @@ READS = frozenset(
         "maintenance.due_tenants",
         "maintenance.lagging_tenants",
         "maintenance.pending_schema",
+        "maintenance.identity",
     }
 )
 """The calls that write nothing. Any other call of a port writes, a new one included, until it is named here."""

@@ -479,6 +479,7 @@ def _change_rules(scene: Scene, actor: Actor) -> None:
     add_subscription(store, subscription("new", tenant=scene.tenant, types=("thing",)))
     store.subscriptions.set_enabled("off", enabled=False)
     enable_subscription(store, "on")
+    store.subscriptions.update("on", lambda rule: replace(rule, match=replace(rule.match, types=("thing",))))
     store.subscriptions.remove("gone")
 
 

@@ -1,0 +1,62 @@
+"""Interpret exceptions from user code: failure or process shutdown, and the traceback to store."""
+
+from __future__ import annotations
+
+import inspect
+import signal
+import sys
+import traceback
+from itertools import pairwise
+from typing import TYPE_CHECKING
+
+from outbox_core.domain.errors import BotOverstayedError
+from outbox_core.domain.limits import MAX_ERROR_CHARS, MAX_TRACEBACK_CHARS
+from outbox_core.domain.secrecy import concealed
+
+if TYPE_CHECKING:
+    import logging
+
+_FRAMES = 30
+
+
+def reraise_shutdown(error: BaseException) -> None:
+    """Raise `error` again if a signal caused it to stop the process. A plain `sys.exit()` is an ordinary failure."""
+    if isinstance(error, Exception | BotOverstayedError):
+        return
+    ctrl_c = isinstance(error, KeyboardInterrupt) and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    if ctrl_c or _raised_by_signal_handler(error):
+        raise error
+
+
+def _raised_by_signal_handler(error: BaseException) -> bool:
+    """Recognise a handler by its argument, the frame it interrupted. Some uninstall themselves before raising."""
+    for (outer, _), (inner, _) in pairwise(traceback.walk_tb(error.__traceback__)):
+        names, varargs, _, values = inspect.getargvalues(inner)
+        extra = values.get(varargs or "")
+        if any(value is outer for value in (*map(values.get, names), *(extra if isinstance(extra, tuple) else ()))):
+            return True
+    return False
+
+
+def log_failure(logger: logging.Logger, error: BaseException, message: str, *args: object) -> None:
+    """Log a failed attempt with its traceback, and report it to Sentry if the application has imported its SDK."""
+    logger.error(message, *args, exc_info=error, stacklevel=2)
+    # Version 3 of the SDK does not capture log records by default. Version 2 does, and discards this duplicate.
+    if capture := getattr(sys.modules.get("sentry_sdk"), "capture_exception", None):
+        capture(error)
+
+
+def stored_traceback(error: BaseException, *, messages: bool = True) -> str:
+    """Return the end of the traceback, without secrets or local variables.
+
+    With `messages=False` it holds only code locations and the exception's class, as an observer's dead letter must.
+    """
+    if messages:
+        parts = traceback.format_exception(error, limit=-_FRAMES)
+    else:
+        frames = traceback.extract_tb(error.__traceback__, limit=-_FRAMES)
+        parts = [*(f'  File "{f.filename}", line {f.lineno}, in {f.name}\n' for f in frames), type(error).__name__]
+    # Redact before cutting, which could split a secret. Each part is cut so that a long message leaves room for frames.
+    redacted = (concealed(part.encode("utf-8", "backslashreplace").decode()) for part in parts)
+    text = "\n".join(part[:MAX_ERROR_CHARS].rstrip("\n") for part in redacted)
+    return text if len(text) <= MAX_TRACEBACK_CHARS else "…" + text[1 - MAX_TRACEBACK_CHARS :]

@@ -1,0 +1,100 @@
+"""Give each run of user code what it would have as a task of the application's own Celery app."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from celery import Celery, _state, signals, states
+from celery.fixups import django
+
+from outbox_core.domain.errors import ConfigurationError, RetryLater
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_logger = logging.getLogger(__name__)
+_REMEDY = "add the module that creates your Celery app to OUTBOX_BOTS"
+
+
+class Host:
+    """The application whose bots, projectors and observers a worker runs."""
+
+    def __init__(self, worker_app: Celery) -> None:
+        self._worker_app = worker_app
+        self._app: Celery | None = None
+        self._worker_tasks: frozenset[str] = frozenset()
+        self._django: Any = None
+
+    def attach(self) -> None:
+        """Call in a worker process once the application's modules are imported. A repeat does nothing."""
+        if self._worker_tasks:
+            return
+        self._worker_tasks = frozenset(self._worker_app.tasks)
+        self._find_app()
+        # Celery installs its Django hooks neither in a spawned process nor if the settings were named after our import.
+        if fixup := next(filter(None, self._worker_app._fixups), None) or django.fixup(self._worker_app):  # noqa: SLF001
+            self._django = fixup.worker_fixup.install()
+
+    @contextmanager
+    def scope(self, name: str, run_id: str) -> Iterator[None]:
+        """Make the application's app current, and send Celery's per-task signals. Does nothing outside a worker."""
+        with ExitStack() as stack:
+            if self._worker_tasks:
+                stack.callback(self._worker_app.set_current)
+                if app := self._app or self._find_app():
+                    app.set_current()
+                    app.set_default()  # For threads that user code starts.
+                if isolation_scope := getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None):
+                    stack.enter_context(isolation_scope())
+                if signals.task_prerun.receivers or signals.task_postrun.receivers:
+                    stack.enter_context(_task_signals(_sender(self._worker_app, name), run_id))
+            yield
+
+    def check_sending(self, task: str) -> None:
+        """Refuse to publish a task through the worker's app if no outbox worker would accept it."""
+        if not self._worker_tasks or task.startswith("outbox."):
+            return
+        if task not in self._worker_tasks or task.startswith("celery."):
+            raise ConfigurationError(f"task {task} was sent through the outbox's app and would be lost; {_REMEDY}")
+        _warn_once(task)
+
+    def _find_app(self) -> Celery | None:
+        """Prefer the current app, which is the one created last, as `shared_task` does in any other process."""
+        apps = (_state.get_current_app(), _state.default_app, *_state._get_active_apps())  # noqa: SLF001 - no public form
+        # Celery creates the app named "default" itself when there is no other.
+        own = (app for app in apps if app is not self._worker_app and (app.set_as_current or app.main != "default"))
+        self._app = next(own, None)
+        return self._app
+
+
+@cache
+def _warn_once(task: str) -> None:
+    _logger.warning("task %s will run on the outbox's workers; to use your own workers, %s", task, _REMEDY)
+
+
+@cache
+def _sender(app: Celery, name: str) -> Any:  # noqa: ANN401 - a Celery task
+    """Return an unregistered task that represents a handler in signals."""
+    task = type("Handler", (app.Task,), {"name": name})()
+    task.bind(app)
+    return task
+
+
+@contextmanager
+def _task_signals(task: Any, run_id: str) -> Iterator[None]:  # noqa: ANN401 - a Celery task
+    call = {"sender": task, "task": task, "task_id": run_id, "args": (), "kwargs": {}}
+    state, result = states.SUCCESS, None
+    task.push_request(id=run_id, task=task.name, args=(), kwargs={}, delivery_info={}, called_directly=False)
+    try:
+        signals.task_prerun.send(**call)
+        yield
+    except BaseException as error:
+        state, result = states.RETRY if isinstance(error, RetryLater) else states.FAILURE, error
+        raise
+    finally:
+        signals.task_postrun.send(**call, retval=result, state=state)
+        task.pop_request()

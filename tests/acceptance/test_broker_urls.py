@@ -1,0 +1,104 @@
+"""Real workers behind Sentinel, over TLS, and beside another deployment."""
+
+import re
+import subprocess
+
+import pytest
+import redis
+
+from outbox_core.embedded import EmbeddedRedis
+from outbox_core.embedded.server import START_WITHIN, port_is_open
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.long
+
+
+class Sentinel(EmbeddedRedis):
+    def _prepare(self):
+        configuration = self.folder / "sentinel.conf"
+        configuration.write_text("bind 127.0.0.1\n")
+        return [super()._prepare()[0], str(configuration), "--sentinel"]
+
+
+class TLSRedis(EmbeddedRedis):
+    """Has a self-signed certificate for 127.0.0.1."""
+
+    def _prepare(self):
+        request = "req -x509 -newkey rsa:2048 -nodes -keyout key -out cert -subj /CN=test"
+        command = ["openssl", *request.split(), "-addext", "subjectAltName=IP:127.0.0.1"]
+        subprocess.run(command, cwd=self.folder, check=True, capture_output=True)
+        files = ["--tls-cert-file", str(self.folder / "cert"), "--tls-key-file", str(self.folder / "key")]
+        return [*super()._prepare(), *files, "--tls-auth-clients", "no"]
+
+    def _port_arguments(self, port):
+        return ["--port", "0", "--tls-port", str(port)]
+
+    def _await_ready(self, process):
+        process.await_ready(lambda: port_is_open(self.port), START_WITHIN)
+
+
+def start_and_deliver(stack, url):
+    processes = stack.worker(processes=1, OUTBOX_BROKER_URL=url), stack.beat(OUTBOX_BROKER_URL=url)
+    stack.subscribe("acme", "note-it")
+    stack.append("acme")
+    wait_until(lambda: stack.all_done("acme", 1))
+    return processes
+
+
+@pytest.mark.promise("C03")
+@pytest.mark.timeout(240)
+def test_work_continues_after_a_sentinel_failover(stack, tmp_path, redis_server, own_broker):
+    with (
+        Sentinel(tmp_path / "sentinel") as sentinel,
+        redis.Redis("127.0.0.1", sentinel.port) as control,
+        redis.Redis.from_url(own_broker.url) as replica,
+    ):
+        replica.replicaof("127.0.0.1", redis_server.port)
+        wait_until(lambda: replica.info()["master_link_status"] == "up")
+        control.execute_command("SENTINEL", "MONITOR", "shop", "127.0.0.1", redis_server.port, 1)
+        control.execute_command("SENTINEL", "SET", "shop", "down-after-milliseconds", 2_000)
+        control.execute_command("ACL", "SETUSER", "default", ">sentinel-word")
+        url = f"sentinel://127.0.0.1:{sentinel.port}/2?master_name=shop&sentinel_password=sentinel-word"
+        processes = start_and_deliver(stack, url)
+        redis_server.kill()
+        stack.append("acme", 3)
+        wait_until(lambda: replica.info()["role"] == "master", 60)
+        stack.append("acme")
+        wait_until(lambda: stack.all_done("acme", 5), 90)
+        assert "db2" in replica.info()
+    assert set(stack.runs.values()) == {1}
+    assert all(process.poll() is None and "sentinel-word" not in process.log.read_text() for process in processes)
+
+
+@pytest.mark.parametrize("options", ["ssl_ca_certs={cert}", "ssl_cert_reqs=none"])
+def test_tls_works_with_a_trusted_certificate_or_the_opt_out(stack, tmp_path, options):
+    with TLSRedis(tmp_path / "tls") as broker:
+        start_and_deliver(stack, f"rediss://127.0.0.1:{broker.port}/0?" + options.format(cert=broker.folder / "cert"))
+    assert list(stack.runs.values()) == [1]
+
+
+@pytest.mark.parametrize("url", ["rediss://127.0.0.1:{port}/0", "rediss://localhost:{port}/0?ssl_ca_certs={cert}"])
+def test_an_unknown_issuer_or_another_host_name_is_rejected(stack, tmp_path, url):
+    with TLSRedis(tmp_path / "tls") as broker:
+        url = url.format(port=broker.port, cert=broker.folder / "cert")
+        worker = stack.celery("worker", "-c1", "-lINFO", name="worker", OUTBOX_BROKER_URL=url)
+        wait_until(lambda: "ssl_cert_reqs=none to skip verification" in worker.log.read_text())
+    assert " ready." not in worker.log.read_text()
+
+
+def test_only_another_deployment_on_the_broker_is_reported(stack, database_name):
+    first = stack.worker(processes=1)
+    same = stack.worker(processes=1)
+    with redis.Redis.from_url(stack.broker_url) as broker:
+        wait_until(lambda: broker.zcard("outbox:deployments") == 1)
+    assert "share one Redis" not in first.log.read_text() + same.log.read_text()
+    other = stack.worker(processes=1, OUTBOX_MONGO_DB=f"{database_name}_staging")
+    wait_until(lambda: "share one Redis database" in other.log.read_text())
+    stack.worker(processes=1)
+    wait_until(lambda: "shared_broker" in repr(stack.outbox.overview().conditions))
+
+
+def test_the_broker_option_of_the_celery_command_wins(stack, own_broker):
+    worker = stack.celery("-b", own_broker.url, "worker", "-c1", "-lINFO", name="worker")
+    wait_until(lambda: "Connected to" in worker.log.read_text())
+    assert re.search(rf"Connected to \S+:{own_broker.port}/0", worker.log.read_text())

@@ -1,0 +1,40 @@
+"""The package works with the lowest version that it declares of each dependency. Needs a package index."""
+
+import os
+import subprocess
+import sys
+import tomllib
+
+import pytest
+
+from outbox_core.embedded import find_mongod, find_redis
+from tests.acceptance.stack import ROOT
+from tests.deliveries import EXAMPLES
+
+
+def run(*command):
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout[-4_000:] + result.stderr[-4_000:]
+    return result.stdout
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_200)
+def test_commands_and_workers_run_on_the_lowest_versions(tmp_path, monkeypatch, mongo_server, database_name):
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    lowest = [requirement.split(",")[0].replace(">=", "==") for requirement in declared]
+    python, outbox = tmp_path / "bin" / "python", tmp_path / "bin" / "outbox"
+    run(sys.executable, "-m", "venv", tmp_path)
+    tools = ["pytest", "pytest-timeout", "hypothesis", "psutil", "django", "sentry-sdk<3"]
+    run(python, "-m", "pip", "install", "--quiet", *lowest, *tools, "-e", ROOT)
+    monkeypatch.setenv("PATH", f"{find_mongod().parent}{os.pathsep}{find_redis().parent}", prepend=os.pathsep)
+    monkeypatch.setenv("OUTBOX_MONGO_URL", mongo_server.url)
+    monkeypatch.setenv("OUTBOX_MONGO_DB", database_name)
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
+    run(outbox, "schema")
+    assert "taken" in run(outbox, "ingest", "--tenant", "acme", EXAMPLES)
+    for command in ("stats", "audit", "dead list", "effects list", "subscriptions list", "explain event 1"):
+        run(outbox, *command.split(), "--tenant", "acme")
+    files = [f"tests/acceptance/test_{name}.py" for name in ("end_to_end", "broker_urls", "host_application")]
+    run(python, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", *files)
+    run(python, "-m", "examples.demo")
