@@ -173,6 +173,9 @@ def running_stack(
         with closing(stack.outbox):
             try:
                 patiently(stack.outbox.ensure_schema)
+                with MongoClient(mongo_url) as client:
+                    # Creating it inside a bot's transaction can cause a conflict, and so a second call of the bot.
+                    client[database].create_collection("counted")
                 yield stack
             finally:
                 stack.release()

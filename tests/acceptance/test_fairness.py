@@ -16,8 +16,10 @@ import pytest
 import redis
 
 from outbox_core.adapters.mongo.client import connect
+from outbox_core.domain.limits import Limits
 from tests.acceptance.stack import children
 from tests.harness.examples import event, new_effect
+from tests.harness.on_mongo import MongoHarness
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -36,16 +38,16 @@ SLICE = timedelta(seconds=1.5)
 
 @pytest.fixture
 def database(stack: Stack) -> Iterator[Database[dict[str, Any]]]:
-    """The stack's database, past every port."""
+    """The stack's database, with a timeout long enough for bulk set-up."""
     settings = stack.outbox.settings
-    found = connect(settings.mongo_url.get_secret_value(), settings.mongo_db, settings.limits)
+    found = connect(settings.mongo_url.get_secret_value(), settings.mongo_db, Limits())
     with found.client:
         yield found
 
 
 def owe(database: Database[dict[str, Any]], stack: Stack, tenant: str, count: int, name: str) -> None:
     """Write rows that are due now, as a drain does, and the events that they are of, past the tenant's counter."""
-    store = stack.outbox.tenant(tenant)
+    store = MongoHarness(database, stack.outbox.settings.limits).store.tenant(tenant)
     (found,) = database.aggregate([{"$documents": [{"now": "$$NOW"}]}])
     now = found["now"]
     first = database["board_events"].count_documents({"tenant_id": tenant})

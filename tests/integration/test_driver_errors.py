@@ -26,7 +26,13 @@ from pymongo.write_concern import WriteConcern
 from outbox_core.adapters.mongo.client import connect
 from outbox_core.adapters.mongo.errors import DRIVER_ERRORS, as_outbox_error
 from outbox_core.application.run_in_transaction import run_in_transaction
-from outbox_core.domain.errors import ContentionError, TransientError, UnreachableError, UnstorableRowError
+from outbox_core.domain.errors import (
+    AccessDeniedError,
+    ContentionError,
+    TransientError,
+    UnreachableError,
+    UnstorableRowError,
+)
 from outbox_core.domain.limits import Limits
 from outbox_core.embedded.server import HOST
 from tests.cluster.failpoints import NETWORK_ERROR, failing, refused, write_concern_error
@@ -166,7 +172,7 @@ def placed(data: dict[str, Any]) -> Callable[[Setting], None]:
         (placed(NETWORK_ERROR), AutoReconnect, TransientError),
         (placed(refused(10107)), NotPrimaryError, TransientError),
         (placed(refused(11602)), NotPrimaryError, TransientError),
-        (placed(refused(13)), OperationFailure, TransientError),
+        (placed(refused(13)), OperationFailure, AccessDeniedError),
         (placed(refused(9999)), OperationFailure, TransientError),
         (placed(refused(262)), OperationFailure, TransientError),
         (placed(write_concern_error(64)), WriteConcernError, TransientError),
