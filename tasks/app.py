@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
@@ -77,6 +78,7 @@ class WorkerApp(Celery):
 
 def _in_spawned_child(conf: dict[str, Any], stop_byte: object) -> Celery:
     """Return this module's app, so that a spawned pool process has the same tasks and hooks as a forked one."""
+    os.environ["FORKED_BY_MULTIPROCESSING"] = "1"  # Celery 5.6 sets up task execution in the child only if told so.
     app.conf.update(conf)
     stopping.adopt(stop_byte)
     return app
