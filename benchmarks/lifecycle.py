@@ -34,9 +34,9 @@ from pymongo.read_concern import ReadConcern
 from benchmarks.measuring import SentCommands, commands
 from outbox_core import LifecycleConsumer, Outbox
 from outbox_core.adapters.mongo.client import DURABLE, connect
-from outbox_core.adapters.mongo.consumer_rows import CURSORS
-from outbox_core.adapters.mongo.lifecycle_documents import event_document
-from outbox_core.adapters.mongo.lifecycle_stream import OUTBOX, SEQUENCES
+from outbox_core.adapters.mongo.lifecycle.documents import event_document
+from outbox_core.adapters.mongo.lifecycle.rows import CURSORS
+from outbox_core.adapters.mongo.lifecycle.stream import OUTBOX, SEQUENCES
 from outbox_core.cli import programs
 from outbox_core.domain.consumer import Start
 from outbox_core.domain.lifecycle_event import CARD_DELETED, LifecycleEvent, Standing

@@ -26,13 +26,13 @@ from click.testing import CliRunner
 
 from outbox_core import Outbox
 from outbox_core.adapters.mongo.client import connect
-from outbox_core.adapters.mongo.effect_documents import new_row_document
-from outbox_core.application.enable_subscription import enable_subscription
+from outbox_core.adapters.mongo.effects.documents import new_row_document
 from outbox_core.cli.group import outbox as command_line
 from outbox_core.domain.effect import LAUNCH, NewEffect
 from outbox_core.domain.event import Attributes
 from outbox_core.domain.limits import Limits
 from outbox_core.embedded import EmbeddedMongo
+from outbox_core.subscriptions import enable_subscription
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -25,9 +25,6 @@ from typing import TYPE_CHECKING, Any
 from examples.demo_board import PROJECTIONS, board_rules, play_boards, told_boards
 from examples.demo_target import Target
 from outbox_core import Match, Outbox
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.ingest_delivery import ingest_delivery
-from outbox_core.application.tenant_stats import TenantStats, tenant_stats
 from outbox_core.cli.opening import apply_schema
 from outbox_core.cli.output import print_table, say
 from outbox_core.cli.stack import Stack
@@ -35,12 +32,15 @@ from outbox_core.cli.stopping import StopRequested, stop_signals, undisturbed
 from outbox_core.domain.errors import OutboxError
 from outbox_core.domain.forge_delivery import Delivery
 from outbox_core.domain.subscription import Subscription
+from outbox_core.inspection.stats import TenantStats, tenant_stats
 from outbox_core.sources.github_lines import check_lines, read_lines
+from outbox_core.sources.ingest import ingest_delivery
+from outbox_core.subscriptions import add_subscription
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from outbox_core.application.run_in_transaction import OutboxTransaction
+    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.sources.lines import Checked
 
 TENANT = "demo"

@@ -10,7 +10,7 @@ from outbox_core.domain.subscription import Subscription
 if TYPE_CHECKING:
     from examples.demo_target import Target
     from outbox_core import Outbox
-    from outbox_core.boards import Boards
+    from outbox_core.boards.api import Boards
 
 COLUMNS = ("todo", "doing", "done")
 MANY = 20

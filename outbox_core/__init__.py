@@ -3,75 +3,106 @@
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
+from outbox_core._aliases import AliasImporter
+
 if TYPE_CHECKING:
-    from outbox_core.bootstrap import Outbox as Outbox
+    from outbox_core.api import Outbox as Outbox
+    from outbox_core.boards.api import Boards as Boards
+    from outbox_core.boards.changes import CardChanged as CardChanged
+    from outbox_core.boards.structure import ColumnChanged as ColumnChanged
     from outbox_core.bots import bot as bot
     from outbox_core.bots import observer as observer
     from outbox_core.bots import projector as projector
+    from outbox_core.dead_letters.api import DeadLetters as DeadLetters
+    from outbox_core.dead_letters.queries import WholeLetter as WholeLetter
+    from outbox_core.domain.audit_report import AuditReport as AuditReport
+    from outbox_core.domain.board import Board as Board
+    from outbox_core.domain.board import Card as Card
     from outbox_core.domain.bot import Run as Run
+    from outbox_core.domain.consumer import PollReport as PollReport
+    from outbox_core.domain.consumer import Start as Start
+    from outbox_core.domain.dead_letter import DeadLetter as DeadLetter
     from outbox_core.domain.errors import AccessDeniedError as AccessDeniedError
+    from outbox_core.domain.errors import BoardNotFoundError as BoardNotFoundError
+    from outbox_core.domain.errors import CardNotFoundError as CardNotFoundError
     from outbox_core.domain.errors import ConfigurationError as ConfigurationError
+    from outbox_core.domain.errors import ContentionError as ContentionError
     from outbox_core.domain.errors import DefinitiveError as DefinitiveError
     from outbox_core.domain.errors import InvalidInputError as InvalidInputError
+    from outbox_core.domain.errors import OutboxError as OutboxError
     from outbox_core.domain.errors import RetryLater as RetryLater
     from outbox_core.domain.errors import SubscriptionNotFoundError as SubscriptionNotFoundError
     from outbox_core.domain.errors import TransientError as TransientError
     from outbox_core.domain.errors import UnclearCommitError as UnclearCommitError
+    from outbox_core.domain.event import Event as Event
+    from outbox_core.domain.forge_delivery import Ignored as Ignored
+    from outbox_core.domain.lifecycle_event import LifecycleEvent as LifecycleEvent
     from outbox_core.domain.observer import Observation as Observation
     from outbox_core.domain.observer import Observer as Observer
     from outbox_core.domain.observer import Reconciliation as Reconciliation
+    from outbox_core.domain.overview import Overview as Overview
+    from outbox_core.domain.pause import Pause as Pause
     from outbox_core.domain.projector import Projection as Projection
+    from outbox_core.domain.settling import SettleReport as SettleReport
     from outbox_core.domain.subscription import Match as Match
-    from outbox_core.lifecycle import LifecycleConsumer as LifecycleConsumer
+    from outbox_core.domain.subscription import Subscription as Subscription
+    from outbox_core.drain.tenant import DrainReport as DrainReport
+    from outbox_core.events.append import Appended as Appended
+    from outbox_core.events.transaction import OutboxTransaction as OutboxTransaction
+    from outbox_core.execution.slice import SliceReport as SliceReport
+    from outbox_core.inspection.explain import Explanation as Explanation
+    from outbox_core.lifecycle.consumers import Consumers as Consumers
+    from outbox_core.lifecycle.hosting import LifecycleConsumer as LifecycleConsumer
+    from outbox_core.pausing.operations import Resumed as Resumed
     from outbox_core.ports.log_context import log_context as log_context
+    from outbox_core.sources.ingest import Ingested as Ingested
+    from outbox_core.worker.turn import TurnReport as TurnReport
 
-_HOMES = {
-    "SubscriptionNotFoundError": "outbox_core.domain.errors",
-    "ConfigurationError": "outbox_core.domain.errors",
-    "AccessDeniedError": "outbox_core.domain.errors",
-    "DefinitiveError": "outbox_core.domain.errors",
-    "InvalidInputError": "outbox_core.domain.errors",
-    "LifecycleConsumer": "outbox_core.lifecycle",
-    "Match": "outbox_core.domain.subscription",
-    "Observation": "outbox_core.domain.observer",
-    "Observer": "outbox_core.domain.observer",
-    "Outbox": "outbox_core.bootstrap",
-    "Projection": "outbox_core.domain.projector",
-    "Reconciliation": "outbox_core.domain.observer",
-    "RetryLater": "outbox_core.domain.errors",
-    "Run": "outbox_core.domain.bot",
-    "TransientError": "outbox_core.domain.errors",
-    "UnclearCommitError": "outbox_core.domain.errors",
-    "bot": "outbox_core.bots",
-    "log_context": "outbox_core.ports.log_context",
-    "observer": "outbox_core.bots",
-    "projector": "outbox_core.bots",
+sys.meta_path.insert(0, AliasImporter())
+
+_EXPORTS = {
+    "api": "Outbox",
+    "bots": "bot observer projector",
+    "boards.api": "Boards",
+    "boards.changes": "CardChanged",
+    "boards.structure": "ColumnChanged",
+    "dead_letters.api": "DeadLetters",
+    "dead_letters.queries": "WholeLetter",
+    "domain.audit_report": "AuditReport",
+    "domain.board": "Board Card",
+    "domain.bot": "Run",
+    "domain.consumer": "PollReport Start",
+    "domain.dead_letter": "DeadLetter",
+    "domain.errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
+    "DefinitiveError InvalidInputError OutboxError RetryLater "
+    "SubscriptionNotFoundError TransientError UnclearCommitError",
+    "domain.event": "Event",
+    "domain.forge_delivery": "Ignored",
+    "domain.lifecycle_event": "LifecycleEvent",
+    "domain.observer": "Observation Observer Reconciliation",
+    "domain.overview": "Overview",
+    "domain.pause": "Pause",
+    "domain.projector": "Projection",
+    "domain.settling": "SettleReport",
+    "domain.subscription": "Match Subscription",
+    "drain.tenant": "DrainReport",
+    "events.append": "Appended",
+    "events.transaction": "OutboxTransaction",
+    "execution.slice": "SliceReport",
+    "inspection.explain": "Explanation",
+    "lifecycle.consumers": "Consumers",
+    "lifecycle.hosting": "LifecycleConsumer",
+    "pausing.operations": "Resumed",
+    "ports.log_context": "log_context",
+    "sources.ingest": "Ingested",
+    "worker.turn": "TurnReport",
 }
+_HOMES = {name: f"outbox_core.{module}" for module, names in _EXPORTS.items() for name in names.split()}
 
-__all__ = [
-    "AccessDeniedError",
-    "ConfigurationError",
-    "DefinitiveError",
-    "InvalidInputError",
-    "LifecycleConsumer",
-    "Match",
-    "Observation",
-    "Observer",
-    "Outbox",
-    "Projection",
-    "Reconciliation",
-    "RetryLater",
-    "Run",
-    "SubscriptionNotFoundError",
-    "TransientError",
-    "UnclearCommitError",
-    "bot",
-    "log_context",
-    "observer",
-    "projector",
-]
+__all__ = list(_HOMES)
 
 
 def __getattr__(name: str) -> Any:  # noqa: ANN401 - each name has its own type, above

@@ -13,7 +13,7 @@ from outbox_core.adapters.memory.clock import MemoryClock
 from outbox_core.adapters.memory.store import MemoryStore
 from outbox_core.adapters.meters import StoredMeters
 from outbox_core.adapters.system import SystemEntropy
-from outbox_core.bootstrap import Opened, Outbox
+from outbox_core.api import Outbox
 from outbox_core.bots import BotRegistry, ProjectorRegistry, observers, projectors, registry
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.callbacks import require_synchronous
@@ -22,6 +22,7 @@ from outbox_core.domain.limits import Limits
 from outbox_core.domain.projector import Projector
 from outbox_core.ports.runtime import Runtime
 from outbox_core.settings import Settings
+from outbox_core.wiring import ProcessResources
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -110,7 +111,7 @@ class LocalOutbox(Outbox):
             raise InvariantError("local mode runs on the twin alone")
         return store
 
-    def _open(self) -> Opened:
+    def _open(self) -> ProcessResources:
         clock = self._clock or MemoryClock()
         limits = self.settings.limits
         store = MemoryStore(limits, clock=clock, entropy=self._entropy)
@@ -128,7 +129,7 @@ class LocalOutbox(Outbox):
             writer=self._entropy.token(),
             meters=meters,
         )
-        return Opened(store, runtime, meters, lambda: None)
+        return ProcessResources(store, runtime, meters, lambda: None)
 
     def overview(self, top: int = 20) -> Overview:
         """See Outbox; what was counted until now is in it."""

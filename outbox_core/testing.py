@@ -18,9 +18,9 @@ from outbox_core.local import LocalOutbox
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.application.append_events import Appended
     from outbox_core.domain.limits import Limits
     from outbox_core.domain.subscription import Subscription
+    from outbox_core.events.append import Appended
     from outbox_core.local import BotsGiven, ProjectorsGiven
 
 _START = datetime(2030, 1, 1, tzinfo=UTC)

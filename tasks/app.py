@@ -14,7 +14,7 @@ from celery import Celery, Task
 from kombu.entity import Queue
 
 from beat_schedule import TICKS
-from outbox_core.bootstrap import Outbox
+from outbox_core.api import Outbox
 from outbox_core.ports.hints import NoHints
 from outbox_core.settings import load_settings
 from tasks import transport

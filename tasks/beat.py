@@ -36,7 +36,7 @@ class Scheduler(UpstreamScheduler):
 
     def apply_entry(self, entry: ScheduleEntry, producer: Any = None) -> None:  # noqa: ANN401 - kombu's
         """Send what is due, if it is worth it; never raises, as Celery's own."""
-        clock.look_aside("beat")
+        clock.check_in_background("beat")
         if self._is_worth_sending(entry, producer):
             super().apply_entry(entry, producer=producer)
         else:

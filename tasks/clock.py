@@ -15,10 +15,10 @@ from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.bootstrap import Outbox
+from outbox_core.api import Outbox
 from outbox_core.domain.errors import OutboxError
 from outbox_core.domain.limits import duration_text
-from outbox_core.domain.rarely import Rarely
+from outbox_core.domain.throttle import LogThrottle
 from outbox_core.ports.telemetry import Alarm, NoMeters
 from tasks.app import settings
 
@@ -30,8 +30,8 @@ TOLERATED_SHARE = 0.1
 """Clocks may differ by this share of TICK_EXPIRY: what waits is then still worth its message."""
 
 _logger = logging.getLogger("outbox.clock")
-_looks = {"worker": Rarely(), "beat": Rarely(), "discarded": Rarely(timedelta(minutes=1))}
-_alarms = Rarely()
+_looks = {"worker": LogThrottle(), "beat": LogThrottle(), "discarded": LogThrottle(timedelta(minutes=1))}
+_alarms = LogThrottle()
 _discarded = 0
 _NONE = NoMeters()
 
@@ -40,10 +40,10 @@ def note_discarded() -> None:
     """Take note of a message that was discarded as expired, and look whether the clock is why."""
     global _discarded  # noqa: PLW0603 - a process has one clock
     _discarded += 1
-    look_aside("discarded")
+    check_in_background("discarded")
 
 
-def look_aside(why: str) -> None:
+def check_in_background(why: str) -> None:
     """Compare the clocks once in a while, aside: whoever asks is neither held up nor told."""
     if _looks[why].is_time(why, time.monotonic()):
         # A process that may have no more threads goes without this look.

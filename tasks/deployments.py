@@ -12,15 +12,15 @@ from typing import Any
 from kombu.exceptions import KombuError
 from redis import RedisError
 
-from outbox_core.bootstrap import Outbox
+from outbox_core.api import Outbox
 from outbox_core.domain.errors import OutboxError
-from outbox_core.domain.rarely import Rarely
+from outbox_core.domain.throttle import LogThrottle
 from outbox_core.ports.telemetry import Alarm
 from tasks.app import app, settings
 
 _KEY = "outbox:deployments"
 _EXPIRY_S = 180
-_checks = Rarely(timedelta(minutes=1))
+_checks = LogThrottle(timedelta(minutes=1))
 _logger = logging.getLogger("outbox.broker")
 
 

@@ -16,7 +16,7 @@ from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
-from outbox_core.domain.secrecy import concealed
+from outbox_core.domain.redaction import redact
 from outbox_core.ports.slots import Lane
 from tasks.queues import waiting_in
 
@@ -125,7 +125,7 @@ class BackgroundSender:
             self._paused_until = time.monotonic() + self._pause_s
             first, self._failing = not self._failing, True
         if first:
-            cause = concealed(f"{type(error).__name__}: {error}")
+            cause = redact(f"{type(error).__name__}: {error}")
             _logger.warning("hints are paused, ticks find the work: the broker failed with %s", cause)
 
     def _resumed(self) -> None:

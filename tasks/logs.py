@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from celery import signals
 
-from outbox_core.adapters.logs import dress, take_in_structlog
+from outbox_core.adapters.logs import apply_format, configure_structlog
 from tasks.app import settings
 
 if TYPE_CHECKING:
@@ -20,5 +20,5 @@ if TYPE_CHECKING:
 @signals.after_setup_logger.connect
 @signals.after_setup_task_logger.connect
 def _write_in_format(logger: logging.Logger, **_given: object) -> None:
-    dress(logger, settings.log_format)
-    take_in_structlog(settings.log_format)
+    apply_format(logger, settings.log_format)
+    configure_structlog(settings.log_format)

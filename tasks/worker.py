@@ -84,13 +84,13 @@ def _tell_ready(**_given: object) -> None:
     told = ", ".join(sorted(observers.ids())) or "none"
     _logger.info("outbox ready: database %s, bots: %s; observers: %s", settings.mongo_db, bots, told)
     # Not before: an alarm that is raised before Celery has set up its logs reaches none of their handlers.
-    clock.look_aside("worker")
+    clock.check_in_background("worker")
 
 
 @signals.task_received.connect
 def _compare_clocks(**_given: object) -> None:
     """Once an hour: a clock may go wrong, or right, while a worker runs. One that takes no task discards none."""
-    clock.look_aside("worker")
+    clock.check_in_background("worker")
 
 
 @signals.worker_ready.connect

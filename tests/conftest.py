@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 from hypothesis import HealthCheck, settings
 
-from outbox_core.domain import secrecy
+from outbox_core.domain import redaction as secrecy
 from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, EmbeddedServerError
 from outbox_core.embedded.download import cached_package
 from outbox_core.embedded.programs import MONGODB_BUILDS

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from pymongo.client_session import ClientSession
 
     from benchmarks.bench import Bench
-    from outbox_core.application.run_in_transaction import OutboxTransaction
+    from outbox_core.events.transaction import OutboxTransaction
 
 WRITERS = (1, 8, 32)
 MOST_PROCESSES = 4

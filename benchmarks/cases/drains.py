@@ -12,8 +12,8 @@ from benchmarks.figures import Spread, ratios
 from benchmarks.outbox_contestant import OutboxContestant
 from benchmarks.outbox_stage import outbox_stage
 from benchmarks.rounds import Field
-from outbox_core.application.decide_batch import decide_batch
 from outbox_core.domain.limits import Limits
+from outbox_core.drain.planning import plan_batch
 
 if TYPE_CHECKING:
     from benchmarks.bench import Bench
@@ -76,7 +76,7 @@ def _decide(stage: OutboxStage, tenant: str, batches: int) -> float:
     entries = store.log.read_after(0, runtime.limits.event_batch)
     begun = time.process_time()
     for _ in range(batches):
-        batch = decide_batch(store, runtime, cursor, entries, {})
+        batch = plan_batch(store, runtime, cursor, entries, {})
         if len(batch.rows) != len(entries):
             raise RuntimeError(f"{len(batch.rows)} rows for {len(entries)} events that match one rule each")
     return (time.process_time() - begun) / batches / len(entries) * 1e6

@@ -10,8 +10,8 @@ import click
 
 from examples.board_cache.cache import BoardCache
 from examples.board_cache.pages import Feed, application
-from outbox_core.bootstrap import Outbox
-from outbox_core.lifecycle import LifecycleConsumer
+from outbox_core.api import Outbox
+from outbox_core.lifecycle.hosting import LifecycleConsumer
 
 
 @click.command()

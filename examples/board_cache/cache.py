@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from outbox_core.bootstrap import Outbox
+    from outbox_core.api import Outbox
     from outbox_core.domain.board import Card
 
 CONSUMER = "board-cache"

@@ -10,7 +10,7 @@ import logging
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.secrecy import concealed
+from outbox_core.domain.redaction import redact
 from outbox_core.ports.log_context import log_context
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 PLAIN, CONSOLE, JSON = "plain", "console", "json"
 
 
-class ConcealingFormatter(logging.Formatter):
+class RedactingFormatter(logging.Formatter):
     """Has another formatter make the line, its traceback included, and takes the secrets out (O07)."""
 
     def __init__(self, formatter: logging.Formatter) -> None:
@@ -29,20 +29,20 @@ class ConcealingFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Return the line."""
         # A lone surrogate in an exception's message would make a log file's handler drop the whole record.
-        return concealed(self._formatter.format(record)).encode("utf-8", "backslashreplace").decode()
+        return redact(self._formatter.format(record)).encode("utf-8", "backslashreplace").decode()
 
 
 def formatter_of(log_format: str, plain: logging.Formatter | None = None) -> logging.Formatter:
     """Return the formatter of a format; `plain` is what a line looks like where none was asked for: else its text."""
     if log_format == PLAIN:
-        return ConcealingFormatter(plain or logging.Formatter())
-    return ConcealingFormatter(_structured(log_format))
+        return RedactingFormatter(plain or logging.Formatter())
+    return RedactingFormatter(_structured(log_format))
 
 
-def dress(logger: logging.Logger, log_format: str) -> None:
+def apply_format(logger: logging.Logger, log_format: str) -> None:
     """Have all handlers of a logger write in a format; what they wrote in before is the plain one."""
     for handler in logger.handlers:
-        if not isinstance(handler.formatter, ConcealingFormatter):
+        if not isinstance(handler.formatter, RedactingFormatter):
             handler.setFormatter(formatter_of(log_format, handler.formatter))
 
 
@@ -54,10 +54,10 @@ def set_up_logs(log_format: str, level: int = logging.WARNING) -> None:
         handler.setFormatter(formatter_of(log_format))
         root.addHandler(handler)
         root.setLevel(level)
-        take_in_structlog(log_format)
+        configure_structlog(log_format)
 
 
-def take_in_structlog(log_format: str) -> None:
+def configure_structlog(log_format: str) -> None:
     """Send what a bot logs through structlog the same way, unless somebody has configured structlog already."""
     if log_format == PLAIN:
         return

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 from outbox_core.domain.effect import bounded
 from outbox_core.domain.errors import OutboxError, UnreachableError
 from outbox_core.domain.overview import REST, Raised
-from outbox_core.domain.rarely import Rarely
+from outbox_core.domain.throttle import LogThrottle
 
 if TYPE_CHECKING:
-    from outbox_core.ports.figures import Figures
+    from outbox_core.ports.metrics import MetricsStore
     from outbox_core.ports.runtime import Clock
     from outbox_core.ports.telemetry import Alarm, Count
 
@@ -37,7 +37,7 @@ class StoredMeters:
     was not sent is handed on by a later flush, and alarms are told again.
     """
 
-    def __init__(self, figures: Figures, clock: Clock, *, every_s: float | None = FLUSH_S) -> None:
+    def __init__(self, figures: MetricsStore, clock: Clock, *, every_s: float | None = FLUSH_S) -> None:
         """Have a thread hand on what was gathered each `every_s` seconds; where that is None, `flush` alone does."""
         self._figures = figures
         self._clock = clock
@@ -47,7 +47,7 @@ class StoredMeters:
         self._counts: dict[tuple[str, str], float] = defaultdict(float)
         self._labels: dict[str, set[str]] = defaultdict(set)
         self._alarms: dict[tuple[str, str], Raised] = {}
-        self._told = Rarely(_ALARM_AGAIN)
+        self._told = LogThrottle(_ALARM_AGAIN)
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
 

@@ -15,7 +15,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from outbox_core.domain.effect import bounded
 from outbox_core.domain.errors import RetryLater
-from outbox_core.domain.rarely import Rarely
+from outbox_core.domain.throttle import LogThrottle
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -43,7 +43,7 @@ _SYSTEM = "effect_outbox"
 
 _propagator = TraceContextTextMapPropagator()
 _log = logging.getLogger("outbox.traces")
-_said = Rarely()
+_said = LogThrottle()
 
 
 class OtelSpans:

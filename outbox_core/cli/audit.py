@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.application.audit_tenant import ROWS
+from outbox_core.audit.tenant import ROWS
 from outbox_core.cli.consumers import said_options
 from outbox_core.cli.group import Exit
 from outbox_core.cli.opening import opened, say_if_unknown
@@ -20,8 +20,8 @@ from outbox_core.domain.errors import InvalidInputError, InvariantError
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from outbox_core.application.audit_tenant import Tell
-    from outbox_core.bootstrap import Outbox
+    from outbox_core.api import Outbox
+    from outbox_core.audit.tenant import Tell
     from outbox_core.domain.audit_report import AuditReport, Finding
 
 

@@ -13,7 +13,7 @@ from outbox_core.cli.output import echo, json_option, print_json, print_table, s
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.application.change_column import ColumnChanged
+    from outbox_core.boards.structure import ColumnChanged
     from outbox_core.domain.board import Board
 
 _board_id = click.argument("board_id", metavar="BOARD")

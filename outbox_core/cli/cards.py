@@ -15,8 +15,8 @@ from outbox_core.domain.errors import BoardNotFoundError
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from outbox_core.application.change_card import CardChanged
-    from outbox_core.bootstrap import Outbox
+    from outbox_core.api import Outbox
+    from outbox_core.boards.changes import CardChanged
     from outbox_core.domain.board import Card
 
 _Command = TypeVar("_Command", bound="Callable[..., Any]")

@@ -16,7 +16,7 @@ from outbox_core.domain.settling import Settling
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from outbox_core.application.show_dead_letter import WholeLetter
+    from outbox_core.dead_letters.queries import WholeLetter
     from outbox_core.domain.dead_letter import DeadLetter
 
 _FIELDS = (

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from outbox_core.cli.moments import instant_of, moment_of
-from outbox_core.dead_letters import dead_filter
+from outbox_core.cli.moments import format_time, parse_time
+from outbox_core.dead_letters.api import dead_filter
 from outbox_core.domain.dead_letter import LetterKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from outbox_core.bootstrap import Outbox
-    from outbox_core.dead_letters import DeadLetters
+    from outbox_core.api import Outbox
+    from outbox_core.dead_letters.api import DeadLetters
 
 _Command = TypeVar("_Command", bound="Callable[..., Any]")
 
@@ -75,11 +75,11 @@ class LetterTerms:
     def fixed(self, outbox: Outbox) -> LetterTerms:
         """Return the same with times that do not move: ages as instants, and until now where it says no such time."""
         now = outbox.store.maintenance.now()
-        since, until = moment_of("--since", self.since, now), moment_of("--until", self.until, now)
+        since, until = parse_time("--since", self.since, now), parse_time("--until", self.until, now)
         # A letter of this very moment is one of them.
         ends = now + _NEXT_MOMENT
         return replace(
-            self, since=None if since is None else instant_of(since), until=instant_of(min(until or ends, ends))
+            self, since=None if since is None else format_time(since), until=format_time(min(until or ends, ends))
         )
 
     def letters(self, outbox: Outbox) -> DeadLetters:
@@ -92,8 +92,8 @@ class LetterTerms:
             subscription=self.subscription,
             consumer=self.consumer,
             error_class=self.error_class,
-            since=moment_of("--since", self.since, now),
-            until=moment_of("--until", self.until, now),
+            since=parse_time("--since", self.since, now),
+            until=parse_time("--until", self.until, now),
         )
 
     def command(self, name: str, **more: object) -> str:

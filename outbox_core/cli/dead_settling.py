@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from types import FrameType
 
-    from outbox_core.bootstrap import Outbox
-    from outbox_core.dead_letters import DeadLetters
+    from outbox_core.api import Outbox
+    from outbox_core.dead_letters.api import DeadLetters
 
 _RATE = re.compile(r"([0-9]{1,6})(?:/s)?", re.ASCII)
 _DONE = {Settling.REPLAY: "replayed", Settling.DISCARD: "discarded"}

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.application.list_effects import list_effects as list_rows
 from outbox_core.cli.opening import opened, say_if_unknown
 from outbox_core.cli.output import (
     instant_text,
@@ -20,6 +19,7 @@ from outbox_core.cli.output import (
 )
 from outbox_core.domain.effect import DELIVERED
 from outbox_core.domain.effect_lifecycle import LIVE, State
+from outbox_core.inspection.listing import list_effects as list_rows
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.application.explain import MOST, Explanation
 from outbox_core.cli.opening import opened
 from outbox_core.cli.output import echo, json_option, print_json, say, tenant_option
 from outbox_core.domain.errors import EventNotFoundError
@@ -20,12 +19,13 @@ from outbox_core.domain.explanation import (
     SubscriptionExplanation,
     Verdict,
 )
-from outbox_core.domain.row_story import moment
+from outbox_core.inspection.explain import MOST, Explanation
+from outbox_core.inspection.history import moment
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from outbox_core.bootstrap import Outbox
+    from outbox_core.api import Outbox
     from outbox_core.domain.board import Card
     from outbox_core.domain.explanation import Asked, Ran, RowStory, RuleVerdict
     from outbox_core.domain.subscription import Subscription

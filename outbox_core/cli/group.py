@@ -17,7 +17,7 @@ from outbox_core.domain.errors import (
     TransientError,
 )
 from outbox_core.domain.identity import is_text
-from outbox_core.domain.secrecy import concealed
+from outbox_core.domain.redaction import redact
 
 _COMMANDS = {
     "dev": "outbox_core.cli.dev:dev",
@@ -67,7 +67,7 @@ def exit_code(error: OutboxError) -> Exit:
 
 def tell(error: OutboxError) -> Exit:
     """Print an error as one line on stderr; return what it ends a command as."""
-    say("outbox: " + " ".join(concealed(str(error)).split()))
+    say("outbox: " + " ".join(redact(str(error)).split()))
     return exit_code(error)
 
 

@@ -14,8 +14,6 @@ from typing import TYPE_CHECKING, BinaryIO, cast
 
 import click
 
-from outbox_core.application.append_events import append_events
-from outbox_core.application.ingest_delivery import ingest_delivery
 from outbox_core.cli.group import Exit
 from outbox_core.cli.opening import opened
 from outbox_core.cli.output import json_option, print_json, print_table, say, tenant_option
@@ -23,6 +21,8 @@ from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.event import NewEvent
 from outbox_core.domain.forge_delivery import Delivery
 from outbox_core.domain.identity import require_id
+from outbox_core.events.append import append_events
+from outbox_core.sources.ingest import ingest_delivery
 from outbox_core.sources.lines import tally
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from click._termui_impl import ProgressBar
 
-    from outbox_core.bootstrap import Outbox
+    from outbox_core.api import Outbox
     from outbox_core.sources.lines import Checked, Line
 
 _LONG = 200

@@ -9,7 +9,7 @@ from outbox_core.domain.errors import InvalidInputError
 from outbox_core.settings import parse_duration
 
 
-def moment_of(option: str, text: str | None, now: datetime) -> datetime | None:
+def parse_time(option: str, text: str | None, now: datetime) -> datetime | None:
     """Return the time that a text names: `2026-11-30T15:00:00Z`, or `2h` ago by `now`; None for none.
 
     Without a zone it is UTC. Raises InvalidInputError that names the option.
@@ -32,6 +32,6 @@ def moment_of(option: str, text: str | None, now: datetime) -> datetime | None:
         ) from None
 
 
-def instant_of(moment: datetime) -> str:
-    """Return a time as `moment_of` reads it, to the millisecond."""
+def format_time(moment: datetime) -> str:
+    """Return a time as `parse_time` reads it, to the millisecond."""
     return moment.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from outbox_core.adapters.logs import set_up_logs
-from outbox_core.bootstrap import Outbox
+from outbox_core.api import Outbox
 from outbox_core.bots import load_bots, registry
 from outbox_core.cli.output import say
 from outbox_core.domain.errors import ConfigurationError, UnreachableError

@@ -16,9 +16,9 @@ from outbox_core.domain.pause import Paused, Scope, scope_of_bot
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from outbox_core.application.resume_work import Resumed
-    from outbox_core.bootstrap import Outbox
+    from outbox_core.api import Outbox
     from outbox_core.domain.pause import Pause
+    from outbox_core.pausing.operations import Resumed
 
 _Command = TypeVar("_Command", bound="Callable[..., Any]")
 _NO_REASON = "it may go on"

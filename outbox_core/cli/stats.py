@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.application.tenant_stats import tenant_stats
 from outbox_core.cli.opening import opened, say_if_unknown
 from outbox_core.cli.output import (
     instant_text,
@@ -23,13 +22,14 @@ from outbox_core.cli.output import (
 )
 from outbox_core.cli.pausing import pause_document
 from outbox_core.domain.errors import TransientError
+from outbox_core.inspection.stats import tenant_stats
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.application.tenant_stats import TenantStats
-    from outbox_core.bootstrap import Outbox
+    from outbox_core.api import Outbox
     from outbox_core.domain.pause import Pause
+    from outbox_core.inspection.stats import TenantStats
 
 
 @click.command(short_help="Show how far a tenant's work has come.")

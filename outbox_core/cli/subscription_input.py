@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import click
 from pydantic import BaseModel, ConfigDict, Field, StrictBool, StrictStr, ValidationError
 
-from outbox_core.application.add_subscription import require_storable
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.subscription import DIRECT, Match, Subscription
+from outbox_core.subscriptions import require_storable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -8,21 +8,19 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.enable_subscription import enable_subscription
-from outbox_core.application.update_subscription import update_subscription
 from outbox_core.bots import load_bots, registry, require_arguments
 from outbox_core.cli.opening import opened, say_if_unknown
 from outbox_core.cli.output import echo, json_option, print_json, print_table, tenant_option
 from outbox_core.cli.subscription_input import from_file, from_options, parse_vars
 from outbox_core.domain.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.domain.subscription import DIRECT, Match
-from outbox_core.sources.reach import why_it_never_fires
+from outbox_core.sources.reach import unmatchable_terms
+from outbox_core.subscriptions import add_subscription, enable_subscription, update_subscription
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from outbox_core.bootstrap import Outbox
+    from outbox_core.api import Outbox
     from outbox_core.domain.subscription import Subscription
 
 _Command = TypeVar("_Command", bound="Callable[..., Any]")
@@ -269,7 +267,7 @@ def _asked_for(ctx: click.Context, tenant: str, file: Path | None, given: dict[s
 
 
 def _require_reachable(rule: Subscription) -> None:
-    if never := why_it_never_fires(rule):
+    if never := unmatchable_terms(rule):
         raise InvalidInputError(f"{rule.sub_id} can never fire: {'; '.join(never)} (--anyway adds it all the same)")
 
 

@@ -75,7 +75,7 @@ class Consumer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Look:
+class ConsumerSnapshot:
     """What a consumer stands before, in one read: its row (None: not registered), the head, and the server's time.
 
     `replays` says that dead letters of it wait to be observed again.

@@ -129,7 +129,7 @@ class LetterGroup:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Said:
+class OperatorRequest:
     """Who asks for something, and why: both are audited. `operation` names one command, its repeats included."""
 
     by: str
@@ -137,9 +137,9 @@ class Said:
     operation: str
 
 
-def require_said(by: object, why: object, operation: str) -> Said:
+def operator_request(by: object, why: object, operation: str) -> OperatorRequest:
     """Return who asks and why; raise InvalidInputError where either is missing, or is not one line of text."""
-    return Said(
+    return OperatorRequest(
         by=_line(by, "by", _MAX_BY_CHARS, "who asks"),
         why=_line(why, "why", _MAX_WHY_CHARS, "the reason"),
         operation=require_id(operation, "operation"),

@@ -15,7 +15,7 @@ from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.errors import InvariantError
 from outbox_core.domain.identity import dead_event_key, launch_key, projection_key
 from outbox_core.domain.limits import MAX_ERROR_CHARS, MAX_ERROR_CLASS_CHARS
-from outbox_core.domain.secrecy import concealed
+from outbox_core.domain.redaction import redact
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -58,7 +58,7 @@ def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str) -> str | None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Hold:
+class InitialLease:
     """Under which claim, by whom, and for how long from the time of its stamp a row is held from its birth."""
 
     claim_id: str
@@ -86,7 +86,7 @@ class NewEffect:
     error: str = ""
     error_class: str = ""
     trace: Mapping[str, str] = field(default_factory=dict)
-    hold: Hold | None = None
+    hold: InitialLease | None = None
     paused: bool = False
     again: bool = False
     effect_id: str = field(init=False)
@@ -105,7 +105,7 @@ class NewEffect:
             return lifecycle.BORN_PAUSED
         return lifecycle.MATERIALIZE if self.hold is None else lifecycle.BORN_CLAIMED
 
-    def held_by(self, hold: Hold) -> NewEffect:
+    def held_by(self, hold: InitialLease) -> NewEffect:
         """Return the row to be born claimed; written out, since `replace` costs several times as much a row."""
         return NewEffect(
             tenant_id=self.tenant_id,
@@ -344,7 +344,7 @@ def bounded(text: str) -> str:
     A lone surrogate is spelt out: an error that names a file can hold one, and an outcome that cannot be written would
     hold up its whole batch.
     """
-    text = concealed(text.encode("utf-8", "backslashreplace").decode("utf-8"))
+    text = redact(text.encode("utf-8", "backslashreplace").decode("utf-8"))
     return text if len(text) <= MAX_ERROR_CHARS else text[: MAX_ERROR_CHARS - 1] + "…"
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.domain.errors import BotOverstayedError
 from outbox_core.domain.limits import MAX_ERROR_CHARS, MAX_TRACEBACK_CHARS
-from outbox_core.domain.secrecy import concealed
+from outbox_core.domain.redaction import redact
 
 if TYPE_CHECKING:
     import logging
@@ -57,6 +57,6 @@ def stored_traceback(error: BaseException, *, messages: bool = True) -> str:
         frames = traceback.extract_tb(error.__traceback__, limit=-_FRAMES)
         parts = [*(f'  File "{f.filename}", line {f.lineno}, in {f.name}\n' for f in frames), type(error).__name__]
     # Redact before cutting, which could split a secret. Each part is cut so that a long message leaves room for frames.
-    redacted = (concealed(part.encode("utf-8", "backslashreplace").decode()) for part in parts)
+    redacted = (redact(part.encode("utf-8", "backslashreplace").decode()) for part in parts)
     text = "\n".join(part[:MAX_ERROR_CHARS].rstrip("\n") for part in redacted)
     return text if len(text) <= MAX_TRACEBACK_CHARS else "…" + text[1 - MAX_TRACEBACK_CHARS :]

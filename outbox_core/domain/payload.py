@@ -16,7 +16,7 @@ from outbox_core.domain.callbacks import require_finished
 from outbox_core.domain.errors import DefinitiveError, EventTooLargeError, InvalidInputError
 from outbox_core.domain.identity import as_id, is_text
 from outbox_core.domain.limits import MAX_JSON_DEPTH
-from outbox_core.domain.secrecy import concealed
+from outbox_core.domain.redaction import redact
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -127,4 +127,4 @@ def _refuse(_value: object, problem: str) -> str:
 
 def _describe(value: object, _problem: str) -> str:
     require_finished(value, "the bot")
-    return concealed(ascii(value)).replace("\0", "")[:_REPR_CHARS]
+    return redact(ascii(value)).replace("\0", "")[:_REPR_CHARS]

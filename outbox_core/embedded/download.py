@@ -10,7 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from outbox_core.domain.secrecy import concealed
+from outbox_core.domain.redaction import redact
 from outbox_core.embedded.errors import EmbeddedServerError
 
 _INSTALLER = Path(__file__).with_name("installer.py")
@@ -55,5 +55,5 @@ def _install(name: str, version: str, prefix: Path, lock_fd: int) -> None:
     )
     if result.returncode:
         shutil.rmtree(prefix, ignore_errors=True)
-        cause = " ".join(concealed(result.stdout).split())[:300] or f"exit code {result.returncode}"
+        cause = " ".join(redact(result.stdout).split())[:300] or f"exit code {result.returncode}"
         raise EmbeddedServerError(f"downloading {name} {version} failed ({cause})")

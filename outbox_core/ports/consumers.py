@@ -8,8 +8,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.domain.consumer import Consumer, DeliveryLetter, Lease, LetterState, Look, Start
-    from outbox_core.domain.dead_letter import DeadFilter, LetterGroup, Place, Said
+    from outbox_core.domain.consumer import Consumer, ConsumerSnapshot, DeliveryLetter, Lease, LetterState, Start
+    from outbox_core.domain.dead_letter import DeadFilter, LetterGroup, OperatorRequest, Place
     from outbox_core.domain.lifecycle_event import StreamEntry
     from outbox_core.ports.transactions import Transaction
 
@@ -30,7 +30,7 @@ class Consumers(Protocol):
         """
         ...
 
-    def look(self, consumer_id: str) -> Look:
+    def look(self, consumer_id: str) -> ConsumerSnapshot:
         """Return the row, the head and the server's time, in one read of what a majority holds."""
         ...
 
@@ -128,7 +128,7 @@ class Consumers(Protocol):
         """
         ...
 
-    def set_paused(self, consumer_ids: Iterable[str] | None, said: Said, *, paused: bool) -> Sequence[str]:
+    def set_paused(self, consumer_ids: Iterable[str] | None, said: OperatorRequest, *, paused: bool) -> Sequence[str]:
         """Pause or resume these consumers, None for all, audited; return those that this operation changed (O09).
 
         A retired one is neither. Each pause is listed by `Pauses.all`.

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.domain.dead_letter import DeadFilter, LetterGroup, Place, Said
+    from outbox_core.domain.dead_letter import DeadFilter, LetterGroup, OperatorRequest, Place
     from outbox_core.domain.effect import Claim, NewEffect, Settlement
     from outbox_core.domain.event import Attributes
     from outbox_core.ports.transactions import Transaction
@@ -176,7 +176,12 @@ class EffectOutbox(Protocol):
         ...
 
     def replay(
-        self, transaction: Transaction, effect_ids: Iterable[Any], said: Said, *, upto: datetime | None = None
+        self,
+        transaction: Transaction,
+        effect_ids: Iterable[Any],
+        said: OperatorRequest,
+        *,
+        upto: datetime | None = None,
     ) -> frozenset[str]:
         """Make failed rows due again with a fresh budget, each audited in the same transaction (O01).
 
@@ -189,12 +194,17 @@ class EffectOutbox(Protocol):
         ...
 
     def discard(
-        self, transaction: Transaction, effect_ids: Iterable[Any], said: Said, *, upto: datetime | None = None
+        self,
+        transaction: Transaction,
+        effect_ids: Iterable[Any],
+        said: OperatorRequest,
+        *,
+        upto: datetime | None = None,
     ) -> frozenset[str]:
         """Settle failed rows, dead events too, as discarded; otherwise as `replay`."""
         ...
 
-    def rematched(self, transaction: Transaction, effect_id: str, said: Said, rows: int) -> bool:
+    def rematched(self, transaction: Transaction, effect_id: str, said: OperatorRequest, rows: int) -> bool:
         """Settle a dead event whose `rows` are materialized now, audited; False where it is no dead event any more.
 
         True where a first try of this operation did so. Raises as `replay`.
@@ -237,7 +247,7 @@ class EffectOutbox(Protocol):
         ...
 
     def restore(
-        self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, said: Said
+        self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, said: OperatorRequest
     ) -> frozenset[str]:
         """Insert rows that are gone, stamped with `now`, each audited in the same transaction (O03).
 

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
     from datetime import timedelta
 
-    from outbox_core.domain.dead_letter import Said
+    from outbox_core.domain.dead_letter import OperatorRequest
     from outbox_core.domain.pause import Lifted, Pause, Scope
 
 
@@ -20,7 +20,7 @@ class Pauses(Protocol):
     is written by `Consumers.set_paused`. Every call may raise TransientError; it may then be made again.
     """
 
-    def pause(self, scope: Scope, said: Said) -> bool:
+    def pause(self, scope: Scope, said: OperatorRequest) -> bool:
         """Pause it, audited; False where another operation has paused it. What is in hand ends as it would have.
 
         A rule that is made later for a paused bot, or under a paused rule's id, is paused too. Raises
@@ -28,7 +28,7 @@ class Pauses(Protocol):
         """
         ...
 
-    def resume(self, scope: Scope, said: Said) -> bool:
+    def resume(self, scope: Scope, said: OperatorRequest) -> bool:
         """Lift the pause, audited; False where there was none for this operation to lift.
 
         Rows that wait go on by `EffectOutbox.resume`. That of rules leaves a trace, for a sweep that looks for more.

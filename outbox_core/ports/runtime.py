@@ -6,9 +6,9 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
+from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.limits import Limits
-from outbox_core.domain.pace import Pace
-from outbox_core.domain.rarely import Rarely
+from outbox_core.domain.throttle import LogThrottle
 from outbox_core.ports.telemetry import NoMeters, NoSpans
 
 if TYPE_CHECKING:
@@ -116,7 +116,7 @@ class NoInterrupt:
         return nullcontext()
 
 
-class Outlets(Protocol):
+class LifecycleListeners(Protocol):
     """Whom this process tells of lifecycle events, best effort. No call raises."""
 
     def committed(self, event: LifecycleEvent) -> None:
@@ -132,7 +132,7 @@ class Outlets(Protocol):
         ...
 
 
-class NoOutlets:
+class NoListeners:
     """Tells nobody."""
 
     def committed(self, event: LifecycleEvent) -> None:
@@ -170,11 +170,11 @@ class Runtime:
     bots: Bots
     projectors: Projectors = field(default_factory=NoProjectors)
     observers: Observers = field(default_factory=NoObservers)
-    outlets: Outlets = field(default_factory=NoOutlets)
+    outlets: LifecycleListeners = field(default_factory=NoListeners)
     interrupt: Interrupt = field(default_factory=NoInterrupt)
     limits: Limits = field(default_factory=Limits)
-    said: Rarely = field(default_factory=Rarely)
-    pace: Pace = field(default_factory=Pace)
+    said: LogThrottle = field(default_factory=LogThrottle)
+    pace: BatchSizer = field(default_factory=BatchSizer)
     meters: Meters = field(default_factory=NoMeters)
     spans: Spans = field(default_factory=NoSpans)
     worker: str = "local"

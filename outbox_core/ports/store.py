@@ -13,9 +13,9 @@ if TYPE_CHECKING:
     from outbox_core.ports.drain_progress import DrainProgress
     from outbox_core.ports.effect_outbox import EffectOutbox
     from outbox_core.ports.event_log import EventLog
-    from outbox_core.ports.figures import Figures
     from outbox_core.ports.lifecycle_stream import LifecycleStream
     from outbox_core.ports.maintenance import Maintenance
+    from outbox_core.ports.metrics import MetricsStore
     from outbox_core.ports.pauses import Pauses
     from outbox_core.ports.slots import Slots
     from outbox_core.ports.subscriptions import Subscriptions
@@ -49,7 +49,7 @@ class Store(Protocol):
         ...
 
     @property
-    def figures(self) -> Figures:
+    def figures(self) -> MetricsStore:
         """What the deployment can be watched by."""
         ...
 

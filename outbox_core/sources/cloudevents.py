@@ -23,9 +23,9 @@ from cloudevents.core.exceptions import CloudEventValidationError
 from cloudevents.core.v1.event import OPTIONAL_ATTRIBUTES, REQUIRED_ATTRIBUTES, CloudEvent
 from pydantic_core import from_json
 
-from outbox_core.application.append_events import check_event
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.event import CLOUDEVENTS, Attributes, NewEvent, Snapshot
+from outbox_core.events.append import check_event
 from outbox_core.sources.request import named_headers
 
 if TYPE_CHECKING:

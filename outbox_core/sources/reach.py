@@ -5,7 +5,7 @@ from __future__ import annotations
 from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
-from outbox_core.application.change_card import CARD_TYPE
+from outbox_core.boards.changes import CARD_TYPE
 from outbox_core.domain.event import APP, BOARD, CLOUDEVENTS, FORGE
 from outbox_core.domain.subscription import BOARD_MODE, DIRECT
 from outbox_core.sources.github_kinds import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
@@ -29,7 +29,7 @@ _MODES = (DIRECT, BOARD_MODE)
 _TYPES_OF = {BOARD: (*CARD_KINDS, *_IN_COLUMNS), FORGE: (*COMMENT_KINDS, ISSUE_SIDE_KIND)}
 
 
-def why_it_never_fires(subscription: Subscription) -> tuple[str, ...]:
+def unmatchable_terms(subscription: Subscription) -> tuple[str, ...]:
     """Return what in a rule no event can ever satisfy, one clause each; () where it may fire.
 
     Events from an application (source `app`) and CloudEvents may have any type and state, so only rules that exclude

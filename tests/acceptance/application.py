@@ -5,7 +5,7 @@ from __future__ import annotations
 from celery import Celery
 from kombu.entity import Queue
 
-from outbox_core.bootstrap import Outbox
+from outbox_core.api import Outbox
 from tasks import transport
 from tasks.hints import CeleryHints
 

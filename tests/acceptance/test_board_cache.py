@@ -16,7 +16,7 @@ import httpx
 import pytest
 from pymongo import MongoClient
 
-from outbox_core.bootstrap import Outbox
+from outbox_core.api import Outbox
 from outbox_core.embedded import Supervisor
 from tests.acceptance import browser
 from tests.harness.on_mongo import MongoHarness

@@ -17,7 +17,7 @@ from kombu.entity import Queue
 from pymongo import MongoClient
 from pymongo.errors import AutoReconnect
 
-from outbox_core.bootstrap import Outbox
+from outbox_core.api import Outbox
 from outbox_core.domain.errors import TransientError
 from outbox_core.domain.lifecycle_event import LifecycleEvent
 from outbox_core.domain.limits import TRANSACTIONAL_MARGIN

@@ -15,14 +15,14 @@ import redis
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.adapters.mongo.client import connect
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.append_events import append_events
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.run_in_transaction import run_in_transaction
-from outbox_core.application.run_slice import run_slice
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.errors import TransientError
 from outbox_core.domain.limits import Limits
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.events.append import append_events
+from outbox_core.events.transaction import run_in_transaction
+from outbox_core.execution.slice import run_slice
+from outbox_core.subscriptions import add_subscription
 from tests.acceptance.stack import running_stack
 from tests.cluster.failpoints import failing, write_concern_error
 from tests.cluster.proxy import Side
@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from outbox_core.application.run_in_transaction import OutboxTransaction
     from outbox_core.domain.bot import Run
     from outbox_core.domain.event import Event
     from outbox_core.embedded import EmbeddedRedis
+    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.ports.store import TenantStore
     from tests.acceptance.stack import Stack
     from tests.cluster.replica_set import Member, ReplicaSet

@@ -22,9 +22,9 @@ import redis
 from click.testing import CliRunner
 from pymongo import MongoClient
 
-from outbox_core.application.add_subscription import add_subscription
 from outbox_core.cli import outbox as commands
 from outbox_core.embedded.server import HOST
+from outbox_core.subscriptions import add_subscription
 from tests.acceptance.collector import Collector, collecting
 from tests.acceptance.stack import ROOT, children, running_stack
 from tests.harness.examples import subscription

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import psutil
 import pytest
 
-from outbox_core.application.new_event import new_event
+from outbox_core.events.append import new_event
 from tests.acceptance.stack import STOP_GRACE, children
 from tests.waiting import wait_until
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.ports.figures import Figures
 from outbox_core.ports.maintenance import Maintenance
+from outbox_core.ports.metrics import MetricsStore
 from outbox_core.ports.pauses import Pauses
 from outbox_core.ports.store import Store
 from tests.harness.faults import port_methods
@@ -22,26 +22,24 @@ ROOT = Path(__file__).parents[2]
 ANYTHING = {"Exception", "BaseException"}
 
 NAMED_EDGES = {
-    "outbox_core/application/judge_event.py": (1, "normalizing and matching one event: it is counted, then parked"),
-    "outbox_core/application/bot_words.py": (1, "the text of a bot's error is the bot's code too"),
-    "outbox_core/application/heart.py": (1, "the heart: a beat that fails must not stop it"),
-    "outbox_core/application/launch_bot.py": (2, "a bot's call, in a transaction and not: retried"),
-    "outbox_core/application/project_move.py": (1, "a projector's call: retried"),
-    "outbox_core/application/consumer_turn.py": (2, "an observer's call, in a transaction and not: counted, parked"),
-    "outbox_core/application/reconcile_consumer.py": (1, "an observer's reconcile: tried again"),
-    "outbox_core/application/replay_letters.py": (1, "an observer's call at a replay: the letter is put back"),
-    "outbox_core/application/lease_heart.py": (
+    "outbox_core/execution/handlers.py": (4, "a bot, a transactional bot, a projector, and str() of their errors"),
+    "outbox_core/drain/planning.py": (1, "normalizing and matching one event: it is counted, then parked"),
+    "outbox_core/execution/claim.py": (1, "the heart: a beat that fails must not stop it"),
+    "outbox_core/lifecycle/delivery.py": (2, "an observer's call, in a transaction and not: counted, parked"),
+    "outbox_core/lifecycle/reconcile.py": (1, "an observer's reconcile: tried again"),
+    "outbox_core/lifecycle/poll.py": (1, "an observer's call at a replay: the letter is put back"),
+    "outbox_core/lifecycle/heartbeat.py": (
         1,
         "the heart of a consumer's lease: a beat that fails must not stop it",
     ),
-    "outbox_core/adapters/outlets.py": (2, "a listener, and a notice or a sink: foreign code, after the commit"),
+    "outbox_core/adapters/listeners.py": (2, "a listener, and a notice or a sink: foreign code, after the commit"),
     "outbox_core/adapters/otel.py": (
         1,
         "tracers, processors and exporters: foreign code; the work goes on without them",
     ),
     "outbox_core/cli/metrics.py": (1, "a look of the exporter: it is down for the moment, and looks again"),
     "outbox_core/adapters/otel_provider.py": (1, "exporters that OTEL_* variables describe: foreign code, told once"),
-    "outbox_core/lifecycle.py": (1, "a thread that hosts a consumer: it goes on polling"),
+    "outbox_core/lifecycle/hosting.py": (1, "a thread that hosts a consumer: it goes on polling"),
     "outbox_core/bots.py": (1, "importing a module of bots: the worker ends with one line that names it"),
     "outbox_core/embedded/installer.py": (1, "rattler's errors have no common base class"),
     "outbox_core/domain/payload.py": (1, "converting a bot's result: the bot has succeeded"),
@@ -55,12 +53,12 @@ READ_THE_DRIVERS_ERRORS = {
     "errors.py": "the one place that says what is transient",
     "inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",
     "slots.py": "as inserts: two offers met at a tenant's first slot",
-    "effect_settling.py": "as inserts: a run record that a newer claim has written",
+    "effects/settling.py": "as inserts: a run record that a newer claim has written",
     "drain_progress.py": "a duplicate of the upsert that creates a cursor: another drain made it",
     "maintenance.py": "a duplicate of the upsert that creates a tick: another beat made it",
     "schema.py": "a collection, or a record of a step, that another process made meanwhile",
     "documents.py": "what does not decode becomes a ValueError, document by document",
-    "figures.py": "a duplicate of the upsert that makes a counter or an alarm: another process made it",
+    "metrics.py": "a duplicate of the upsert that makes a counter or an alarm: another process made it",
     "replica_set.py": "a member that changes its state refuses anything; it is asked again until a deadline",
 }
 """Modules of adapters/mongo that name an error of pymongo or bson, and what for."""
@@ -128,7 +126,7 @@ def test_the_drivers_errors_are_named_only_where_a_reason_is_given() -> None:
 @pytest.mark.promise("L21")
 def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
     assert [name for name in vars(Store) if not name.startswith("_")] == ["maintenance", "figures", "pauses", "tenant"]
-    assert set(port_methods(Figures)) == {
+    assert set(port_methods(MetricsStore)) == {
         "add",  # The counters belong to no tenant.
         "raised",  # As above, the alarms.
         "read",  # Numbers alone.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import importlib
 import os
 import shutil
 import subprocess
@@ -12,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from outbox_core._aliases import ALIASES
+
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("outbox_core", "tasks")
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
@@ -20,27 +23,28 @@ CONTRACTS = [contract["id"] for contract in PYPROJECT["tool"]["importlinter"]["c
 VIOLATIONS = [
     ("layers", "outbox_core/domain/violation.py", "import outbox_core.ports"),
     ("layers", "outbox_core/domain/violation.py", "import outbox_core.adapters"),
-    ("layers", "outbox_core/ports/violation.py", "import outbox_core.application"),
-    ("layers", "outbox_core/application/violation.py", "import outbox_core.adapters.mongo"),
+    ("layers", "outbox_core/ports/violation.py", "import outbox_core.execution"),
+    ("layers", "outbox_core/execution/violation.py", "import outbox_core.drain"),
+    ("features-use-ports", "outbox_core/execution/violation.py", "import outbox_core.adapters.mongo"),
     ("layers", "outbox_core/adapters/violation.py", "import outbox_core.embedded"),
     ("layers", "outbox_core/adapters/violation.py", "import outbox_core.webhook"),
     ("layers", "outbox_core/webhook/violation.py", "import outbox_core.cli"),
     ("layers", "outbox_core/unplaced.py", ""),
     ("core-without-celery", "outbox_core/adapters/violation.py", "import celery"),
     ("core-without-celery", "outbox_core/embedded/violation.py", "import redis"),
-    ("core-without-celery", "outbox_core/application/violation.py", "from kombu import Queue"),
-    ("core-without-celery", "outbox_core/application/violation.py", "def late():\n    import tasks"),
+    ("core-without-celery", "outbox_core/execution/violation.py", "from kombu import Queue"),
+    ("core-without-celery", "outbox_core/execution/violation.py", "def late():\n    import tasks"),
     ("pure-domain", "outbox_core/domain/violation.py", "import pydantic"),
     (
         "observers-only-observe",
-        "outbox_core/application/lease_heart.py",
-        "from outbox_core.application.delete_card import delete_card",
+        "outbox_core/lifecycle/heartbeat.py",
+        "from outbox_core.boards.cards import delete_card",
     ),
-    ("mongo-in-one-place", "outbox_core/application/violation.py", "import pymongo"),
+    ("mongo-in-one-place", "outbox_core/execution/violation.py", "import pymongo"),
     ("mongo-in-one-place", "outbox_core/embedded/violation.py", "from bson import ObjectId"),
     ("core-without-celery", "outbox_core/adapters/violation.py", "import beat_schedule"),
     ("pure-domain", "outbox_core/domain/violation.py", "import structlog"),
-    ("tracing-in-one-place", "outbox_core/application/violation.py", "from opentelemetry import trace"),
+    ("tracing-in-one-place", "outbox_core/execution/violation.py", "from opentelemetry import trace"),
     ("tracing-in-one-place", "outbox_core/adapters/violation.py", "import opentelemetry.sdk"),
 ]
 
@@ -96,3 +100,10 @@ def imported(path: Path) -> set[str]:
 def test_the_beat_schedule_is_data_and_imports_nothing_of_ours() -> None:
     """It is a module, and import-linter reads packages only."""
     assert imported(ROOT / "beat_schedule.py") & set(PACKAGES) == set()
+
+
+@pytest.mark.parametrize("former", ALIASES)
+def test_a_former_module_path_gives_the_current_module(former):
+    module = importlib.import_module(former)
+    assert module is importlib.import_module(ALIASES[former])
+    assert module.__spec__.name == ALIASES[former]

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from pymongo.client_session import ClientSession
 
-    from outbox_core.bootstrap import Outbox
+    from outbox_core.api import Outbox
 
 SHOPS = ("shop-a", "shop-b")
 BOARD = "board"

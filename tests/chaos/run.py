@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.bootstrap import Outbox
+    from outbox_core.api import Outbox
 
 MAX_ATTEMPTS = 20
 """So many that faults alone never park a row: a row that is parked here is a finding."""

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.application.list_effects import list_effects
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import InvalidInputError
+from outbox_core.inspection.listing import list_effects
 from outbox_core.ports.effect_outbox import LOOKED_AT
 from tests.harness.examples import (
     append,

@@ -17,8 +17,8 @@ from outbox_core.domain.dead_letter import (
     DeadFilter,
     LetterGroup,
     LetterKind,
+    OperatorRequest,
     Place,
-    Said,
     order_of,
 )
 from outbox_core.domain.effect import Settlement
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from tests.harness.base import Harness
 
 LEASE = timedelta(seconds=60)
-SAID = Said(by="ann", why="mended", operation="op-1")
-OTHER = Said(by="bob", why="as well", operation="op-2")
+SAID = OperatorRequest(by="ann", why="mended", operation="op-1")
+OTHER = OperatorRequest(by="bob", why="as well", operation="op-2")
 ALL = DeadFilter()
 EFFECT, EVENT, DELIVERY = LetterKind
 
@@ -62,21 +62,21 @@ def failed(harness: Harness, count: int, **more: Any) -> list[str]:
 MS = timedelta(milliseconds=1)
 
 
-def replay(store: TenantStore, keys: Iterable[Any], said: Said = SAID) -> frozenset[str]:
+def replay(store: TenantStore, keys: Iterable[Any], said: OperatorRequest = SAID) -> frozenset[str]:
     with store.transactions.begin() as transaction:
         done = store.effects.replay(transaction, keys, said)
         transaction.commit()
     return done
 
 
-def discard(store: TenantStore, keys: Iterable[Any], said: Said = SAID) -> frozenset[str]:
+def discard(store: TenantStore, keys: Iterable[Any], said: OperatorRequest = SAID) -> frozenset[str]:
     with store.transactions.begin() as transaction:
         done = store.effects.discard(transaction, keys, said)
         transaction.commit()
     return done
 
 
-def rematched(store: TenantStore, effect_id: str, said: Said = SAID, rows: int = 2) -> bool:
+def rematched(store: TenantStore, effect_id: str, said: OperatorRequest = SAID, rows: int = 2) -> bool:
     with store.transactions.begin() as transaction:
         done = store.effects.rematched(transaction, effect_id, said, rows)
         transaction.commit()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.domain.dead_letter import REPAIRED, Said
+from outbox_core.domain.dead_letter import REPAIRED, OperatorRequest
 from outbox_core.domain.errors import ContentionError
 from outbox_core.domain.event import Event, Tombstone, Undecodable
 from outbox_core.domain.identity import join_key
@@ -24,11 +24,13 @@ if TYPE_CHECKING:
     from outbox_core.ports.store import TenantStore
     from tests.harness.base import Harness
 
-SAID = Said(by="ann", why="rows are gone", operation="op-1")
+SAID = OperatorRequest(by="ann", why="rows are gone", operation="op-1")
 E1, E2 = "acme|e1|sub", "acme|e2|sub"
 
 
-def restore(store: TenantStore, effects: Sequence[NewEffect], harness: Harness, said: Said = SAID) -> frozenset[str]:
+def restore(
+    store: TenantStore, effects: Sequence[NewEffect], harness: Harness, said: OperatorRequest = SAID
+) -> frozenset[str]:
     with store.transactions.begin() as transaction:
         made = store.effects.restore(transaction, effects, harness.now(), said)
         transaction.commit()
@@ -133,7 +135,7 @@ def test_a_repeat_of_an_operation_returns_what_it_made_and_writes_nothing(harnes
     restore(store, effects, harness)
     before = harness.raw("trigger_effects"), harness.raw("run_audit")
     assert restore(store, effects, harness) == {E1, E2}
-    assert restore(store, effects, harness, Said(by="bob", why="as well", operation="op-2")) == frozenset()
+    assert restore(store, effects, harness, OperatorRequest(by="bob", why="as well", operation="op-2")) == frozenset()
     assert (harness.raw("trigger_effects"), harness.raw("run_audit")) == before
 
 
@@ -149,7 +151,7 @@ def test_of_two_transactions_one_makes_a_row_and_the_other_is_undone(harness: Ha
     store = harness.acme
     with store.transactions.begin() as slow:
         store.effects.restore(slow, [new_effect(2)], harness.now(), SAID)
-        restore(store, [new_effect(1)], harness, Said(by="bob", why="as well", operation="op-2"))
+        restore(store, [new_effect(1)], harness, OperatorRequest(by="bob", why="as well", operation="op-2"))
         with pytest.raises(ContentionError):
             store.effects.restore(slow, [new_effect(1)], harness.now(), SAID)
     assert [row["_id"] for row in harness.raw("trigger_effects")] == [E1]

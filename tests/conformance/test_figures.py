@@ -1,4 +1,4 @@
-"""What ports.figures promises: the numbers of all tenants, on both stores."""
+"""What ports.metrics promises: the numbers of all tenants, on both stores."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.offer_drains import offer_drains
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.overview import ALARM_STANDS, REST, Raised
 from outbox_core.domain.poison import Poison
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.ticks import dispatch_drains
 from tests.harness.examples import append, by_edge, claim, dead_event, done, ids_of, materialize, subscription
 from tests.harness.lifecycle import CURSORS, begun, tell_many
 from tests.simulation.play import drain_whole
@@ -151,7 +151,7 @@ def test_a_tenant_that_stands_is_not_hidden_by_many_that_woke_a_moment_ago(harne
 
 
 def test_a_tick_that_nobody_takes_is_overdue(harness: Harness) -> None:
-    offer_drains(harness.store, harness.runtime())
+    dispatch_drains(harness.store, harness.runtime())
     assert harness.store.figures.read(TOP).ticks_overdue["drain"] == timedelta(0)
     harness.advance(timedelta(minutes=1))
     overdue = harness.store.figures.read(TOP).ticks_overdue["drain"]

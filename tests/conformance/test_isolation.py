@@ -10,8 +10,8 @@ import pytest
 
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.board import Binding, Board, Card
-from outbox_core.domain.consumer import Look
-from outbox_core.domain.dead_letter import DeadFilter, Place, Said
+from outbox_core.domain.consumer import ConsumerSnapshot
+from outbox_core.domain.dead_letter import DeadFilter, OperatorRequest, Place
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import (
     BoardNotFoundError,
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 HOLD = timedelta(seconds=30)
 LEASE = timedelta(seconds=60)
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-SAID = Said(by="ann", why="rows are gone", operation="op-1")
+SAID = OperatorRequest(by="ann", why="rows are gone", operation="op-1")
 COLLECTIONS = (
     "event_sequences",
     "board_events",
@@ -333,7 +333,7 @@ ATTACKS: dict[str, Attack] = {
     "consumers.register": (lambda acme, _: register(acme, "theirs").cursor, None),
     "consumers.look": (
         lambda acme, _: replace(acme.consumers.look("theirs"), now=EPOCH),
-        Look(consumer=None, head=0, now=EPOCH),
+        ConsumerSnapshot(consumer=None, head=0, now=EPOCH),
     ),
     "consumers.all": (lambda acme, _: list(acme.consumers.all()), []),
     "consumers.lease": (lambda acme, _: acme.consumers.lease("theirs", "worker-1", LEASE), None),

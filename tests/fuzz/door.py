@@ -9,11 +9,11 @@ from pydantic import SecretStr
 
 from outbox_core.adapters.meters import StoredMeters
 from outbox_core.adapters.mongo.schema import STEPS
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.bootstrap import Opened, Outbox
+from outbox_core.api import Outbox, ProcessResources
 from outbox_core.domain.errors import OutboxError
 from outbox_core.ports.hints import NoHints
 from outbox_core.settings import Settings
+from outbox_core.subscriptions import add_subscription
 from tests.fuzz.hostile import require_one_clear_line
 from tests.fuzz.profile import tried
 from tests.harness.base import ACME, OTHER
@@ -43,7 +43,7 @@ class Door:
         )
         self.runtime = harness.runtime({"bot": self._bot})
         self.outbox = Outbox(settings, hints=NoHints(), offers=NoHints(), stopping=lambda: False)
-        self.outbox._opened = Opened(
+        self.outbox._opened = ProcessResources(
             harness.store, self.runtime, StoredMeters(harness.store.figures, harness.clock), lambda: None
         )
         for store in (harness.acme, harness.other):

@@ -15,16 +15,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pymongo.errors import WriteError
 
-from outbox_core.application.explain import explain
-from outbox_core.application.list_effects import list_effects
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.application.prune_lifecycle import prune_lifecycle
 from outbox_core.domain.consumer import Start
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import OutboxError
 from outbox_core.domain.observer import Observer
 from outbox_core.domain.overview import Raised
 from outbox_core.domain.pause import Paused, Scope
+from outbox_core.inspection.explain import explain
+from outbox_core.inspection.listing import list_effects
+from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.lifecycle.ticks import prune_lifecycle
 from outbox_core.ports.telemetry import Alarm
 from tests.fuzz.door import COLLECTIONS, Door
 from tests.fuzz.hostile import damaged, require_one_clear_line, servers_values

@@ -23,7 +23,7 @@ from tests.harness.twin import TwinHarness
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from outbox_core.bootstrap import Outbox
+    from outbox_core.api import Outbox
     from tests.harness.on_mongo import MongoDatabases
 
 pytestmark = [

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.domain import effect_lifecycle as lifecycle
-from outbox_core.domain.dead_letter import Said
+from outbox_core.domain.dead_letter import OperatorRequest
 from outbox_core.domain.effect import DEAD_EVENT, DELIVERED, LAUNCH, NewEffect, RunRecord, Settlement
 from outbox_core.domain.event import Attributes, Event, NewEvent, Snapshot
 from outbox_core.domain.subscription import Match, Subscription
@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 _OPERATIONS = itertools.count(1)
 
 
-def said(why: str = "a test asks", *, by: str = "ann", operation: str = "") -> Said:
+def said(why: str = "a test asks", *, by: str = "ann", operation: str = "") -> OperatorRequest:
     """Return who asks, and why, under an operation of its own."""
-    return Said(by=by, why=why, operation=operation or f"asked-{next(_OPERATIONS)}")
+    return OperatorRequest(by=by, why=why, operation=operation or f"asked-{next(_OPERATIONS)}")
 
 
 def attributes(*, source: str = "app", type: str = "thing", **more: Any) -> Attributes:  # noqa: A002

@@ -16,9 +16,9 @@ from outbox_core.ports.consumers import Consumers
 from outbox_core.ports.drain_progress import DrainProgress
 from outbox_core.ports.effect_outbox import EffectOutbox
 from outbox_core.ports.event_log import EventLog
-from outbox_core.ports.figures import Figures
 from outbox_core.ports.lifecycle_stream import LifecycleStream
 from outbox_core.ports.maintenance import Maintenance
+from outbox_core.ports.metrics import MetricsStore
 from outbox_core.ports.pauses import Pauses
 from outbox_core.ports.slots import Slots
 from outbox_core.ports.store import TenantStore
@@ -113,8 +113,8 @@ class FaultyStore:
         return proxy
 
     @property
-    def figures(self) -> Figures:
-        proxy: Figures = self._proxy("figures", Figures, self._store.figures)
+    def figures(self) -> MetricsStore:
+        proxy: MetricsStore = self._proxy("figures", MetricsStore, self._store.figures)
         return proxy
 
     @property

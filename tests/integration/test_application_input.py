@@ -27,7 +27,7 @@ from werkzeug.datastructures import EnvironHeaders
 from outbox_core import InvalidInputError, Outbox
 from outbox_core.bots import registry
 from outbox_core.cli import outbox as cli
-from outbox_core.cli.moments import moment_of
+from outbox_core.cli.moments import parse_time
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.errors import SubscriptionNotFoundError
 from outbox_core.local import LocalOutbox
@@ -208,11 +208,11 @@ def test_a_huge_array_of_empty_objects_is_refused_within_a_gigabyte(tmp_path, fo
     ("text", "minutes"), [("2h ago", 120), ("1h30m", 90), ("5min", 5), ("1w", 10_080), ("2 days ago", 2_880)]
 )
 def test_relative_times(text, minutes):
-    assert moment_of("--since", text, NOW) == NOW - timedelta(minutes=minutes)
+    assert parse_time("--since", text, NOW) == NOW - timedelta(minutes=minutes)
 
 
 def test_a_time_without_a_zone_is_announced_as_utc(capsys):
-    assert moment_of("--since", "2026-01-09T00:00Z", NOW) == moment_of("--since", "2026-01-09", NOW) == NOW
+    assert parse_time("--since", "2026-01-09T00:00Z", NOW) == parse_time("--since", "2026-01-09", NOW) == NOW
     assert capsys.readouterr().err == "--since 2026-01-09 has no time zone and is read as UTC\n"
 
 

@@ -11,12 +11,12 @@ import pytest
 from click.testing import CliRunner
 
 from outbox_core import InvalidInputError, Outbox
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.audit_tenant import audit_tenant
-from outbox_core.application.repair_tenant import repair_tenant
+from outbox_core.audit.repair import repair_tenant
+from outbox_core.audit.tenant import audit_tenant
 from outbox_core.cli import outbox
 from outbox_core.domain.audit_report import Repair
-from outbox_core.domain.dead_letter import REPAIRED, Said
+from outbox_core.domain.dead_letter import REPAIRED, OperatorRequest
+from outbox_core.subscriptions import add_subscription
 from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness
 from tests.integration.test_query_plans import profiled
@@ -242,7 +242,7 @@ def test_a_repair_reads_by_index_as_well(mongo_harness: MongoHarness, caplog: py
     _drained(mongo_harness, 300)
     gone = [row["_id"] for row in mongo_harness.raw("trigger_effects", sub_id="one")]
     mongo_harness.database["trigger_effects"].delete_many({"_id": {"$in": gone}})
-    said = Said(by="ann", why="gone", operation="op-1")
+    said = OperatorRequest(by="ann", why="gone", operation="op-1")
     operations = _profiled(mongo_harness, lambda: repair_tenant(mongo_harness.acme, mongo_harness.runtime(), said))
     assert not [one for one in operations if "COLLSCAN" in one["planSummary"]]
     assert len(mongo_harness.raw("run_audit")) == 300

@@ -231,7 +231,7 @@ def test_the_variable_of_an_address_that_was_never_given_is_named(monkeypatch: p
     monkeypatch.setenv("OUTBOX_OP_TIMEOUT", "300ms")
     # Nobody may count on the default's port being free here.
     address = f"mongodb://127.0.0.1:{free_port()}/"
-    monkeypatch.setattr("outbox_core.bootstrap.connect", lambda _, name, limits: connect(address, name, limits))
+    monkeypatch.setattr("outbox_core.wiring.connect", lambda _, name, limits: connect(address, name, limits))
     refused(["stats", "--tenant", "t"], 3, "OUTBOX_MONGO_URL is not set")
 
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.boards import Boards
+from outbox_core.boards.api import Boards
 from tests.harness.base import ACME
 from tests.integration.test_query_plans import profiled, stages
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 from pydantic import SecretStr
 
-from outbox_core.bootstrap import Outbox
+from outbox_core.api import Outbox
 from outbox_core.domain.errors import InvalidInputError, TransientError
 from outbox_core.domain.limits import Limits
 from outbox_core.settings import Settings

@@ -16,8 +16,6 @@ from pymongo.read_preferences import SecondaryPreferred
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.adapters.mongo.callers_session import transaction_options
-from outbox_core.application.append_in_session import append_in_session
-from outbox_core.application.drain_tenant import Step
 from outbox_core.domain.errors import (
     ConfigurationError,
     ContentionError,
@@ -25,7 +23,9 @@ from outbox_core.domain.errors import (
     InvariantError,
     TransientError,
 )
+from outbox_core.drain.tenant import Step
 from outbox_core.embedded import EmbeddedMongo
+from outbox_core.events.append import append_in_session
 from tests.harness.base import ACME
 from tests.harness.examples import new_event
 from tests.harness.faults import with_calls
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
 
-    from outbox_core.application.append_events import Appended
+    from outbox_core.events.append import Appended
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import TenantStore
     from tests.harness.on_mongo import MongoHarness

@@ -5,10 +5,10 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.drain_tenant import Step, drain_tenant
-from outbox_core.application.run_slice import run_slice
-from outbox_core.application.run_turn import run_turn
+from outbox_core.drain.tenant import Step, drain_tenant
+from outbox_core.execution.slice import run_slice
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.turn import run_turn
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain, run_whole
 

@@ -12,14 +12,14 @@ from bson.datetime_ms import DatetimeMS
 from bson.decimal128 import Decimal128
 from bson.raw_bson import RawBSONDocument
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.repair_undrained import repair_undrained
-from outbox_core.application.run_slice import run_slice
-from outbox_core.boards import Boards
-from outbox_core.dead_letters import whole_letter
+from outbox_core.boards.api import Boards
+from outbox_core.dead_letters.api import whole_letter
 from outbox_core.domain.errors import InvariantError, TransientError
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.execution.slice import run_slice
 from outbox_core.ports.slots import Lane
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.ticks import repair_undrained
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import claim, materialize, subscription
 from tests.simulation.play import append, cursor_of, drain_whole

@@ -10,13 +10,13 @@ from pymongo.collection import Collection
 from pymongo.errors import BulkWriteError
 
 from outbox_core import Outbox, TransientError
-from outbox_core.application.append_events import append_events
 from outbox_core.bots import registry
 from outbox_core.cli import outbox as cli
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.errors import AccessDeniedError
 from outbox_core.embedded import EmbeddedMongo
 from outbox_core.embedded.server import START_WITHIN
+from outbox_core.events.append import append_events
 from tests.harness.examples import materialize, new_event
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.adapters.mongo import dead_pages
-from outbox_core.domain.dead_letter import DeadFilter, LetterKind, Place, Said
+from outbox_core.domain.dead_letter import DeadFilter, LetterKind, OperatorRequest, Place
 from tests.harness.base import ACME
 from tests.integration.test_operator_plans import examined
 from tests.integration.test_query_plans import profiled
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.long
 ROWS = 3_000
 AT_ONCE = 100
 TENANTS = 40
-SAID = Said(by="ann", why="mended", operation="op-1")
+SAID = OperatorRequest(by="ann", why="mended", operation="op-1")
 EFFECT, EVENT, DELIVERY = LetterKind
 
 

@@ -25,7 +25,6 @@ from pymongo.write_concern import WriteConcern
 
 from outbox_core.adapters.mongo.client import connect
 from outbox_core.adapters.mongo.errors import DRIVER_ERRORS, as_outbox_error
-from outbox_core.application.run_in_transaction import run_in_transaction
 from outbox_core.domain.errors import (
     AccessDeniedError,
     ContentionError,
@@ -35,6 +34,7 @@ from outbox_core.domain.errors import (
 )
 from outbox_core.domain.limits import Limits
 from outbox_core.embedded.server import HOST
+from outbox_core.events.transaction import run_in_transaction
 from tests.cluster.failpoints import NETWORK_ERROR, failing, refused, write_concern_error
 from tests.cluster.proxy import Proxy, ProxyThread
 from tests.harness.examples import new_event
@@ -44,8 +44,8 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.application.run_in_transaction import OutboxTransaction
     from outbox_core.embedded import EmbeddedMongo
+    from outbox_core.events.transaction import OutboxTransaction
     from tests.harness.on_mongo import MongoHarness
 
 LIMITS = Limits(op_timeout=timedelta(milliseconds=400))

@@ -13,17 +13,17 @@ import examples.bots
 import examples.projectors
 from examples.demo_target import Target
 from outbox_core import Run
-from outbox_core.application.add_subscription import add_subscription
 from outbox_core.domain.event import Attributes, Event, Snapshot
 from outbox_core.domain.projector import Projection
 from outbox_core.domain.subscription import Match, Subscription
+from outbox_core.subscriptions import add_subscription
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from pymongo.collection import Collection
 
-    from outbox_core.bootstrap import Outbox
+    from outbox_core.api import Outbox
     from outbox_core.embedded import EmbeddedMongo
 
 T = "t"

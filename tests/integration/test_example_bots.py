@@ -13,11 +13,11 @@ import pytest
 from pydantic import SecretStr
 
 import examples.bots  # noqa: F401 - registers them
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.bootstrap import Outbox
+from outbox_core.api import Outbox
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.subscription import Subscription
 from outbox_core.settings import Settings
+from outbox_core.subscriptions import add_subscription
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:

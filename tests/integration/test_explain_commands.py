@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from click.testing import CliRunner
 
-from outbox_core.application.explain import explain
 from outbox_core.cli import outbox
 from outbox_core.domain.board import Card
-from outbox_core.domain.dead_letter import Said
+from outbox_core.domain.dead_letter import OperatorRequest
 from outbox_core.domain.explanation import EventExplanation, Ran, RowStory, RuleVerdict, Try
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.pause import Paused, Scope
+from outbox_core.inspection.explain import explain
 from tests.harness.examples import new_effect
 from tests.integration.test_query_plans import profiled
 
@@ -124,7 +124,7 @@ def test_a_rule_and_a_run(opened: Outbox) -> None:
 
 
 def test_a_pause_is_told_with_who_asked_for_it_and_why(opened: Outbox) -> None:
-    said = Said(by="ann", why="a look at it", operation="op")
+    said = OperatorRequest(by="ann", why="a look at it", operation="op")
     assert opened.store.pauses.pause(Scope(Paused.BOT, "", "counter"), said)
     opened.append("t", event_id="e4", type="order")
     opened.drain_tenant("t")

@@ -14,14 +14,14 @@ import pytest
 from pymongo.errors import AutoReconnect
 
 from outbox_core.adapters.mongo.client import database_of
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.append_events import append_events
-from outbox_core.application.drain_tenant import Step, drain_tenant
-from outbox_core.application.run_in_transaction import run_in_transaction
-from outbox_core.application.run_slice import run_slice
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.errors import InvalidInputError, TransientError
 from outbox_core.domain.identity import join_key
+from outbox_core.drain.tenant import Step, drain_tenant
+from outbox_core.events.append import append_events
+from outbox_core.events.transaction import run_in_transaction
+from outbox_core.execution.slice import run_slice
+from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import claim, ids_of, materialize, new_event, subscription
 from tests.harness.on_mongo import MongoHarness
@@ -32,8 +32,8 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from outbox_core.application.run_in_transaction import OutboxTransaction
     from outbox_core.domain.bot import Run
+    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.ports.store import TenantStore
 
 LEASE = timedelta(seconds=60)

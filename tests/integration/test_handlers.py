@@ -13,18 +13,18 @@ from celery.result import AsyncResult
 from click.testing import CliRunner
 
 from outbox_core import DefinitiveError, InvalidInputError, Observer, Outbox, RetryLater, observer
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.append_events import append_events
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.application.run_slice import run_slice
-from outbox_core.boards import Boards
+from outbox_core.boards.api import Boards
 from outbox_core.bots import registry
 from outbox_core.cli import outbox as cli
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.consumer import Start
 from outbox_core.domain.errors import ConfigurationError
 from outbox_core.domain.limits import MAX_TRACEBACK_CHARS
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.events.append import append_events
+from outbox_core.execution.slice import run_slice
+from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.subscriptions import add_subscription
 from tests.harness.examples import new_event, subscription
 from tests.waiting import wait_until
 

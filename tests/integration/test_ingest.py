@@ -15,8 +15,6 @@ from outbox_core.adapters.memory.clock import MemoryClock
 from outbox_core.adapters.memory.store import MemoryStore
 from outbox_core.adapters.mongo.store import MongoStore
 from outbox_core.adapters.system import SystemClock, SystemEntropy
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.ingest_delivery import ingest_delivery
 from outbox_core.bots import BotRegistry
 from outbox_core.domain.board import Card
 from outbox_core.domain.errors import CardNotFoundError, ContentionError, DefinitiveError, InvalidInputError
@@ -24,11 +22,13 @@ from outbox_core.domain.event import BOARD, FORGE, Event
 from outbox_core.domain.forge_delivery import Delivery
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.subscription import Match, Subscription
+from outbox_core.drain.tenant import drain_tenant
 from outbox_core.ports.hints import NoHints
 from outbox_core.ports.runtime import Runtime
 from outbox_core.ports.store import TenantStore
 from outbox_core.sources.github import read_delivery
 from outbox_core.sources.github_lines import read_lines
+from outbox_core.sources.ingest import ingest_delivery
 from tests.deliveries import EXAMPLES, delivery_files, issue_payload, pull_payload
 from tests.harness.faults import FaultyStore, transient_at, with_calls
 

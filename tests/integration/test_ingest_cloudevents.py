@@ -16,7 +16,7 @@ from cloudevents.core.bindings.http import to_binary_event, to_structured_event
 from cloudevents.core.v1.event import CloudEvent
 from pydantic import SecretStr
 
-from outbox_core.bootstrap import Outbox
+from outbox_core.api import Outbox
 from outbox_core.cli import outbox as command
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.event import Event

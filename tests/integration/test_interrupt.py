@@ -18,15 +18,15 @@ from outbox_core.adapters.mongo.client import connect
 from outbox_core.adapters.mongo.interrupt import may_interrupt
 from outbox_core.adapters.mongo.store import MongoStore
 from outbox_core.adapters.system import SignalInterrupt, SystemClock, SystemEntropy
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.append_events import append_events
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.run_slice import run_slice
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.errors import BotOverstayedError
 from outbox_core.domain.limits import Limits
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.events.append import append_events
+from outbox_core.execution.slice import run_slice
 from outbox_core.ports.hints import NoHints
 from outbox_core.ports.runtime import Runtime
+from outbox_core.subscriptions import add_subscription
 from tests.harness.examples import new_event, subscription
 from tests.harness.surroundings import KnownBots
 from tests.waiting import awake

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core import LifecycleConsumer, Observation, Observer, Outbox
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.application.offer_polls import offer_polls
 from outbox_core.bots import ObserverRegistry, observer
 from outbox_core.domain.consumer import Poll, Start
 from outbox_core.domain.errors import ConfigurationError
 from outbox_core.domain.limits import Limits
+from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.lifecycle.ticks import dispatch_polls
 from tests.harness.examples import said
 from tests.simulation.observing import Cache, delete, poll_to_rest, put_cards, watched
 from tests.simulation.observing import observer as observing
@@ -83,7 +83,7 @@ def test_minutes_of_ticks_with_44_idle_consumers_send_no_message_and_with_paused
         for _ in range(12 * number):
             harness.advance(runtime.limits.consumer_poll)
             before = commands(harness)
-            assert offer_polls(harness.store, runtime) == 0
+            assert dispatch_polls(harness.store, runtime) == 0
             cost += commands(harness) - before
         return cost, idle_polls(harness) - looked
 

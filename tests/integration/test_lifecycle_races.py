@@ -15,14 +15,14 @@ import pytest
 from outbox_core.adapters.mongo.client import connect
 from outbox_core.adapters.mongo.store import MongoStore
 from outbox_core.adapters.system import SystemClock, SystemEntropy
-from outbox_core.application.delete_card import delete_card
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.application.prune_lifecycle import prune_lifecycle
-from outbox_core.domain.board_input import Cause
+from outbox_core.boards.cards import delete_card
+from outbox_core.boards.validation import Cause
 from outbox_core.domain.consumer import Poll, Start
 from outbox_core.domain.limits import Limits
+from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.lifecycle.ticks import prune_lifecycle
 from outbox_core.ports.hints import NoHints
-from outbox_core.ports.runtime import NoOutlets, Runtime
+from outbox_core.ports.runtime import NoListeners, Runtime
 from tests.harness.base import ACME
 from tests.harness.lifecycle import tell_many
 from tests.harness.surroundings import KnownBots
@@ -103,7 +103,7 @@ def test_numbers_that_eight_threads_are_given_have_no_holes_and_are_in_the_order
     assert len(mongo_harness.raw("run_audit", tenant_id=ACME, code="task:deleted")) == 48
 
 
-class Notices(NoOutlets):
+class Notices(NoListeners):
     """Counts what is told after a commit."""
 
     def __init__(self) -> None:

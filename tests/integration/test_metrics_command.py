@@ -19,7 +19,6 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from outbox_core.adapters.mongo.client import connect
-from outbox_core.application.add_subscription import add_subscription
 from outbox_core.cli import outbox
 from outbox_core.cli.exposition import COUNTERS, families
 from outbox_core.cli.metrics import Snapshots, _registered
@@ -28,6 +27,7 @@ from outbox_core.domain.limits import Limits
 from outbox_core.domain.overview import Overview, Raised
 from outbox_core.embedded import EmbeddedMongo
 from outbox_core.ports.telemetry import Count
+from outbox_core.subscriptions import add_subscription
 from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness
 from tests.integration.test_query_plans import profiled

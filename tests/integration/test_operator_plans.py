@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.list_effects import list_effects
 from outbox_core.domain.effect_lifecycle import State
+from outbox_core.inspection.listing import list_effects
 from tests.harness.base import ACME
 from tests.integration.test_query_plans import profiled
 

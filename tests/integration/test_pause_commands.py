@@ -8,15 +8,14 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from click.testing import CliRunner
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.offer_drains import offer_drains
-from outbox_core.application.offer_slices import offer_slices
-from outbox_core.application.pause_work import pause_work
 from outbox_core.cli import outbox, pausing
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.pause import Paused, Scope
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.pausing.operations import pause_work
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.ticks import dispatch_drains, dispatch_slices
 from tests.harness.base import ACME
 from tests.harness.examples import append, materialize, said, subscription
 from tests.integration.test_command_counts import commands
@@ -156,8 +155,8 @@ def test_ticks_cost_a_paused_tenant_no_message_and_as_much_however_much_it_has(m
     def spent() -> int:
         mongo_harness.advance(2 * max(Limits().drain_tick, Limits().sweep_tick))
         before = commands(mongo_harness)
-        offer_drains(mongo_harness.store, runtime)
-        offer_slices(mongo_harness.store, runtime)
+        dispatch_drains(mongo_harness.store, runtime)
+        dispatch_slices(mongo_harness.store, runtime)
         return commands(mongo_harness) - before
 
     few = spent()

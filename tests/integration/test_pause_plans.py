@@ -8,20 +8,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.adapters.mongo.effect_holding import HeldRows
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.offer_drains import offer_drains
-from outbox_core.application.offer_slices import offer_slices
-from outbox_core.application.pause_work import pause_work
-from outbox_core.application.release_paused import sweep_lifted
-from outbox_core.application.repair_undrained import repair_undrained
-from outbox_core.application.resume_work import resume_work
-from outbox_core.application.run_slice import run_slice
-from outbox_core.application.run_turn import run_turn
+from outbox_core.adapters.mongo.effects.pausing import PausedRows
 from outbox_core.domain.consumer import Start
 from outbox_core.domain.pause import Paused, Scope
 from outbox_core.domain.subscription import Subscription
+from outbox_core.execution.slice import run_slice
+from outbox_core.pausing.operations import pause_work, resume_work
+from outbox_core.pausing.release import sweep_lifted
 from outbox_core.ports.slots import Lane
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
 from tests.harness.examples import claim, materialize, new_effect, said, subscription
 from tests.harness.faults import Death
@@ -162,7 +159,7 @@ def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_stand(mongo_
 
     def sweep() -> int:
         harness.advance(runtime.limits.sweep_tick)
-        return spent(harness, lambda: offer_slices(harness.store, runtime))
+        return spent(harness, lambda: dispatch_slices(harness.store, runtime))
 
     sweep()
     # The tick's read and its write, four looks for due tenants, and what was lifted.
@@ -187,13 +184,13 @@ def test_what_waits_of_a_paused_tenant_costs_the_ticks_no_command_and_no_message
     assert spent(harness, lambda: run_slice(harness.acme, runtime)) == 1
     harness.hints.sent.clear()
     harness.advance(runtime.limits.sweep_tick)
-    offer_drains(harness.store, runtime)
-    offer_slices(harness.store, runtime)
+    dispatch_drains(harness.store, runtime)
+    dispatch_slices(harness.store, runtime)
     harness.advance(runtime.limits.sweep_tick)
     # The tick's read and write, the undrained tenants and that there are no more, the slots' write and its read-back.
-    assert spent(harness, lambda: offer_drains(harness.store, runtime)) == 6
+    assert spent(harness, lambda: dispatch_drains(harness.store, runtime)) == 6
     # Nine with the four looks for due tenants, the slots' two and what was lifted.
-    assert spent(harness, lambda: offer_slices(harness.store, runtime)) == 9
+    assert spent(harness, lambda: dispatch_slices(harness.store, runtime)) == 9
     assert harness.hints.sent == []
 
 
@@ -262,14 +259,14 @@ def test_of_two_who_resume_the_same_rows_neither_takes_the_others_for_the_last(
     rows = [new_effect(number, paused=True) for number in range(1, 6)]
     mongo_harness.acme.effects.materialize(rows, mongo_harness.now())
     mine, other = mongo_harness.acme.effects, mongo_harness.other_process().tenant(ACME).effects
-    take, faster = HeldRows._take, [2]
+    take, faster = PausedRows._take, [2]
 
     def take_after_the_other(*given: Any) -> int:
         if faster:
             assert other.resume("sub", faster.pop()) == 2
         return take(*given)
 
-    monkeypatch.setattr(HeldRows, "_take", take_after_the_other)
+    monkeypatch.setattr(PausedRows, "_take", take_after_the_other)
     assert [mine.resume("sub", 2) for _ in range(3)] == [2, 1, 0]
 
 

@@ -9,11 +9,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from bson.datetime_ms import DatetimeMS
 
-from outbox_core.adapters.mongo.edges import DUE, MALFORMED
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.offer_drains import offer_drains
-from outbox_core.application.offer_slices import offer_slices
-from outbox_core.application.repair_undrained import repair_undrained
+from outbox_core.adapters.mongo.effects.transitions import DUE, MALFORMED
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import claim, done, ids_of, materialize, subscription
 from tests.simulation.play import append, drain, drain_whole, run_whole
@@ -148,8 +146,8 @@ def test_no_use_case_reads_a_whole_collection(mongo_harness: MongoHarness) -> No
         drain_whole_after_the_grace(mongo_harness)
         run_whole(store, runtime)
         mongo_harness.hints.sent.clear()
-        offer_drains(mongo_harness.store, runtime)
-        offer_slices(mongo_harness.store, runtime)
+        dispatch_drains(mongo_harness.store, runtime)
+        dispatch_slices(mongo_harness.store, runtime)
         repair_undrained(mongo_harness.store, runtime)
         assert store.effects.counts() == {"done:delivered": 2}
         assert len(store.effects.list(state="done")) == 2

@@ -13,15 +13,13 @@ from pymongo.errors import WriteError
 from outbox_core.adapters.mongo import schema
 from outbox_core.adapters.mongo.client import connect
 from outbox_core.adapters.mongo.schema import STEPS, apply_steps, pending_steps
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.offer_drains import offer_drains
-from outbox_core.application.offer_slices import offer_slices
-from outbox_core.application.repair_undrained import repair_undrained
 from outbox_core.domain.board import Board, Card
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.overview import Raised
 from outbox_core.domain.pause import Paused, Scope
 from outbox_core.ports.drain_progress import JOURNAL_ITEMS
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.examples import said, subscription
 from tests.harness.lifecycle import begun, tell_many
 from tests.simulation.play import append, drain_whole, run_whole
@@ -210,7 +208,7 @@ def test_running_everything_makes_nothing_that_no_step_made(mongo_harness: Mongo
     append(store, runtime, "e3")
     drain_whole(store, runtime)
     run_whole(store, runtime)
-    for tick in (offer_drains, offer_slices, repair_undrained):
+    for tick in (dispatch_drains, dispatch_slices, repair_undrained):
         tick(mongo_harness.store, runtime)
     mongo_harness.advance(timedelta(minutes=1))
     (told,) = tell_many(store, 1)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from outbox_core.bootstrap import Outbox
+from outbox_core.api import Outbox
 from outbox_core.domain.errors import ConfigurationError
 from outbox_core.ports.telemetry import NoSpans
 from outbox_core.settings import load_settings
@@ -22,8 +22,8 @@ pytestmark = [pytest.mark.long, pytest.mark.promise("O05")]
 
 SPAN = """
 import os, sys
-from outbox_core.bootstrap import Outbox
-from outbox_core.application.new_event import new_event
+from outbox_core.api import Outbox
+from outbox_core.events.append import new_event
 from outbox_core.adapters.system import SystemEntropy
 
 outbox = Outbox.from_settings()

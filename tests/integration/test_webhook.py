@@ -24,12 +24,11 @@ from standardwebhooks import Webhook
 
 import outbox_core.webhook
 from outbox_core import Outbox
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.append_events import append_events
-from outbox_core.application.new_event import new_event
-from outbox_core.application.run_slice import run_slice
 from outbox_core.bots import load_bots, registry
 from outbox_core.domain.errors import DefinitiveError, InvalidInputError
+from outbox_core.events.append import append_events, new_event
+from outbox_core.execution.slice import run_slice
+from outbox_core.subscriptions import add_subscription
 from outbox_core.webhook import sending
 from outbox_core.webhook.sending import Target, send
 from outbox_core.webhook.verdict import NotDeliveredError

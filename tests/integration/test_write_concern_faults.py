@@ -18,18 +18,16 @@ import pytest
 from pymongo import MongoClient, common
 
 from outbox_core.adapters.mongo.store import MongoStore
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.append_events import append_events
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.offer_drains import offer_drains
-from outbox_core.application.offer_slices import offer_slices
-from outbox_core.application.repair_undrained import repair_undrained
-from outbox_core.application.run_in_transaction import run_in_transaction
-from outbox_core.application.run_slice import run_slice
 from outbox_core.domain.board import Card
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.errors import TransientError
 from outbox_core.domain.limits import Limits
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.events.append import append_events
+from outbox_core.events.transaction import run_in_transaction
+from outbox_core.execution.slice import run_slice
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.cluster.failpoints import NETWORK_ERROR, Placed, failing, refused, write_concern_error
 from tests.cluster.proxy import Cut, Proxy, ProxyThread, Side
 from tests.cluster.striker import Sent, Striker, listened
@@ -43,9 +41,9 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.application.run_in_transaction import OutboxTransaction
     from outbox_core.domain.bot import Run
     from outbox_core.embedded import EmbeddedMongo
+    from outbox_core.events.transaction import OutboxTransaction
 
 WHOLE = os.environ.get("OUTBOX_TEST_FAULTS") == "all"
 
@@ -177,10 +175,10 @@ class Play:
         self.again(lambda: run_in_transaction(store, runtime, self._in_transaction))
         self.acknowledged.append("x1")
         self.again(lambda: repair_undrained(self.harness.store, runtime))
-        self.again(lambda: offer_drains(self.harness.store, runtime))
+        self.again(lambda: dispatch_drains(self.harness.store, runtime))
         self.harness.change("trigger_cursors", ACME, drain=[])
         self.again(lambda: drain_tenant(store, runtime))
-        self.again(lambda: offer_slices(self.harness.store, runtime))
+        self.again(lambda: dispatch_slices(self.harness.store, runtime))
         self.harness.change("tenant_slots", ACME, slice=[])
         self.again(lambda: run_slice(store, self.stopping))
         for _ in range(4):

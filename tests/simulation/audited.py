@@ -5,12 +5,11 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.drain_tenant import Step, drain_tenant
-from outbox_core.application.enable_subscription import enable_subscription
 from outbox_core.domain.board import Binding, Board, Card
 from outbox_core.domain.errors import DefinitiveError
 from outbox_core.domain.identity import join_key
+from outbox_core.drain.tenant import Step, drain_tenant
+from outbox_core.subscriptions import add_subscription, enable_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness

@@ -5,13 +5,12 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.application.delete_card import delete_card
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.application.restore_card import restore_card
+from outbox_core.boards.cards import delete_card, restore_card
+from outbox_core.boards.validation import Cause
 from outbox_core.domain.board import Card
-from outbox_core.domain.board_input import Cause
 from outbox_core.domain.consumer import Poll, PollReport, Start
 from outbox_core.domain.observer import Observation, Observer, Reconciliation
+from outbox_core.lifecycle.poll import observe_lifecycle
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -5,17 +5,17 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.application.append_events import append_events
-from outbox_core.application.drain_tenant import Step, drain_tenant
-from outbox_core.application.run_slice import run_slice
-from outbox_core.application.run_turn import run_turn
+from outbox_core.drain.tenant import Step, drain_tenant
+from outbox_core.events.append import append_events
+from outbox_core.execution.slice import run_slice
+from outbox_core.worker.turn import run_turn
 from tests.harness.examples import new_event
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.application.append_events import Appended
-    from outbox_core.application.drain_tenant import DrainReport
+    from outbox_core.drain.tenant import DrainReport
+    from outbox_core.events.append import Appended
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import TenantStore
     from tests.harness.base import Document, Harness

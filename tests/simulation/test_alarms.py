@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.adapters.meters import StoredMeters
-from outbox_core.application.add_subscription import add_subscription
 from outbox_core.domain.overview import ALARM_STANDS
-from outbox_core.domain.rarely import Rarely
+from outbox_core.domain.throttle import LogThrottle
+from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain, drain_whole, rows_of
@@ -31,7 +31,7 @@ def meters(harness: Harness) -> StoredMeters:
 
 @pytest.fixture
 def runtime(harness: Harness, meters: StoredMeters) -> Runtime:
-    return replace(harness.runtime({}), meters=meters, said=Rarely())
+    return replace(harness.runtime({}), meters=meters, said=LogThrottle())
 
 
 def standing(harness: Harness, meters: StoredMeters) -> dict[str, int]:

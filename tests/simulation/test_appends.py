@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.application.drain_tenant import Step
-from outbox_core.application.run_in_transaction import run_in_transaction
 from outbox_core.domain.errors import UnclearCommitError
+from outbox_core.drain.tenant import Step
+from outbox_core.events.transaction import run_in_transaction
 from tests.harness.base import ACME
 from tests.harness.examples import new_event
 from tests.harness.faults import Fault, FaultyStore, When, transient_at
 from tests.simulation.play import append, drain, drain_whole
 
 if TYPE_CHECKING:
-    from outbox_core.application.run_in_transaction import OutboxTransaction
+    from outbox_core.events.transaction import OutboxTransaction
     from tests.harness.base import Harness
 
 

@@ -9,17 +9,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.audit_tenant import NUMBERS, audit_tenant
-from outbox_core.application.list_dead_letters import list_dead_letters
-from outbox_core.application.rematch_event import rematch_event
-from outbox_core.application.settle_dead_letters import Pace, settle_dead_letters
-from outbox_core.domain.dead_letter import DeadFilter, LetterKind, Said
+from outbox_core.audit.tenant import NUMBERS, audit_tenant
+from outbox_core.dead_letters.queries import list_dead_letters
+from outbox_core.dead_letters.resolve import RateLimiter, rematch_event, settle_dead_letters
+from outbox_core.domain.dead_letter import DeadFilter, LetterKind, OperatorRequest
 from outbox_core.domain.effect import DEAD_EVENT
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.identity import join_key
 from outbox_core.domain.limits import DONE_TTL
 from outbox_core.domain.settling import Settling
+from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import attributes, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, with_calls
@@ -149,7 +148,7 @@ def test_rows_of_a_batch_that_did_not_count_are_told_from_forged_ones(harness: H
 def test_dead_events_that_an_operator_settled_are_no_finding(harness: Harness) -> None:
     """One is mended and matched again, by rules that no batch was matched with; the other is discarded."""
     lived_before(harness)
-    runtime, said = runtime_of(harness), Said(by="ann", why="mended", operation="op-1")
+    runtime, said = runtime_of(harness), OperatorRequest(by="ann", why="mended", operation="op-1")
     harness.change("board_events", join_key(ACME, "poison"), **attributes(type="mended").document())
     harness.acme.subscriptions.add(subscription("new", types=("mended",)))
     letters = {
@@ -158,7 +157,7 @@ def test_dead_events_that_an_operator_settled_are_no_finding(harness: Harness) -
     }
     assert rematch_event(harness.acme, runtime, letters["poison"], said).rows == 1
     for settling, left in ((Settling.DISCARD, [letters[""]]), (Settling.REPLAY, DeadFilter(until=harness.now()))):
-        settle_dead_letters(harness.acme, runtime, settling, said, left, pace=Pace(runtime, 100))
+        settle_dead_letters(harness.acme, runtime, settling, said, left, pace=RateLimiter(runtime, 100))
     slots_free(harness)
     run_whole(harness.acme, runtime)
     report = audited(harness)
@@ -199,9 +198,9 @@ def test_small_pages_prove_the_same(harness: Harness, monkeypatch: pytest.Monkey
     append(harness.acme, runtime, *(f"wide-{number}" for number in range(20)))
     drain_whole(harness.acme, runtime_of(harness, event_batch=7))
     whole = audited(harness)
-    monkeypatch.setattr("outbox_core.application.audit_tenant._PAGE", page)
-    monkeypatch.setattr("outbox_core.application.audit_tenant._MOST_ENTRIES", entries)
-    monkeypatch.setattr("outbox_core.application.seek_rows._AT_ONCE", 2)
+    monkeypatch.setattr("outbox_core.audit.tenant._PAGE", page)
+    monkeypatch.setattr("outbox_core.audit.tenant._MOST_ENTRIES", entries)
+    monkeypatch.setattr("outbox_core.audit.effects._AT_ONCE", 2)
     small = audited(harness)
     assert told(small) == []
     assert (small.numbers, small.rows) == (whole.numbers, whole.rows)
@@ -235,7 +234,7 @@ def test_a_cursor_far_ahead_is_found_at_once(harness: Harness) -> None:
 def test_a_report_holds_the_first_findings_and_counts_the_rest(
     twin: TwinHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox_core.application.audit_tenant.MAX_FINDINGS", 2)
+    monkeypatch.setattr("outbox_core.audit.tenant.MAX_FINDINGS", 2)
     lived(twin)
     for row in twin.raw("trigger_effects"):
         twin.change("trigger_effects", row["_id"], seq=1)

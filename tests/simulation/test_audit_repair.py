@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.audit_tenant import audit_tenant
-from outbox_core.application.repair_tenant import repair_tenant
+from outbox_core.audit.repair import repair_tenant
+from outbox_core.audit.tenant import audit_tenant
 from outbox_core.domain.audit_report import Repair
-from outbox_core.domain.dead_letter import REPAIRED, Said
+from outbox_core.domain.dead_letter import REPAIRED, OperatorRequest
 from outbox_core.domain.errors import TransientError, UnclearCommitError
 from outbox_core.domain.identity import join_key
+from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, with_calls
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from outbox_core.ports.runtime import Runtime
     from tests.harness.base import Harness
 
-SAID = Said(by="ann", why="rows are gone", operation="op-1")
+SAID = OperatorRequest(by="ann", why="rows are gone", operation="op-1")
 E1, E2 = "acme|e1|s", "acme|e2|s"
 
 
-def repaired(harness: Harness, said: Said = SAID) -> AuditReport:
+def repaired(harness: Harness, said: OperatorRequest = SAID) -> AuditReport:
     return repair_tenant(harness.acme, harness.runtime(), said)
 
 
@@ -94,7 +94,7 @@ def test_a_second_repair_finds_nothing_and_writes_nothing(harness: Harness) -> N
     repaired(harness)
     before = harness.raw("trigger_effects"), harness.raw("run_audit")
     harness.hints.sent.clear()
-    again = repaired(harness, Said(by="bob", why="to be sure", operation="op-2"))
+    again = repaired(harness, OperatorRequest(by="bob", why="to be sure", operation="op-2"))
     assert (again.found, again.repairs, again.mended) == ({}, {}, 0)
     assert (harness.raw("trigger_effects"), harness.raw("run_audit")) == before
     assert harness.hints.sent == []
@@ -105,7 +105,7 @@ def test_of_two_operators_at_once_one_makes_each_row(harness: Harness) -> None:
     """The second one makes the row after the first one has seen that it is not there."""
     pending(harness, "e1")
     gone(harness, E1)
-    other = Said(by="bob", why="as well", operation="op-2")
+    other = OperatorRequest(by="bob", why="as well", operation="op-2")
 
     seconds: list[AuditReport] = []
 
@@ -282,7 +282,7 @@ def test_a_repair_that_dies_leaves_rows_and_their_audit_or_neither(harness: Harn
     assert len(rows) == len(audits)
     committed = call == "slots.take" or (call, when) == ("transaction.commit", When.AFTER)
     assert len(rows) == (2 if committed else 0)
-    again = repaired(harness, Said(by="bob", why="it died", operation="op-2"))
+    again = repaired(harness, OperatorRequest(by="bob", why="it died", operation="op-2"))
     assert again.proven
     assert len(harness.raw("trigger_effects")) == len(harness.acme.audit.rows(code=REPAIRED)) == 2
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.application.audit_tenant import audit_tenant
+from outbox_core.audit.tenant import audit_tenant
 from outbox_core.domain.event import Event
 from outbox_core.domain.identity import join_key
 from tests.harness.base import ACME

@@ -12,10 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.change_column import ColumnChanged
-from outbox_core.application.ingest_delivery import ingest_delivery
-from outbox_core.boards import Boards
+from outbox_core.boards.api import Boards
+from outbox_core.boards.structure import ColumnChanged
 from outbox_core.domain.board import CardChange
 from outbox_core.domain.errors import (
     BoardNotFoundError,
@@ -28,6 +26,8 @@ from outbox_core.domain.errors import (
 from outbox_core.domain.event import MACHINE_REASONS, STATE_DELETE, STATE_RENAME, WATCHDOG, Event
 from outbox_core.domain.forge_delivery import Delivery
 from outbox_core.domain.limits import MAX_COLUMN_CARDS
+from outbox_core.sources.ingest import ingest_delivery
+from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, with_calls

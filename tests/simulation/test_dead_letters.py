@@ -9,15 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.list_dead_letters import list_dead_letters
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.application.rematch_event import rematch_event
-from outbox_core.application.run_slice import run_slice
-from outbox_core.application.settle_dead_letters import Pace, settle_dead_letters
-from outbox_core.dead_letters import DeadLetters, dead_filter, settle_letters, whole_letter
+from outbox_core.dead_letters.api import DeadLetters, dead_filter, settle_letters, whole_letter
+from outbox_core.dead_letters.queries import list_dead_letters
+from outbox_core.dead_letters.resolve import RateLimiter, rematch_event, settle_dead_letters
 from outbox_core.domain.board import Card
-from outbox_core.domain.dead_letter import DeadFilter, LetterGroup, LetterKind, Said, delivery_letter_id
+from outbox_core.domain.dead_letter import DeadFilter, LetterGroup, LetterKind, OperatorRequest, delivery_letter_id
 from outbox_core.domain.errors import (
     DefinitiveError,
     InvalidInputError,
@@ -27,6 +23,9 @@ from outbox_core.domain.errors import (
 )
 from outbox_core.domain.identity import join_key
 from outbox_core.domain.settling import SettleReport, Settling
+from outbox_core.execution.slice import run_slice
+from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.subscriptions import add_subscription
 from tests.conformance.test_dead_letters import parked
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
@@ -44,8 +43,8 @@ if TYPE_CHECKING:
     from outbox_core.ports.store import TenantStore
     from tests.harness.base import Harness
 
-SAID = Said(by="ann", why="mended", operation="op-1")
-OTHER = Said(by="bob", why="as well", operation="op-2")
+SAID = OperatorRequest(by="ann", why="mended", operation="op-1")
+OTHER = OperatorRequest(by="bob", why="as well", operation="op-2")
 FOREVER = DeadFilter(until=datetime(9999, 1, 1, tzinfo=UTC))
 REPLAY, DISCARD = Settling
 EFFECT, EVENT, DELIVERY = LetterKind
@@ -85,13 +84,13 @@ def settle(
     settling: Settling = REPLAY,
     *,
     asked: DeadFilter = FOREVER,
-    said: Said = SAID,
+    said: OperatorRequest = SAID,
     store: TenantStore | None = None,
     rate: int = 10_000,
     tell: Any = None,
 ) -> SettleReport:
     return settle_dead_letters(
-        store or harness.acme, runtime, settling, said, asked, pace=Pace(runtime, rate), tell=tell
+        store or harness.acme, runtime, settling, said, asked, pace=RateLimiter(runtime, rate), tell=tell
     )
 
 
@@ -199,7 +198,9 @@ def test_of_two_operators_at_once_each_letter_is_settled_by_one(harness: Harness
         page = harness.acme.effects.dead(*given, **named)
         if not seconds:
             theirs = [whole_letter(harness.store, f"acme|e{number}|s").letter for number in (2, 3)]
-            seconds.append(settle_dead_letters(harness.acme, runtime, settling, OTHER, theirs, pace=Pace(runtime, 50)))
+            seconds.append(
+                settle_dead_letters(harness.acme, runtime, settling, OTHER, theirs, pace=RateLimiter(runtime, 50))
+            )
         return page
 
     first = settle(harness, runtime, settling, store=with_calls(harness.acme, "effects", dead=dead))
@@ -327,7 +328,7 @@ def test_a_store_that_stays_away_ends_it_and_what_was_done_stands(harness: Harne
 def test_a_row_that_the_store_refuses_keeps_none_of_its_page(harness: Harness) -> None:
     runtime, _ = failed(harness, 3)
 
-    def replay(transaction: Any, keys: Sequence[str], said: Said, **more: Any) -> object:
+    def replay(transaction: Any, keys: Sequence[str], said: OperatorRequest, **more: Any) -> object:
         if "acme|e2|s" in keys:
             raise UnstorableRowError("it is too large")
         return harness.acme.effects.replay(transaction, keys, said, **more)
@@ -509,7 +510,10 @@ def test_a_discarded_delivery_is_resolved_and_one_whose_consumer_is_gone_says_wh
     _, (first, second) = parked(harness.acme, 2)
     asked = replace(FOREVER, kinds=frozenset({DELIVERY}))
     letters = list_dead_letters(harness.acme, asked).letters
-    assert settle_dead_letters(harness.acme, runtime, DISCARD, SAID, letters[:1], pace=Pace(runtime, 9)).settled == 1
+    assert (
+        settle_dead_letters(harness.acme, runtime, DISCARD, SAID, letters[:1], pace=RateLimiter(runtime, 9)).settled
+        == 1
+    )
     assert harness.acme.consumers.letter("cache", first).settled_by == "ann"
     harness.remove_raw("lifecycle_consumer_cursors", "acme|cache")
     report = settle(harness, runtime, asked=asked)

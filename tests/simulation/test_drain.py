@@ -10,17 +10,14 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.drain_tenant import Step, drain_tenant
-from outbox_core.application.enable_subscription import enable_subscription
-from outbox_core.application.offer_drains import offer_drains
-from outbox_core.application.offer_slices import offer_slices
-from outbox_core.application.repair_undrained import repair_undrained
-from outbox_core.application.run_slice import run_slice
 from outbox_core.domain.board import Card
 from outbox_core.domain.errors import EventConflictError, InvalidInputError, TransientError
 from outbox_core.domain.identity import join_key
+from outbox_core.drain.tenant import Step, drain_tenant
+from outbox_core.execution.slice import run_slice
 from outbox_core.ports.hints import NoHints
+from outbox_core.subscriptions import add_subscription, enable_subscription
+from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import event, subscription
 from tests.harness.faults import FaultyStore, When, transient_at, with_calls
@@ -424,8 +421,8 @@ def test_disabling_the_last_rule_strands_neither_events_nor_rows(harness: Harnes
     append(store, runtime, "b")
     store.subscriptions.set_enabled("s", enabled=False)
     harness.hints.sent.clear()
-    assert offer_drains(harness.store, runtime) == 1
-    assert offer_slices(harness.store, runtime) == 1
+    assert dispatch_drains(harness.store, runtime) == 1
+    assert dispatch_slices(harness.store, runtime) == 1
     (_, _, drain_token), (_, _, slice_token) = harness.hints.sent
     report = drain_tenant(store, runtime, drain_token)
     assert report is not None
@@ -439,10 +436,10 @@ def test_a_slow_tick_finds_a_tenant_whose_flag_is_wrong(harness: Harness) -> Non
     store, runtime = harness.acme, harness.runtime()
     append(store, runtime, "a")
     harness.change("event_sequences", ACME, undrained=False)
-    assert offer_drains(harness.store, runtime) == 0
+    assert dispatch_drains(harness.store, runtime) == 0
     assert repair_undrained(harness.store, runtime) == 1
     harness.advance(timedelta(seconds=10))
-    assert offer_drains(harness.store, runtime) == 1
+    assert dispatch_drains(harness.store, runtime) == 1
 
 
 @pytest.mark.promise("E16")
@@ -537,14 +534,14 @@ def test_an_append_hints_only_where_it_turned_the_tenant_undrained(harness: Harn
 def test_a_hint_that_is_not_taken_leaves_no_slot_held(harness: Harness) -> None:
     store, runtime = harness.acme, replace(harness.runtime(), hints=NoHints())
     append(store, runtime, "a")
-    assert offer_drains(harness.store, runtime) == 0
+    assert dispatch_drains(harness.store, runtime) == 0
     assert drain(store, runtime).step is Step.CAUGHT_UP
 
 
 def test_a_doubled_drain_message_runs_once(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime()
     append(store, runtime, "a")
-    offer_drains(harness.store, runtime)
+    dispatch_drains(harness.store, runtime)
     token = harness.hints.sent[-1][2]
     assert drain_tenant(store, runtime, token) is not None
     assert drain_tenant(store, runtime, token) is None

@@ -7,13 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.enable_subscription import enable_subscription
-from outbox_core.application.explain import explain
-from outbox_core.application.run_slice import run_slice
 from outbox_core.domain.board import Card
-from outbox_core.domain.dead_letter import Said
+from outbox_core.domain.dead_letter import OperatorRequest
 from outbox_core.domain.errors import (
     CardNotFoundError,
     DefinitiveError,
@@ -33,7 +28,11 @@ from outbox_core.domain.explanation import (
 )
 from outbox_core.domain.pause import Pause, Paused, Scope
 from outbox_core.domain.subscription import Term
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.execution.slice import run_slice
+from outbox_core.inspection.explain import explain
 from outbox_core.ports.drain_progress import JOURNAL_ITEMS
+from outbox_core.subscriptions import add_subscription, enable_subscription
 from tests.harness.examples import claim, subscription
 from tests.harness.faults import with_calls
 from tests.simulation.audited import EVENTS, OVERSIZED, lived
@@ -85,7 +84,7 @@ def _settled(harness: Harness, what: str, why: str) -> None:
     """Replay or discard the row of event e1, as an operator does."""
     with harness.acme.transactions.begin() as transaction:
         call = {"replay": harness.acme.effects.replay, "discard": harness.acme.effects.discard}[what]
-        assert call(transaction, ["acme|e1|sub"], Said(by="ann", why=why, operation=what)) == {"acme|e1|sub"}
+        assert call(transaction, ["acme|e1|sub"], OperatorRequest(by="ann", why=why, operation=what)) == {"acme|e1|sub"}
         transaction.commit()
 
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.run_slice import run_slice
+from outbox_core.execution.slice import run_slice
+from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain_whole, rows_of

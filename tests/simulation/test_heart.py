@@ -9,11 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.hand import Hand
-from outbox_core.application.heart import Heart
-from outbox_core.application.run_slice import run_slice
 from outbox_core.domain.bot import Bot
+from outbox_core.execution.claim import ClaimHeartbeat, ClaimState
+from outbox_core.execution.slice import run_slice
+from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import claim, done, materialize, subscription
 from tests.harness.faults import FaultyStore, transient_at
@@ -122,7 +121,7 @@ def test_an_outcome_that_the_heart_could_not_write_is_written_at_the_end(harness
 @pytest.mark.promise("E32")
 def test_what_waits_runs_or_is_decided_is_renewed_and_nothing_else(harness: Harness) -> None:
     ids = materialize(harness.acme, 4, now=harness.now())
-    hand = Hand(claim(harness.acme, 4, LEASE), harness.clock, LEASE)
+    hand = ClaimState(claim(harness.acme, 4, LEASE), harness.clock, LEASE)
     for effect_id, decided in ((ids[0], done()), (ids[1], None)):
         hand.start(effect_id, LEASE)
         hand.finish(effect_id, decided)
@@ -135,8 +134,8 @@ def test_what_waits_runs_or_is_decided_is_renewed_and_nothing_else(harness: Harn
 @pytest.mark.promise("E27")
 def test_a_lease_that_was_renewed_for_some_rows_alone_is_not_counted_on(harness: Harness) -> None:
     ids = materialize(harness.acme, 2, now=harness.now())
-    hand = Hand(claim(harness.acme, 2, LEASE), harness.clock, LEASE)
-    heart = Heart(
+    hand = ClaimState(claim(harness.acme, 2, LEASE), harness.clock, LEASE)
+    heart = ClaimHeartbeat(
         harness.acme, harness.runtime(), hand, slice_ends=0.0, write_decided=lambda: None, extend_slot=lambda: None
     )
     first = hand.lease_ends
@@ -152,8 +151,8 @@ def test_a_lease_that_was_renewed_for_some_rows_alone_is_not_counted_on(harness:
 def test_what_runs_beyond_its_limit_has_not_the_lease_that_those_who_wait_were_given(harness: Harness) -> None:
     """Stalled before its launch, it would else run beside the worker that took it over."""
     ids = materialize(harness.acme, 2, now=harness.now())
-    hand = Hand(claim(harness.acme, 2, LEASE), harness.clock, LEASE)
-    heart = Heart(
+    hand = ClaimState(claim(harness.acme, 2, LEASE), harness.clock, LEASE)
+    heart = ClaimHeartbeat(
         harness.acme, harness.runtime(), hand, slice_ends=0.0, write_decided=lambda: None, extend_slot=lambda: None
     )
     assert hand.start(ids[0], timedelta(seconds=30))

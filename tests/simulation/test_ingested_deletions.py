@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.ingest_delivery import ingest_delivery
 from outbox_core.domain.consumer import Start
 from outbox_core.domain.errors import InvalidInputError, TransientError
 from outbox_core.domain.forge_delivery import Delivery
 from outbox_core.sources.github import read_delivery
+from outbox_core.sources.ingest import ingest_delivery
 from tests.deliveries import issue_payload
 from tests.harness.base import ACME
 from tests.harness.faults import Death, Fault, FaultyStore, When

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.application.lease_heart import LeaseHeart
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.application.reconcile_consumer import RECONCILING
-from outbox_core.consumers import Consumers
 from outbox_core.domain.consumer import Poll
 from outbox_core.domain.errors import TransientError
-from outbox_core.lifecycle import LifecycleConsumer
-from outbox_core.ports.runtime import NoOutlets
+from outbox_core.lifecycle.consumers import Consumers
+from outbox_core.lifecycle.heartbeat import ConsumerHeartbeat
+from outbox_core.lifecycle.hosting import LifecycleConsumer
+from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.lifecycle.reconcile import RECONCILING
+from outbox_core.ports.runtime import NoListeners
 from tests.harness.base import ACME
 from tests.harness.examples import said
 from tests.harness.faults import Fault, FaultyStore, When, with_calls
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 OVER = timedelta(seconds=16)
 
 
-class Told(NoOutlets):
+class Told(NoListeners):
     """Keeps what was told."""
 
     def __init__(self) -> None:
@@ -178,7 +178,7 @@ def test_a_heart_whose_renewal_is_refused_lets_nothing_begin_any_more(harness: H
     watched(store, runtime, 1)
     taken = store.consumers.lease("cache", "worker", runtime.limits.consumer_lease)
     assert taken is not None
-    with LeaseHeart(store, runtime, taken, runtime.clock.monotonic()) as heart:
+    with ConsumerHeartbeat(store, runtime, taken, runtime.clock.monotonic()) as heart:
         with heart.quiet(OVER) as held:
             assert held
         assert heart.holds

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 
 from outbox_core.domain import effect_lifecycle as lifecycle
-from outbox_core.domain.dead_letter import DeadFilter, LetterKind, Place, Said
-from outbox_core.domain.effect import Claim, Hold, Settlement
+from outbox_core.domain.dead_letter import DeadFilter, LetterKind, OperatorRequest, Place
+from outbox_core.domain.effect import Claim, InitialLease, Settlement
 from outbox_core.domain.poison import Poison
 from outbox_core.domain.sequence import Mark
 from outbox_core.ports.drain_progress import JournalEntry, Kept
@@ -156,7 +156,7 @@ class Lockstep(TwoStores):
         lease=st.sampled_from([None, UNIT, 6 * UNIT]),
     )
     def materialize(self, tenant: str, count: int, late: int, lease: timedelta | None) -> None:
-        hold = None if lease is None else Hold(claim_id=f"turn{self.rows}", worker="w", lease=lease)
+        hold = None if lease is None else InitialLease(claim_id=f"turn{self.rows}", worker="w", lease=lease)
         effects = [replace(new_effect(self.rows + number, tenant=tenant), hold=hold) for number in range(count)]
         # The next step writes the last one again.
         self.rows += count - 1
@@ -251,7 +251,7 @@ class Lockstep(TwoStores):
         """Of any rows: those that are no letters, or another tenant's, must be left as they are."""
         every = [row["_id"] for row in self.twin.raw("trigger_effects")]
         ids = data.draw(st.lists(st.sampled_from([*every, "acme|none|s"]), min_size=1, max_size=4, unique=True))
-        said = Said(by="ann", why="mended", operation=operation)
+        said = OperatorRequest(by="ann", why="mended", operation=operation)
 
         def settle(one: Harness) -> object:
             store = one.store.tenant(tenant)

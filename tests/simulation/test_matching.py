@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
+from outbox_core.subscriptions import add_subscription
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain_whole, rows_of, run_whole
 

@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.enable_subscription import enable_subscription
+from outbox_core.subscriptions import add_subscription, enable_subscription
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain_whole, rows_of
 

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.application.archive_card import archive_card
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.domain.board_input import Cause
+from outbox_core.boards.cards import archive_card
+from outbox_core.boards.validation import Cause
 from outbox_core.domain.consumer import LetterState, Poll, Start
 from outbox_core.domain.delivery import RETRIES, retry_delay
 from outbox_core.domain.errors import LeaseLostError, ObserverActedError, TransientError
+from outbox_core.lifecycle.poll import observe_lifecycle
 from tests.harness.examples import said
 from tests.harness.faults import with_calls
 from tests.simulation.observing import (

@@ -8,19 +8,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application import enough_waits as enough_module
-from outbox_core.application import offer_drains as drains_module
-from outbox_core.application import repair_undrained as repair_module
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.drain_tenant import Step, drain_tenant
-from outbox_core.application.offer_drains import offer_drains
-from outbox_core.application.offer_slice import offer_slice
-from outbox_core.application.offer_slices import offer_slices
-from outbox_core.application.repair_undrained import repair_undrained
-from outbox_core.application.run_slice import run_slice
+from outbox_core import dispatch as enough_module
+from outbox_core.dispatch import dispatch_slice
 from outbox_core.domain.identity import join_key
+from outbox_core.drain.tenant import Step, drain_tenant
+from outbox_core.execution.slice import run_slice
 from outbox_core.ports.hints import NoHints
 from outbox_core.ports.slots import Lane
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker import ticks as drains_module
+from outbox_core.worker import ticks as repair_module
+from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import event, materialize, subscription
 from tests.harness.faults import FaultyStore, transient_at, with_calls
@@ -29,7 +27,7 @@ from tests.simulation.play import append, cursor_of, drain, drain_whole, rows_of
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.application.drain_tenant import DrainReport
+    from outbox_core.drain.tenant import DrainReport
     from tests.harness.base import Harness
 
 GRACE = timedelta(seconds=30)
@@ -138,7 +136,7 @@ def test_an_outage_as_a_slice_is_offered_costs_neither_a_drain_nor_a_slice_its_w
     store, runtime = harness.acme, harness.runtime({"bot": lambda _run: None}, claim_batch=1)
     add_subscription(store, subscription("s"))
     append(store, runtime, "a", "b")
-    assert offer_drains(harness.store, runtime) == 1
+    assert dispatch_drains(harness.store, runtime) == 1
     out = FaultyStore(harness.store, transient_at("slots.take", times=2)).tenant(ACME)
     drained = drain_tenant(out, runtime, harness.hints.sent[-1][2])
     assert drained is not None
@@ -159,7 +157,7 @@ def test_ticks_reach_every_tenant_page_after_page(harness: Harness, monkeypatch:
         harness.change("event_sequences", tenant, undrained=False)
     assert repair_undrained(harness.store, runtime) == 5
     harness.hints.sent.clear()
-    assert offer_drains(harness.store, runtime) == 5
+    assert dispatch_drains(harness.store, runtime) == 5
     assert [tenant for _, tenant, _ in harness.hints.sent] == tenants
 
 
@@ -170,20 +168,20 @@ def test_a_tick_that_another_beat_has_just_done_offers_nothing(harness: Harness)
     materialize(harness.acme, 1, now=harness.now())
     harness.change("event_sequences", ACME, undrained=False)
     assert [repair_undrained(harness.store, runtime), repair_undrained(harness.store, runtime)] == [1, 0]
-    assert offer_drains(harness.store, runtime) == 1
-    assert offer_slices(harness.store, runtime) == 1
+    assert dispatch_drains(harness.store, runtime) == 1
+    assert dispatch_slices(harness.store, runtime) == 1
     append(harness.other, runtime, "a")
     materialize(harness.other, 1, now=harness.now())
     harness.change("event_sequences", "other", undrained=True)
-    assert [offer_drains(harness.store, runtime), offer_slices(harness.store, runtime)] == [0, 0]
+    assert [dispatch_drains(harness.store, runtime), dispatch_slices(harness.store, runtime)] == [0, 0]
     harness.advance(max(limits.drain_tick, limits.sweep_tick))
-    assert [offer_drains(harness.store, runtime), offer_slices(harness.store, runtime)] == [1, 2]
+    assert [dispatch_drains(harness.store, runtime), dispatch_slices(harness.store, runtime)] == [1, 2]
 
 
 @pytest.mark.promise("E42")
 def test_a_tenant_whose_slots_are_all_taken_is_offered_no_further_slice(harness: Harness) -> None:
     runtime, hold, cap = harness.runtime(), harness.limits.slot_hold, harness.limits.tenant_slots
-    offered = [offer_slice(harness.acme, runtime) for _ in range(cap + 1)]
+    offered = [dispatch_slice(harness.acme, runtime) for _ in range(cap + 1)]
     assert offered == [True] * cap + [False]
     assert len(harness.hints.sent) == cap
     assert harness.acme.slots.take(Lane.SLICE, hold) is None
@@ -199,7 +197,7 @@ def test_while_more_waits_for_workers_than_the_due_could_have_made_ticks_offer_n
     materialize(harness.acme, 1, now=harness.now())
     harness.hints.sent.clear()
     harness.hints.waits = {Lane.SLICE: 1_000, Lane.DRAIN: 1_000}
-    assert [offer_drains(harness.store, runtime), offer_slices(harness.store, runtime)] == [0, 0]
+    assert [dispatch_drains(harness.store, runtime), dispatch_slices(harness.store, runtime)] == [0, 0]
     assert harness.hints.sent == []
     slots = [harness.acme.slots.take(Lane.SLICE, limits.slot_hold) for _ in range(limits.tenant_slots)]
     assert None not in slots
@@ -207,21 +205,21 @@ def test_while_more_waits_for_workers_than_the_due_could_have_made_ticks_offer_n
         harness.acme.slots.give_back(Lane.SLICE, str(token))
     harness.hints.waits = {Lane.SLICE: 999, Lane.DRAIN: 999}
     harness.advance(max(limits.drain_tick, limits.sweep_tick))
-    assert [offer_drains(harness.store, runtime), offer_slices(harness.store, runtime)] == [1, 1]
+    assert [dispatch_drains(harness.store, runtime), dispatch_slices(harness.store, runtime)] == [1, 1]
     # As many as the due could have made are no surplus.
     monkeypatch.setattr(enough_module, "ENOUGH", 1)
     for waiting, offered in ((limits.tenant_slots, 0), (limits.tenant_slots - 1, 1)):
         harness.hints.waits = {Lane.SLICE: waiting}
         harness.advance(limits.sweep_tick)
-        assert offer_slices(harness.store, runtime) == offered
+        assert dispatch_slices(harness.store, runtime) == offered
 
 
 @pytest.mark.promise("E42")
 def test_an_offer_that_no_broker_takes_leaves_every_slot_free(harness: Harness) -> None:
     runtime, hold = replace(harness.runtime(), hints=NoHints()), harness.limits.slot_hold
     materialize(harness.acme, 1, now=harness.now())
-    assert offer_slices(harness.store, runtime) == 0
-    assert offer_slice(harness.acme, runtime) is False
+    assert dispatch_slices(harness.store, runtime) == 0
+    assert dispatch_slice(harness.acme, runtime) is False
     assert None not in [harness.acme.slots.take(Lane.SLICE, hold) for _ in range(harness.limits.tenant_slots)]
 
 
@@ -251,7 +249,7 @@ def test_an_offer_among_many_holds_its_slot_until_one_process_has_got_through_al
         materialize(harness.store.tenant(tenant), 1, now=harness.now())
     runtime = harness.runtime()
     limits = runtime.limits
-    assert offer_slices(harness.store, runtime) == 20
+    assert dispatch_slices(harness.store, runtime) == 20
     _, last, token = harness.hints.sent[-1]
     ahead = (len(tenants) - 1) * limits.tenant_slots
     assert ahead * limits.slice_time > 2 * limits.slot_hold
@@ -262,7 +260,7 @@ def test_an_offer_among_many_holds_its_slot_until_one_process_has_got_through_al
     for tenant in tenants[1:]:
         harness.change("trigger_effects", join_key(tenant, "e1", "sub"), state="failed")
     harness.hints.sent.clear()
-    assert offer_slices(harness.store, runtime) == 1
+    assert dispatch_slices(harness.store, runtime) == 1
     ((_, alone, token),) = harness.hints.sent
     harness.advance(limits.slot_hold + timedelta(seconds=1))
     assert run_slice(harness.store.tenant(alone), runtime, token) is None

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.run_slice import run_slice
 from outbox_core.domain.board import Binding, Board, Card
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.identity import join_key, projection_key
+from outbox_core.execution.slice import run_slice
+from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import claim, subscription
 from tests.harness.faults import Fault, FaultyStore, When

@@ -7,16 +7,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.offer_slices import offer_slices
-from outbox_core.application.pause_work import pause_work
-from outbox_core.application.repair_undrained import repair_undrained
-from outbox_core.application.resume_work import resume_work
-from outbox_core.application.run_slice import run_slice
-from outbox_core.application.run_turn import run_turn
 from outbox_core.domain.board import Card
 from outbox_core.domain.errors import TransientError
 from outbox_core.domain.pause import Paused, Scope
+from outbox_core.execution.slice import run_slice
+from outbox_core.pausing.operations import pause_work, resume_work
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.ticks import dispatch_slices, repair_undrained
+from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
 from tests.harness.examples import materialize, said, subscription
 from tests.harness.faults import with_calls
@@ -151,7 +149,7 @@ def test_a_row_that_a_slice_lays_down_after_the_pause_was_lifted_goes_on_with_th
     run_slice(with_calls(harness.acme, "effects", settle=lifted_before), runtime)
     assert (harness.row("acme|e1|s")["state"], ran) == ("paused", [])
     harness.advance(runtime.limits.sweep_tick * 2)
-    offer_slices(harness.store, runtime)
+    dispatch_slices(harness.store, runtime)
     harness.advance(runtime.limits.slot_hold * 2)
     run_whole(harness.acme, runtime)
     assert ran == ["acme|e1|s"]
@@ -176,7 +174,7 @@ def test_a_rule_that_is_removed_while_it_is_paused_and_made_again_is_still_pause
 def all_ticks(harness: Harness, runtime: Runtime) -> None:
     """Let a sweep and a repair come, and run what is due then."""
     harness.advance(runtime.limits.repair_tick)
-    offer_slices(harness.store, runtime)
+    dispatch_slices(harness.store, runtime)
     repair_undrained(harness.store, runtime)
     harness.advance(runtime.limits.slot_hold * 2)
     run_whole(harness.acme, runtime)

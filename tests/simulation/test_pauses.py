@@ -7,17 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application import release_paused
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.offer_drains import offer_drains
-from outbox_core.application.offer_slices import offer_slices
-from outbox_core.application.pause_work import pause_work
-from outbox_core.application.repair_undrained import repair_undrained
-from outbox_core.application.resume_work import resume_work
-from outbox_core.application.run_slice import run_slice
-from outbox_core.application.run_turn import run_turn
 from outbox_core.domain.errors import ConsumerNotFoundError, InvalidInputError, SubscriptionNotFoundError
 from outbox_core.domain.pause import Paused, Scope
+from outbox_core.execution.slice import run_slice
+from outbox_core.pausing import release as release_paused
+from outbox_core.pausing.operations import pause_work, resume_work
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import said, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at, with_calls
@@ -61,8 +58,8 @@ def runs(harness: Harness) -> Runs:
 def ticks(harness: Harness, runtime: Runtime) -> None:
     """Let the ticks of all kinds come."""
     harness.advance(TICK)
-    offer_drains(harness.store, runtime)
-    offer_slices(harness.store, runtime)
+    dispatch_drains(harness.store, runtime)
+    dispatch_slices(harness.store, runtime)
     repair_undrained(harness.store, runtime)
 
 
@@ -149,7 +146,7 @@ def test_a_drain_that_read_the_rule_as_paused_just_before_strands_nothing(
     drain_whole(with_calls(harness.acme, "subscriptions", enabled=read_and_resume), runs.runtime)
     assert states(harness) == {"paused": 1}
     harness.advance(timedelta(seconds=30))
-    offer_slices(harness.store, runs.runtime)
+    dispatch_slices(harness.store, runs.runtime)
     assert states(harness) == {"pending": 1}
     harness.advance(TICK)
     run_whole(harness.acme, runs.runtime)
@@ -168,7 +165,7 @@ def test_an_operator_who_dies_after_the_pause_is_lifted_leaves_the_rows_to_a_swe
         resume_work(dying, runs.runtime, scope, said())
     assert states(harness) == {"paused": 1}
     harness.advance(timedelta(seconds=30))
-    offer_slices(harness.store, runs.runtime)
+    dispatch_slices(harness.store, runs.runtime)
     assert states(harness) == {"pending": 1}
 
 

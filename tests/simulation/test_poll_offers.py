@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.application.offer_polls import offer_polls, wake_consumers
 from outbox_core.domain.consumer import Poll, Start
 from outbox_core.domain.delivery import retry_delay
+from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.lifecycle.ticks import dispatch_polls, wake_consumers
 from outbox_core.ports.hints import NoHints
 from tests.harness.examples import said
 from tests.harness.lifecycle import CURSORS, row, tell_many
@@ -49,7 +49,7 @@ def tick(harness: Harness, runtime: Runtime, after: timedelta = TICK) -> list[tu
     """Let time pass and a tick come; return whom it offered a poll."""
     harness.advance(after)
     harness.hints.sent.clear()
-    offered = offer_polls(harness.store, runtime)
+    offered = dispatch_polls(harness.store, runtime)
     assert offered == len(harness.hints.sent)
     return [(tenant, consumer) for _, tenant, consumer in harness.hints.sent]
 
@@ -150,7 +150,7 @@ def test_an_offer_and_a_wake_up_that_are_lost_are_made_again(harness: Harness) -
     runtime = knowing(harness, observer(cache))
     watched(store, harness.runtime(), 2)
     harness.advance(TICK)
-    assert offer_polls(harness.store, lossy) == 0
+    assert dispatch_polls(harness.store, lossy) == 0
     assert wake_consumers(store, lossy) == 0
     assert tick(harness, runtime, harness.limits.slot_hold + timedelta(seconds=1)) == [("acme", "cache")]
     poll_to_rest(harness, store, runtime, observer(cache))

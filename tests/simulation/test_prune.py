@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.application.prune_lifecycle import Pruned, prune_lifecycle
-from outbox_core.consumers import Consumers
 from outbox_core.domain.consumer import LetterState, Poll, Start
 from outbox_core.domain.errors import TransientError
 from outbox_core.domain.limits import Limits
+from outbox_core.lifecycle.consumers import Consumers
+from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.lifecycle.ticks import Pruned, prune_lifecycle
 from tests.harness.examples import said
 from tests.harness.faults import with_calls
 from tests.harness.lifecycle import CURSORS, begun, deletion, register, tell, tell_many

@@ -12,11 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.drain_tenant import Step
-from outbox_core.application.offer_slices import offer_slices
-from outbox_core.application.run_slice import run_slice
-from outbox_core.application.run_turn import run_turn
+from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.errors import (
     ClaimLostError,
@@ -28,8 +24,12 @@ from outbox_core.domain.errors import (
 )
 from outbox_core.domain.identity import join_key
 from outbox_core.domain.limits import DONE_TTL
-from outbox_core.domain.pace import Pace
+from outbox_core.drain.tenant import Step
+from outbox_core.execution.slice import run_slice
 from outbox_core.ports.slots import Lane
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.ticks import dispatch_slices
+from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import append as append_raw
 from tests.harness.examples import claim, done, ids_of, materialize, run_record, subscription
@@ -559,7 +559,7 @@ def test_a_full_batch_of_rows_that_always_fail_does_not_hide_a_fresh_one(harness
     runtime = harness.runtime({"bot": counting(Counter(), then)}, slice_time=timedelta(seconds=10))
     run_slice(harness.acme, runtime)
     assert states(harness)["good"] == "done"
-    assert offer_slices(harness.store, runtime) == 0  # nothing is due: the workers idle until the backoff
+    assert dispatch_slices(harness.store, runtime) == 0  # nothing is due: the workers idle until the backoff
 
 
 @pytest.mark.promise("E40")
@@ -675,7 +675,7 @@ def test_a_release_that_fails_is_sent_again_so_that_no_row_waits_for_its_lease(h
     failing = FaultyStore(harness.store, transient_at("effects.release", when, times=2))
     stop.clear()
     # Another process, for which these rows are not slow ones yet, of which it would claim one alone.
-    run_slice(failing.tenant(ACME), replace(runtime, pace=Pace()))
+    run_slice(failing.tenant(ACME), replace(runtime, pace=BatchSizer()))
     assert failing.struck
     rows = harness.raw("trigger_effects", tenant_id=ACME)
     assert Counter((row["state"], row["attempts"]) for row in rows) == {("done", 0): 2, ("pending", 0): 3}
@@ -711,7 +711,7 @@ def test_a_heart_renews_what_a_long_bot_has_in_hand(harness: Harness) -> None:
 def test_a_slice_whose_slot_is_used_or_forged_ends_at_once(harness: Harness) -> None:
     owed(harness, "a")
     runtime = harness.runtime({"bot": counting(Counter())})
-    offer_slices(harness.store, runtime)
+    dispatch_slices(harness.store, runtime)
     token = harness.hints.sent[-1][2]
     assert run_slice(harness.acme, runtime, token) is not None
     assert run_slice(harness.acme, runtime, token) is None

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.run_slice import run_slice
 from outbox_core.domain.board import Binding, Board, Card
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.errors import BotOverstayedError
 from outbox_core.domain.identity import join_key, projection_key
+from outbox_core.execution.slice import run_slice
 from outbox_core.ports.slots import Lane
+from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import FaultyStore, transient_at, with_calls

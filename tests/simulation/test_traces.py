@@ -16,20 +16,19 @@ from opentelemetry.trace import SpanKind, StatusCode
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.adapters.otel import MAX_CARRIER_CHARS, MAX_LINKS, OtelSpans
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.append_events import append_events
-from outbox_core.application.append_in_session import append_in_session
-from outbox_core.application.run_in_transaction import run_in_transaction
-from outbox_core.application.run_turn import run_turn
-from outbox_core.application.settle_dead_letters import Pace, settle_dead_letters
-from outbox_core.boards import Boards
+from outbox_core.boards.api import Boards
+from outbox_core.dead_letters.resolve import RateLimiter, settle_dead_letters
 from outbox_core.domain.bot import Bot
-from outbox_core.domain.dead_letter import DeadFilter, Said
+from outbox_core.domain.dead_letter import DeadFilter, OperatorRequest
 from outbox_core.domain.errors import DefinitiveError, RetryLater
 from outbox_core.domain.event import CLOUDEVENTS
 from outbox_core.domain.identity import join_key
 from outbox_core.domain.settling import Settling
+from outbox_core.events.append import append_events, append_in_session
+from outbox_core.events.transaction import run_in_transaction
 from outbox_core.sources.cloudevents import read_json
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
 from tests.simulation.audited import slots_free
@@ -328,8 +327,8 @@ def test_what_an_operator_replays_a_dead_event_too_runs_in_the_trace_of_its_even
     broken.append(False)
     harness.change("board_events", join_key(ACME, "dead"), type="thing")
     slots_free(harness)
-    said, all_of_them = Said(by="ann", why="mended", operation="op"), DeadFilter(until=harness.now())
-    report = settle_dead_letters(store, runtime, Settling.REPLAY, said, all_of_them, pace=Pace(runtime, 1_000))
+    said, all_of_them = OperatorRequest(by="ann", why="mended", operation="op"), DeadFilter(until=harness.now())
+    report = settle_dead_letters(store, runtime, Settling.REPLAY, said, all_of_them, pace=RateLimiter(runtime, 1_000))
     assert report.settled == 2
     run_whole(store, runtime)
     runs = [span for span in traced.spans("outbox run bot") if span.status.status_code is not StatusCode.ERROR]

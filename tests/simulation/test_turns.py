@@ -8,24 +8,24 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.drain_tenant import Step, drain_tenant
-from outbox_core.application.offer_slices import offer_slices
-from outbox_core.application.run_slice import run_slice
-from outbox_core.application.run_turn import run_turn
 from outbox_core.domain.errors import TransientError
+from outbox_core.drain.tenant import Step, drain_tenant
+from outbox_core.execution.slice import run_slice
 from outbox_core.ports.hints import NoHints
 from outbox_core.ports.slots import Lane
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.ticks import dispatch_slices
+from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at
 from tests.simulation.play import append, cursor_of, rows_of, run_whole
 
 if TYPE_CHECKING:
-    from outbox_core.application.run_turn import TurnReport
-    from outbox_core.application.work_claim import SliceReport
+    from outbox_core.execution.slice import SliceReport
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import TenantStore
+    from outbox_core.worker.turn import TurnReport
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoHarness
 
@@ -218,7 +218,7 @@ def test_a_steady_stream_of_turns_starves_no_row_that_was_due_before(harness: Ha
     harness.hints.sent.clear()
 
     def sweep(_: object) -> None:
-        offer_slices(harness.store, runtime)
+        dispatch_slices(harness.store, runtime)
         harness.hints.sent.clear()
 
     busy = replace(runtime, bots=harness.runtime({"bot": sweep}).bots)

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.adapters.meters import StoredMeters
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.run_slice import run_slice
 from outbox_core.domain.identity import join_key
-from outbox_core.domain.rarely import Rarely
+from outbox_core.domain.throttle import LogThrottle
+from outbox_core.execution.slice import run_slice
+from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import attributes, event, new_effect, subscription
 from tests.simulation.play import append, drain_whole, run_whole
@@ -86,7 +86,7 @@ def test_rows_that_a_worker_does_not_know_wait_for_another_and_raise_one_alarm_e
 
 
 def test_what_is_said_rarely_is_said_again_after_an_hour_and_does_not_fill_the_memory() -> None:
-    said = Rarely()
+    said = LogThrottle()
     assert [said.is_time("a", 0.0), said.is_time("a", 3_599.0), said.is_time("b", 3_599.0)] == [True, False, True]
     assert said.is_time("a", 3_600.0)
     for number in range(5_000):
@@ -116,7 +116,7 @@ def hidden(harness: MongoHarness, count: int) -> None:
         ran.append(run.event.event_id)
 
     # A slice goes on to the tail of the queue; here nobody else stands in it.
-    runtime = replace(harness.runtime({"x": bot}), said=Rarely())
+    runtime = replace(harness.runtime({"x": bot}), said=LogThrottle())
     for _ in range(count // 200 + 10):
         report = run_slice(store, runtime)
         harness.change("tenant_slots", ACME, slice=[])

@@ -28,7 +28,7 @@ def entry(queue: str | None = QUEUE) -> dict[str, Any]:
 
 @pytest.fixture
 def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[Broker]:
-    monkeypatch.setattr(clock, "look_aside", lambda _why: None)
+    monkeypatch.setattr(clock, "check_in_background", lambda _why: None)
     broker = Broker()
     broker.empty()
     yield broker

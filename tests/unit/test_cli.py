@@ -133,7 +133,7 @@ def test_an_error_becomes_one_line_and_its_exit_code(error: OutboxError, code: i
 @pytest.mark.promise("C09")
 def test_the_plug_in_of_every_celery_process_imports_click_and_no_more() -> None:
     loaded = "import sys, outbox_core.cli; print(sorted(set(sys.modules) & set(sys.argv[1:])))"
-    heavy = ["tasks", "celery", "kombu", "redis", "pymongo", "bson", "pydantic", "rich", "outbox_core.bootstrap"]
+    heavy = ["tasks", "celery", "kombu", "redis", "pymongo", "bson", "pydantic", "rich", "outbox_core.api"]
     done = subprocess.run([sys.executable, "-c", loaded, "click", *heavy], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "['click']"
 

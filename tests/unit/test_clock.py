@@ -13,7 +13,7 @@ import pytest
 from celery import signals
 
 from outbox_core.domain.errors import TransientError
-from outbox_core.domain.rarely import Rarely
+from outbox_core.domain.throttle import LogThrottle
 from tasks import clock, worker
 
 if TYPE_CHECKING:
@@ -24,8 +24,8 @@ pytestmark = pytest.mark.promise("C06")
 
 @pytest.fixture(autouse=True)
 def fresh(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setattr(clock, "_alarms", Rarely())
-    monkeypatch.setattr(clock, "_looks", {"discarded": Rarely(), "worker": Rarely()})
+    monkeypatch.setattr(clock, "_alarms", LogThrottle())
+    monkeypatch.setattr(clock, "_looks", {"discarded": LogThrottle(), "worker": LogThrottle()})
     monkeypatch.setattr(clock, "_discarded", 0)
     caplog.set_level(logging.INFO, logger="outbox.clock")
 
@@ -113,4 +113,4 @@ def test_a_process_that_may_have_no_more_threads_goes_without_a_look(monkeypatch
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(threading.Thread, "start", refused)
-    clock.look_aside("worker")
+    clock.check_in_background("worker")

@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from outbox_core.adapters.mongo.edges import Values, edge_filter, edge_update
+from outbox_core.adapters.mongo.effects.transitions import Values, edge_filter, edge_update
 from outbox_core.domain.effect_lifecycle import EDGES, Edge, Fence
 from outbox_core.domain.errors import InvariantError
 

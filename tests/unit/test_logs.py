@@ -16,18 +16,18 @@ import pytest
 import structlog
 
 from outbox_core import log_context
-from outbox_core.adapters.logs import dress, formatter_of, set_up_logs, take_in_structlog
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.append_events import append_events
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.application.run_slice import run_slice
-from outbox_core.application.run_turn import run_turn
-from outbox_core.boards import Boards
+from outbox_core.adapters.logs import apply_format, configure_structlog, formatter_of, set_up_logs
+from outbox_core.boards.api import Boards
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.consumer import Start
 from outbox_core.domain.observer import Observer
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.events.append import append_events
+from outbox_core.execution.slice import run_slice
+from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.ports.log_context import bound
+from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
 from tests.harness.lifecycle import register
@@ -132,7 +132,7 @@ def test_extra_fields_and_arguments_stay_out_of_a_json_line() -> None:
 @pytest.mark.usefixtures("no_structlog")
 def test_a_bots_structlog_lines_go_the_same_way_and_cannot_pass_for_ours() -> None:
     log = Log("json")
-    take_in_structlog("json")
+    configure_structlog("json")
     bots = structlog.wrap_logger(log.logger)
     structlog.contextvars.bind_contextvars(order="o-1", tenant="forged")
     with bound(tenant="acme", effect_id="x"):
@@ -144,11 +144,11 @@ def test_a_bots_structlog_lines_go_the_same_way_and_cannot_pass_for_ours() -> No
 
 @pytest.mark.usefixtures("no_structlog")
 def test_structlog_is_left_alone_where_it_is_configured_already_or_lines_are_plain() -> None:
-    take_in_structlog("plain")
+    configure_structlog("plain")
     assert not structlog.is_configured()
     theirs = [structlog.processors.KeyValueRenderer()]
     structlog.configure(processors=theirs)
-    take_in_structlog("json")
+    configure_structlog("json")
     assert structlog.get_config()["processors"] == theirs
 
 
@@ -172,12 +172,12 @@ def test_plain_leaves_the_form_that_a_handler_had() -> None:
 def test_dressing_twice_is_dressing_once() -> None:
     log = Log("plain", logging.Formatter("<%(message)s>"))
     before = log.logger.handlers[0].formatter
-    dress(log.logger, "json")
+    apply_format(log.logger, "json")
     assert log.logger.handlers[0].formatter is before
     other = lonely("other")
     other.addHandler(logging.StreamHandler(stream := io.StringIO()))
-    dress(other, "json")
-    dress(other, "json")
+    apply_format(other, "json")
+    apply_format(other, "json")
     other.warning("once")
     assert json.loads(stream.getvalue())["event"] == "once"
 

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_core.domain import rule_index
-from outbox_core.domain.rule_index import RuleIndex, index_of
 from outbox_core.domain.subscription import Match, mismatch
+from outbox_core.drain import matching as rule_index
+from outbox_core.drain.matching import RuleIndex, index_of
 from tests.harness.examples import attributes, subscription
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import fields, replace
 from datetime import timedelta
 
-from outbox_core.domain.effect import Hold, NewEffect
+from outbox_core.domain.effect import InitialLease, NewEffect
 from outbox_core.domain.event import Attributes
 
 
@@ -24,6 +24,6 @@ def test_a_held_row_is_the_same_row_in_every_field_but_its_hold() -> None:
         again=True,
         trace={"a": "b"},
     )
-    hold = Hold(claim_id="claim", worker="worker", lease=timedelta(seconds=60))
+    hold = InitialLease(claim_id="claim", worker="worker", lease=timedelta(seconds=60))
     assert row.held_by(hold) == replace(row, hold=hold)
     assert {one.name for one in fields(row) if getattr(row, one.name) in ("", None, {}, False)} == {"hold", "paused"}

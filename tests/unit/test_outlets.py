@@ -9,12 +9,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from outbox_core.adapters.outlets import ProcessOutlets
-from outbox_core.application.observe_lifecycle import observe_lifecycle
+from outbox_core.adapters.listeners import ProcessListeners
 from outbox_core.domain.consumer import Poll, PollReport, Start
 from outbox_core.domain.errors import ObserverActedError
 from outbox_core.domain.lifecycle_event import CARD_DELETED, LifecycleEvent, Standing
 from outbox_core.domain.observer import observing
+from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.ports.runtime import Runtime
 from tests.harness.surroundings import CountingEntropy, KnownBots, RecordingHints
 from tests.harness.twin import TwinHarness
@@ -59,7 +59,7 @@ def outlet_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "outbox-outlet"]
 
 
-def surroundings(harness: TwinHarness, outlets: ProcessOutlets) -> Runtime:
+def surroundings(harness: TwinHarness, outlets: ProcessListeners) -> Runtime:
     return Runtime(
         clock=harness.clock,
         entropy=CountingEntropy(),
@@ -73,7 +73,7 @@ def surroundings(harness: TwinHarness, outlets: ProcessOutlets) -> Runtime:
 @pytest.mark.promise("L16")
 def test_a_sink_that_hangs_is_waited_for_once_then_dropped_at_once_and_called_again_when_it_ends() -> None:
     sink = Hanging()
-    outlets = ProcessOutlets(BOUND, sink=sink)
+    outlets = ProcessListeners(BOUND, sink=sink)
     of_others = set(outlet_threads())
     began = time.monotonic()
     for _ in range(200):
@@ -91,7 +91,7 @@ def test_a_sink_that_hangs_is_waited_for_once_then_dropped_at_once_and_called_ag
 @pytest.mark.promise("L16")
 def test_nothing_is_observed_late_although_the_sink_hangs_at_each_poll() -> None:
     harness, sink, cache = TwinHarness(), Hanging(), Cache()
-    runtime = surroundings(harness, ProcessOutlets(BOUND, sink=sink))
+    runtime = surroundings(harness, ProcessListeners(BOUND, sink=sink))
     store, ids = harness.acme, [f"c{number}" for number in range(30)]
     put_cards(store, *ids)
     store.consumers.register("cache", Start.BEGINNING, "test")
@@ -109,7 +109,7 @@ def test_nothing_is_observed_late_although_the_sink_hangs_at_each_poll() -> None
 @pytest.mark.promise("L16", "L02")
 def test_a_delete_whose_notice_hangs_returns_within_its_bound_and_listeners_have_heard_it_already() -> None:
     harness, notice = TwinHarness(), Hanging()
-    outlets = ProcessOutlets(BOUND, notice=notice)
+    outlets = ProcessListeners(BOUND, notice=notice)
     heard: list[str] = []
     outlets.listen(lambda told: heard.append(f"{told.task_id} before {len(notice.calls)} notices"))
     runtime = surroundings(harness, outlets)
@@ -134,7 +134,7 @@ def test_a_sink_and_a_notice_that_fail_are_logged_by_class_and_called_again(
         called.append(told)
         raise error
 
-    outlets = ProcessOutlets(timedelta(seconds=GENEROUS_S), notice=fail, sink=fail)
+    outlets = ProcessListeners(timedelta(seconds=GENEROUS_S), notice=fail, sink=fail)
     with caplog.at_level(logging.WARNING, "outbox.lifecycle"):
         for _ in range(2):
             outlets.polled(REPORT)
@@ -150,7 +150,7 @@ def test_a_process_that_may_start_no_thread_drops_the_call_and_the_next_one_is_m
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     called: list[object] = []
-    outlets = ProcessOutlets(timedelta(seconds=GENEROUS_S), sink=called.append)
+    outlets = ProcessListeners(timedelta(seconds=GENEROUS_S), sink=called.append)
 
     def refused(_: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
@@ -167,7 +167,7 @@ def test_a_process_that_may_start_no_thread_drops_the_call_and_the_next_one_is_m
 def test_a_listener_that_fails_or_leaves_stops_no_other_and_each_hears_the_event_as_it_is_stored(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    outlets = ProcessOutlets(BOUND)
+    outlets = ProcessListeners(BOUND)
     heard: list[tuple[str, LifecycleEvent]] = []
 
     def fail(_: object) -> None:
@@ -188,7 +188,7 @@ def test_a_listener_that_fails_or_leaves_stops_no_other_and_each_hears_the_event
 @pytest.mark.promise("L08")
 def test_nobody_is_notified_from_inside_an_observer() -> None:
     notified: list[object] = []
-    outlets = ProcessOutlets(BOUND, notice=notified.append)
+    outlets = ProcessListeners(BOUND, notice=notified.append)
     with observing("cache"), pytest.raises(ObserverActedError):
         outlets.committed(event())
     assert not notified

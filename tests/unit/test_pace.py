@@ -7,20 +7,20 @@ from datetime import timedelta
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_core.domain.pace import Pace
+from outbox_core.domain.batch_size import BatchSizer
 
 SECOND = timedelta(seconds=1)
 
 
 def test_a_tenant_of_which_nothing_ran_here_yet_counts_as_quick() -> None:
-    pace = Pace()
+    pace = BatchSizer()
     pace.note("other", "bot", 10.0)
     assert pace.rows("acme", 200, SECOND) == 200
     assert pace.fitting(["unknown"] * 300, SECOND) == 300
 
 
 def test_as_many_rows_are_claimed_as_fit_and_one_at_least() -> None:
-    pace = Pace()
+    pace = BatchSizer()
     for _ in range(50):
         pace.note("acme", "bot", 0.05)
         pace.note("slow", "slow", 30.0)
@@ -31,7 +31,7 @@ def test_as_many_rows_are_claimed_as_fit_and_one_at_least() -> None:
 
 
 def test_a_tenant_whose_bots_have_become_quick_is_soon_claimed_for_in_full_batches() -> None:
-    pace = Pace()
+    pace = BatchSizer()
     pace.note("acme", "bot", 5.0)
     assert pace.rows("acme", 200, SECOND) == 1
     for _ in range(300):
@@ -40,7 +40,7 @@ def test_a_tenant_whose_bots_have_become_quick_is_soon_claimed_for_in_full_batch
 
 
 def test_a_row_that_met_a_busy_moment_makes_no_slow_bot_of_a_quick_one() -> None:
-    pace = Pace()
+    pace = BatchSizer()
     for _ in range(100):
         pace.note("acme", "bot", 0.001)
     pace.note("acme", "bot", 0.2)
@@ -49,7 +49,7 @@ def test_a_row_that_met_a_busy_moment_makes_no_slow_bot_of_a_quick_one() -> None
 
 
 def test_rows_of_known_bots_fit_by_the_sum_of_what_each_takes() -> None:
-    pace = Pace()
+    pace = BatchSizer()
     pace.note("acme", "half", 0.5)
     pace.note("acme", "long", 9.0)
     assert pace.fitting(["half", "new", "half", "new", "half"], SECOND) == 4
@@ -59,7 +59,7 @@ def test_rows_of_known_bots_fit_by_the_sum_of_what_each_takes() -> None:
 
 
 def test_ten_thousand_tenants_are_remembered_and_the_oldest_forgotten_for_one_more() -> None:
-    pace = Pace()
+    pace = BatchSizer()
     for number in range(10_001):
         pace.note(f"t{number}", "bot", 5.0)
     assert (pace.rows("t0", 200, SECOND), pace.rows("t1", 200, SECOND)) == (200, 1)
@@ -67,7 +67,7 @@ def test_ten_thousand_tenants_are_remembered_and_the_oldest_forgotten_for_one_mo
 
 @given(st.lists(st.floats(0, 1e6)), st.integers(1, 200))
 def test_whatever_rows_took_a_claim_is_between_one_row_and_its_limit(took: list[float], limit: int) -> None:
-    pace = Pace()
+    pace = BatchSizer()
     for seconds in took:
         pace.note("acme", "bot", seconds)
     assert 1 <= pace.rows("acme", limit, SECOND) <= limit

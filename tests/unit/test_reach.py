@@ -8,7 +8,7 @@ import pytest
 
 from outbox_core.domain.event import Attributes, Snapshot
 from outbox_core.domain.subscription import Match, Subscription, mismatch
-from outbox_core.sources.reach import why_it_never_fires
+from outbox_core.sources.reach import unmatchable_terms
 
 
 def rule(**given: Any) -> Subscription:
@@ -37,7 +37,7 @@ def rule(**given: Any) -> Subscription:
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_a_rule_that_can_never_fire_is_told_why(never: Subscription, why: str) -> None:
-    assert why_it_never_fires(never) == (why,)
+    assert unmatchable_terms(never) == (why,)
 
 
 @pytest.mark.parametrize(
@@ -64,4 +64,4 @@ def test_a_rule_that_can_never_fire_is_told_why(never: Subscription, why: str) -
 )
 def test_nothing_is_said_against_a_rule_that_some_event_matches(fires: Subscription, on: Attributes) -> None:
     assert mismatch(fires, on) is None
-    assert why_it_never_fires(fires) == ()
+    assert unmatchable_terms(fires) == ()

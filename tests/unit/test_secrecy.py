@@ -9,12 +9,12 @@ import re
 import pytest
 from pydantic import SecretStr
 
-from outbox_core.bootstrap import Outbox
+from outbox_core.api import Outbox
 from outbox_core.cli.group import tell
-from outbox_core.domain import secrecy
+from outbox_core.domain import redaction as secrecy
 from outbox_core.domain.effect import bounded, classed
 from outbox_core.domain.errors import OutboxError
-from outbox_core.domain.secrecy import concealed, keep_secret
+from outbox_core.domain.redaction import redact, register_secrets
 from outbox_core.settings import Settings, load_settings, secrets_of
 
 pytestmark = pytest.mark.promise("O07")
@@ -41,14 +41,14 @@ def knows_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_what_looks_like_a_secret_is_concealed_and_the_rest_is_left(text: str, said: str) -> None:
-    assert concealed(text) == said
+    assert redact(text) == said
     assert bounded(text) == said
 
 
 def test_a_secret_of_this_process_is_concealed_wherever_it_stands_and_whatever_is_part_of_what() -> None:
-    keep_secret(["correct-horse", "correct-horse-battery", "a.b*c(d)e"])
-    keep_secret(["correct-horse"])
-    assert concealed("<correct-horse-battery/correct-horse/a.b*c(d)e>") == "<***/***/***>"
+    register_secrets(["correct-horse", "correct-horse-battery", "a.b*c(d)e"])
+    register_secrets(["correct-horse"])
+    assert redact("<correct-horse-battery/correct-horse/a.b*c(d)e>") == "<***/***/***>"
     assert classed("NoSuch correct-horse") == "NoSuch ***"
 
 
@@ -65,13 +65,13 @@ def test_a_secret_of_this_process_is_concealed_wherever_it_stands_and_whatever_i
     ],
 )
 def test_a_secret_is_found_however_a_text_has_escaped_it(secret: str) -> None:
-    keep_secret([secret])
+    register_secrets([secret])
     plain = f"no {secret}'\" so"
     texts = [plain, json.dumps(plain), json.dumps(plain, ensure_ascii=False), repr(plain), ascii(plain)]
     texts += [repr(plain.encode("utf-8", "backslashreplace")), json.dumps({"event": repr({"key": plain})})]
     texts += [json.dumps(json.dumps(plain)), repr(ValueError(repr(plain)))]
     for text in texts:
-        said = concealed(text)
+        said = redact(text)
         assert re.fullmatch(r"[^*]*no \*\*\*\\*'\\*\" so[^*]*", said), (text, said)
 
 
@@ -79,19 +79,19 @@ def test_a_secret_is_found_however_a_text_has_escaped_it(secret: str) -> None:
 def test_the_password_of_an_address_that_nobody_knows_is_found_within_json(password: str) -> None:
     url = f"redis://:{password}@there/0"
     for text in (url, json.dumps(url), json.dumps(repr(url)), repr(url)):
-        assert concealed(text) == text[: text.index("://")] + "://***@" + text[text.index("there") :]
+        assert redact(text) == text[: text.index("://")] + "://***@" + text[text.index("there") :]
 
 
 def test_many_backslashes_take_no_time() -> None:
-    keep_secret(["\\" * 40 + '"secret'])
+    register_secrets(["\\" * 40 + '"secret'])
     text = "\\" * 2_000
-    assert concealed(text) == text
+    assert redact(text) == text
 
 
 def test_a_short_word_is_not_looked_for_by_itself() -> None:
-    keep_secret(["", "outbox", "1234567"])
-    assert concealed("the outbox of 1234567") == "the outbox of 1234567"
-    assert concealed("redis://:outbox@outbox/0") == "redis://***@outbox/0"
+    register_secrets(["", "outbox", "1234567"])
+    assert redact("the outbox of 1234567") == "the outbox of 1234567"
+    assert redact("redis://:outbox@outbox/0") == "redis://***@outbox/0"
 
 
 def test_a_text_is_cut_after_its_secret_is_out() -> None:
@@ -148,7 +148,7 @@ def test_every_secret_of_the_settings_is_one(monkeypatch: pytest.MonkeyPatch) ->
     assert kept >= {"of-mongo", "of-broker-1", "of-broker-2", "of-github", key, "of-traces-1", "of-traces-2"}
     Outbox.from_settings(settings)
     text = f"of-mongo of-broker-1 of-github {key} of-traces-2"
-    assert concealed(text) == "*** *** *** *** ***"
+    assert redact(text) == "*** *** *** *** ***"
     secret_fields = [name for name, one in Settings.model_fields.items() if "SecretStr" in str(one.annotation)]
     assert secret_fields == ["mongo_url", "broker_url", "github_secret", "webhook_secrets"], "see secrets_of"
 

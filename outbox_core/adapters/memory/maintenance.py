@@ -5,9 +5,9 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from outbox_core.adapters.memory.consumer_rows import CURSORS, LETTERS, active, leased
 from outbox_core.adapters.memory.documents import storable_document
-from outbox_core.adapters.memory.effect_rows import due_time
+from outbox_core.adapters.memory.effects.rows import due_time
+from outbox_core.adapters.memory.lifecycle.rows import CURSORS, LETTERS, active, leased
 from outbox_core.adapters.memory.slots import MemorySlots
 from outbox_core.domain.consumer import LetterState
 from outbox_core.domain.effect_lifecycle import LIVE, State

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.adapters.memory.database import Document, MemoryDatabase
-    from outbox_core.domain.dead_letter import Said
+    from outbox_core.domain.dead_letter import OperatorRequest
     from outbox_core.domain.subscription import Subscription
 
 PAUSES, RULES, CONSUMERS = "pauses", "trigger_subscriptions", "lifecycle_consumer_cursors"
@@ -40,7 +40,7 @@ class MemoryPauses:
     def __init__(self, database: MemoryDatabase) -> None:
         self._database = database
 
-    def pause(self, scope: Scope, said: Said) -> bool:
+    def pause(self, scope: Scope, said: OperatorRequest) -> bool:
         """See the port."""
         with self._database.lock:
             if (standing := standing_pause(self._database, scope)) is not None:
@@ -53,7 +53,7 @@ class MemoryPauses:
             self._mark(scope, self._database.clock.now())
         return True
 
-    def resume(self, scope: Scope, said: Said) -> bool:
+    def resume(self, scope: Scope, said: OperatorRequest) -> bool:
         """See the port."""
         with self._database.lock:
             before = was_audited(self._database, scope, AUDIT_RESUMED, said)
@@ -175,7 +175,7 @@ def standing_pause(database: MemoryDatabase, scope: Scope) -> Document | None:
     return found if found is not None and _stands(found) else None
 
 
-def write_pause(database: MemoryDatabase, scope: Scope, said: Said) -> None:
+def write_pause(database: MemoryDatabase, scope: Scope, said: OperatorRequest) -> None:
     """Write a pause's document and its audit row."""
     named = {"_id": scope.key, "kind": scope.kind.value, "tenant_id": scope.tenant_id, "name": scope.name}
     told = {"by": said.by, "why": said.why, "operation": said.operation}
@@ -183,7 +183,7 @@ def write_pause(database: MemoryDatabase, scope: Scope, said: Said) -> None:
     _audit(database, scope, AUDIT_PAUSED, said)
 
 
-def write_resumption(database: MemoryDatabase, scope: Scope, said: Said) -> None:
+def write_resumption(database: MemoryDatabase, scope: Scope, said: OperatorRequest) -> None:
     """Lift a pause's document and write the audit row."""
     found = standing_pause(database, scope)
     if found is not None and scope.kind in _OF_RULES:
@@ -193,13 +193,13 @@ def write_resumption(database: MemoryDatabase, scope: Scope, said: Said) -> None
     _audit(database, scope, AUDIT_RESUMED, said)
 
 
-def was_audited(database: MemoryDatabase, scope: Scope, code: str, said: Said) -> bool:
+def was_audited(database: MemoryDatabase, scope: Scope, code: str, said: OperatorRequest) -> bool:
     """Say whether this very operation did so, in a first try."""
     key = join_key(scope.auditor, scope.audit_key(code, said.operation))
     return database.get("run_audit", key) is not None
 
 
-def _audit(database: MemoryDatabase, scope: Scope, code: str, said: Said) -> None:
+def _audit(database: MemoryDatabase, scope: Scope, code: str, said: OperatorRequest) -> None:
     what = scope.audit_key(code, said.operation).removeprefix(join_key(code, ""))
     detail = scope.detail(said.operation)
     MemoryAuditLog(database, scope.auditor).write(code, scope.subject, what, said.by, said.why, detail)

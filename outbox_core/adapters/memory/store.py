@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 from outbox_core.adapters.memory.audit import MemoryAuditLog
 from outbox_core.adapters.memory.boards import MemoryBoards
 from outbox_core.adapters.memory.cards import MemoryCards
-from outbox_core.adapters.memory.consumers import MemoryConsumers
 from outbox_core.adapters.memory.database import MemoryDatabase
 from outbox_core.adapters.memory.drain_progress import MemoryDrainProgress
-from outbox_core.adapters.memory.effect_outbox import MemoryEffectOutbox
+from outbox_core.adapters.memory.effects.outbox import MemoryEffectOutbox
 from outbox_core.adapters.memory.event_log import MemoryEventLog
-from outbox_core.adapters.memory.figures import MemoryFigures
-from outbox_core.adapters.memory.lifecycle_stream import MemoryLifecycleStream
+from outbox_core.adapters.memory.lifecycle.consumers import MemoryConsumers
+from outbox_core.adapters.memory.lifecycle.stream import MemoryLifecycleStream
 from outbox_core.adapters.memory.maintenance import MemoryMaintenance
+from outbox_core.adapters.memory.metrics import MemoryMetricsStore
 from outbox_core.adapters.memory.pauses import MemoryPauses
 from outbox_core.adapters.memory.slots import MemorySlots
 from outbox_core.adapters.memory.subscriptions import MemorySubscriptions
@@ -53,7 +53,7 @@ class MemoryStore:
         self._clock = local or clock
         self._entropy = entropy
         self._maintenance = MemoryMaintenance(self.database, limits, entropy)
-        self._figures = MemoryFigures(self.database)
+        self._figures = MemoryMetricsStore(self.database)
         self._pauses = MemoryPauses(self.database)
 
     @property
@@ -62,7 +62,7 @@ class MemoryStore:
         return self._maintenance
 
     @property
-    def figures(self) -> MemoryFigures:
+    def figures(self) -> MemoryMetricsStore:
         """See the port."""
         return self._figures
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.adapters.mongo.documents import raw, readable
-from outbox_core.adapters.mongo.edges import FIRST_DATE, LAST_DATE
+from outbox_core.adapters.mongo.effects.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.domain.dead_letter import LetterGroup
 

@@ -10,11 +10,11 @@ from bson.datetime_ms import DatetimeMS
 from pymongo.errors import DuplicateKeyError
 
 from outbox_core.adapters.mongo.client import TOLERANT
-from outbox_core.adapters.mongo.consumer_rows import LETTERS
-from outbox_core.adapters.mongo.consumers_due import due_consumers
-from outbox_core.adapters.mongo.edges import LAST_DATE, NOW
+from outbox_core.adapters.mongo.effects.transitions import LAST_DATE, NOW
 from outbox_core.adapters.mongo.errors import translated
-from outbox_core.adapters.mongo.lifecycle_stream import SEQUENCES
+from outbox_core.adapters.mongo.lifecycle.due import due_consumers
+from outbox_core.adapters.mongo.lifecycle.rows import LETTERS
+from outbox_core.adapters.mongo.lifecycle.stream import SEQUENCES
 from outbox_core.adapters.mongo.schema import apply_steps, database_identity, pending_steps
 from outbox_core.adapters.mongo.slots import take_slots
 from outbox_core.domain.consumer import LetterState

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from pymongo import ReturnDocument
 
 from outbox_core.adapters.mongo.audit import audited, write_audit
-from outbox_core.adapters.mongo.consumer_rows import CURSORS
 from outbox_core.adapters.mongo.documents import StoredDocument, Text
-from outbox_core.adapters.mongo.edges import NOW
-from outbox_core.adapters.mongo.effect_rows import BY_ID
+from outbox_core.adapters.mongo.effects.rows import BY_ID
+from outbox_core.adapters.mongo.effects.transitions import NOW
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.mongo.inserts import insert_all
+from outbox_core.adapters.mongo.lifecycle.rows import CURSORS
 from outbox_core.adapters.mongo.transactions import session_of, transacted
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import InvalidInputError, InvariantError, SubscriptionNotFoundError
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
     from outbox_core.adapters.mongo.inserts import Rejection
     from outbox_core.adapters.mongo.transactions import MongoTransactions
-    from outbox_core.domain.dead_letter import Said
+    from outbox_core.domain.dead_letter import OperatorRequest
     from outbox_core.domain.limits import Limits
     from outbox_core.domain.subscription import Subscription
     from outbox_core.ports.runtime import Clock, Entropy
@@ -99,7 +99,7 @@ class MongoPauses:
         self._entropy = entropy
         self._transactions = transactions
 
-    def pause(self, scope: Scope, said: Said) -> bool:
+    def pause(self, scope: Scope, said: OperatorRequest) -> bool:
         """See the port."""
 
         def write(transaction: Transaction) -> None:
@@ -118,7 +118,7 @@ class MongoPauses:
             self._mark_late(scope)
         return paused
 
-    def resume(self, scope: Scope, said: Said) -> bool:
+    def resume(self, scope: Scope, said: OperatorRequest) -> bool:
         """See the port."""
 
         def write(transaction: Transaction) -> None:
@@ -334,12 +334,12 @@ class _RejectedError(Exception):
         self.rejection = rejection
 
 
-def done_before(transaction: Transaction, scope: Scope, code: str, said: Said) -> bool:
+def done_before(transaction: Transaction, scope: Scope, code: str, said: OperatorRequest) -> bool:
     """Say whether this very operation did so in a first try, whose answer was lost."""
     return bool(audited(transaction, scope.auditor, [scope.audit_key(code, said.operation)]))
 
 
-def write_pause(transaction: Transaction, scope: Scope, said: Said) -> None:
+def write_pause(transaction: Transaction, scope: Scope, said: OperatorRequest) -> None:
     """Write a pause's document and its audit row."""
     texts = {"_id": scope.key, "kind": scope.kind.value, "tenant_id": scope.tenant_id, "name": scope.name}
     texts |= {"by": said.by, "why": said.why, "operation": said.operation}
@@ -356,7 +356,7 @@ def write_pause(transaction: Transaction, scope: Scope, said: Said) -> None:
     _audit(transaction, scope, AUDIT_PAUSED, stored["at"], said)
 
 
-def write_resumption(transaction: Transaction, scope: Scope, said: Said, at: datetime) -> None:
+def write_resumption(transaction: Transaction, scope: Scope, said: OperatorRequest, at: datetime) -> None:
     """Lift a pause's document and write the audit row."""
     pauses, session = transaction.database[PAUSES], session_of(transaction)
     if scope.kind in {Paused.SUBSCRIPTION, Paused.BOT}:
@@ -374,7 +374,7 @@ def _standing(transaction: Transaction, scope: Scope) -> dict[str, Any] | None:
     return found
 
 
-def _audit(transaction: Transaction, scope: Scope, code: str, at: datetime, said: Said) -> None:
+def _audit(transaction: Transaction, scope: Scope, code: str, at: datetime, said: OperatorRequest) -> None:
     write_audit(
         transaction,
         scope.auditor,

@@ -8,13 +8,13 @@ from outbox_core.adapters.mongo.audit import MongoAuditLog
 from outbox_core.adapters.mongo.boards import MongoBoards
 from outbox_core.adapters.mongo.callers_session import CallersSessions
 from outbox_core.adapters.mongo.cards import MongoCards
-from outbox_core.adapters.mongo.consumers import MongoConsumers
 from outbox_core.adapters.mongo.drain_progress import MongoDrainProgress
-from outbox_core.adapters.mongo.effect_outbox import MongoEffectOutbox
+from outbox_core.adapters.mongo.effects.outbox import MongoEffectOutbox
 from outbox_core.adapters.mongo.event_log import MongoEventLog
-from outbox_core.adapters.mongo.figures import MongoFigures
-from outbox_core.adapters.mongo.lifecycle_stream import MongoLifecycleStream
+from outbox_core.adapters.mongo.lifecycle.consumers import MongoConsumers
+from outbox_core.adapters.mongo.lifecycle.stream import MongoLifecycleStream
 from outbox_core.adapters.mongo.maintenance import MongoMaintenance
+from outbox_core.adapters.mongo.metrics import MongoMetricsStore
 from outbox_core.adapters.mongo.pauses import MongoPauses
 from outbox_core.adapters.mongo.rule_sets import RuleSets
 from outbox_core.adapters.mongo.slots import MongoSlots
@@ -40,7 +40,7 @@ class MongoStore:
         self._entropy = entropy
         self._callers = CallersSessions(database, clock)
         self._maintenance = MongoMaintenance(database, limits, entropy)
-        self._figures = MongoFigures(database)
+        self._figures = MongoMetricsStore(database)
         self._rule_sets = RuleSets(database)
         transactions = MongoTransactions(database, limits, self._callers)
         self._pauses = MongoPauses(database, limits, clock, entropy, transactions)
@@ -51,7 +51,7 @@ class MongoStore:
         return self._maintenance
 
     @property
-    def figures(self) -> MongoFigures:
+    def figures(self) -> MongoMetricsStore:
         """See the port."""
         return self._figures
 

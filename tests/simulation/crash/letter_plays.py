@@ -6,7 +6,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.dead_letters import DeadLetters, dead_filter
+from outbox_core.dead_letters.api import DeadLetters, dead_filter
 from outbox_core.domain.errors import DefinitiveError
 from outbox_core.domain.identity import join_key
 from outbox_core.domain.settling import Settling

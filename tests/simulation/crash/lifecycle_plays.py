@@ -6,15 +6,14 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.application.ingest_delivery import ingest_delivery
-from outbox_core.application.offer_polls import offer_polls, wake_consumers
-from outbox_core.application.prune_lifecycle import prune_lifecycle
 from outbox_core.domain.board import CardChange
 from outbox_core.domain.consumer import LetterState, Start
 from outbox_core.domain.delivery import MAX_ATTEMPTS
 from outbox_core.domain.errors import ConsumerRetiredError, DefinitiveError
 from outbox_core.domain.forge_delivery import Delivery
 from outbox_core.domain.observer import Observation, Observer, Reconciliation
+from outbox_core.lifecycle.ticks import dispatch_polls, prune_lifecycle, wake_consumers
+from outbox_core.sources.ingest import ingest_delivery
 from tests.harness.examples import said
 from tests.oracle import Told, Watcher
 from tests.simulation.crash.plays import Play, drained, rules
@@ -516,7 +515,7 @@ OPERATORS = (
 
 
 def _offer_and_wake(scene: Scene, actor: Actor) -> None:
-    offer_polls(actor.faulty, actor.runtime)
+    dispatch_polls(actor.faulty, actor.runtime)
     actor.take_messages()
     scene.journal.delete(actor.store, actor.runtime, "c3")
     actor.take_messages()

@@ -6,13 +6,12 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.pause_work import pause_work
-from outbox_core.application.release_paused import sweep_lifted
-from outbox_core.application.repair_undrained import repair_undrained
-from outbox_core.application.resume_work import resume_work
-from outbox_core.application.run_slice import run_slice
 from outbox_core.domain.pause import AUDIT_PAUSED, AUDIT_RESUMED, Paused, Scope
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.execution.slice import run_slice
+from outbox_core.pausing.operations import pause_work, resume_work
+from outbox_core.pausing.release import sweep_lifted
+from outbox_core.worker.ticks import repair_undrained
 from tests.harness.examples import said
 from tests.simulation.crash.plays import THING, Play, logged, nothing, owed, rules, says
 

@@ -13,21 +13,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from pymongo.errors import PyMongoError
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.append_events import append_events
-from outbox_core.application.append_in_session import append_in_session
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.enable_subscription import enable_subscription
-from outbox_core.application.ingest_delivery import ingest_delivery
-from outbox_core.application.repair_tenant import repair_tenant
-from outbox_core.application.repair_undrained import repair_undrained
-from outbox_core.application.run_in_transaction import run_in_transaction
-from outbox_core.application.run_slice import run_slice
-from outbox_core.application.run_turn import run_turn
-from outbox_core.boards import Boards
+from outbox_core.audit.repair import repair_tenant
+from outbox_core.boards.api import Boards
 from outbox_core.domain.board import Binding, Board, Card, CardChange
 from outbox_core.domain.bot import Bot
-from outbox_core.domain.dead_letter import Said
+from outbox_core.domain.dead_letter import OperatorRequest
 from outbox_core.domain.errors import (
     BoardNotFoundError,
     CardNotFoundError,
@@ -38,6 +28,14 @@ from outbox_core.domain.errors import (
 )
 from outbox_core.domain.forge_delivery import Delivery
 from outbox_core.domain.identity import join_key
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.events.append import append_events, append_in_session
+from outbox_core.events.transaction import run_in_transaction
+from outbox_core.execution.slice import run_slice
+from outbox_core.sources.ingest import ingest_delivery
+from outbox_core.subscriptions import add_subscription, enable_subscription
+from outbox_core.worker.ticks import repair_undrained
+from outbox_core.worker.turn import run_turn
 from tests.harness.examples import new_event, subscription
 from tests.harness.faults import Death, with_calls
 from tests.harness.on_mongo import MongoHarness
@@ -48,9 +46,9 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from outbox_core.application.run_in_transaction import OutboxTransaction
     from outbox_core.domain.bot import Run
     from outbox_core.domain.observer import Observer
+    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.ports.store import TenantStore
     from tests.oracle import Watcher
     from tests.simulation.crash.scene import Actor, Scene
@@ -925,7 +923,7 @@ def _rows_lost(scene: Scene) -> None:
 
 
 def _repair_rows(_scene: Scene, actor: Actor) -> None:
-    repair_tenant(actor.store, actor.runtime, Said(by=actor.name, why="lost", operation=actor.name))
+    repair_tenant(actor.store, actor.runtime, OperatorRequest(by=actor.name, why="lost", operation=actor.name))
 
 
 def _repaired_once(scene: Scene) -> Iterable[str]:

@@ -7,14 +7,13 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast
 
-from outbox_core.application.audit_tenant import audit_tenant
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.application.offer_drains import offer_drains
-from outbox_core.application.offer_polls import offer_polls, wake_consumers
-from outbox_core.application.offer_slices import offer_slices
-from outbox_core.application.run_slice import run_slice
+from outbox_core.audit.tenant import audit_tenant
 from outbox_core.domain.bot import Bot
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.execution.slice import run_slice
+from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.lifecycle.ticks import dispatch_polls, wake_consumers
+from outbox_core.worker.ticks import dispatch_drains, dispatch_slices
 from tests.harness.faults import FaultyStore
 from tests.harness.on_mongo import MongoHarness
 from tests.harness.surroundings import KnownBots, KnownProjectors, RecordingHints
@@ -280,11 +279,11 @@ class Actor:
 
     def tick(self) -> None:
         """Do what beat's two ticks offer, as a worker that takes each message once."""
-        offer_drains(self.faulty, self.runtime)
+        dispatch_drains(self.faulty, self.runtime)
         self.take_messages()
-        offer_slices(self.faulty, self.runtime)
+        dispatch_slices(self.faulty, self.runtime)
         self.take_messages()
-        offer_polls(self.faulty, self.runtime)
+        dispatch_polls(self.faulty, self.runtime)
         self.take_messages()
 
     def poll(self) -> None:

@@ -6,10 +6,9 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.application.change_card import CardChanged
-from outbox_core.application.delete_card import delete_card
-from outbox_core.application.restore_card import restore_card
-from outbox_core.domain.board_input import Cause
+from outbox_core.boards.cards import delete_card, restore_card
+from outbox_core.boards.changes import CardChanged
+from outbox_core.boards.validation import Cause
 from tests.oracle import REBUILDING, Change, Rebuilt, Told, Watch
 
 if TYPE_CHECKING:

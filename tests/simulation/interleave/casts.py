@@ -5,18 +5,17 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.application.add_subscription import add_subscription
-from outbox_core.application.append_events import append_events
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.enable_subscription import enable_subscription
-from outbox_core.application.label_card import label_card
-from outbox_core.application.repair_undrained import repair_undrained
-from outbox_core.application.run_in_transaction import run_in_transaction
-from outbox_core.application.run_slice import run_slice
-from outbox_core.application.run_turn import run_turn
+from outbox_core.boards.cards import label_card
+from outbox_core.boards.validation import Cause
 from outbox_core.domain.board import Card
-from outbox_core.domain.board_input import Cause
 from outbox_core.domain.bot import Bot
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.events.append import append_events
+from outbox_core.events.transaction import run_in_transaction
+from outbox_core.execution.slice import run_slice
+from outbox_core.subscriptions import add_subscription, enable_subscription
+from outbox_core.worker.ticks import repair_undrained
+from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
 from tests.harness.faults import with_calls
@@ -28,8 +27,8 @@ from tests.simulation.play import append, drain_whole
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.application.run_in_transaction import OutboxTransaction
     from outbox_core.domain.bot import Run
+    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import TenantStore
     from tests.simulation.interleave.cast import Judge, Play

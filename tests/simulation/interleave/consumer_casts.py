@@ -6,13 +6,13 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.application.delete_card import delete_card
-from outbox_core.application.observe_lifecycle import observe_lifecycle
-from outbox_core.application.prune_lifecycle import prune_lifecycle
-from outbox_core.domain.board_input import Cause
+from outbox_core.boards.cards import delete_card
+from outbox_core.boards.validation import Cause
 from outbox_core.domain.consumer import Poll, Start
 from outbox_core.domain.observer import Observer
-from outbox_core.ports.runtime import NoOutlets
+from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.lifecycle.ticks import prune_lifecycle
+from outbox_core.ports.runtime import NoListeners
 from tests.harness.base import ACME
 from tests.harness.examples import said
 from tests.harness.lifecycle import tell_many
@@ -282,7 +282,7 @@ def two_deleters_of_one_card_and_a_poller(stage: Stage) -> Judge:
     told: list[datetime | None] = []
     notices: list[LifecycleEvent] = []
 
-    class Outlets(NoOutlets):
+    class Outlets(NoListeners):
         def committed(self, event: LifecycleEvent) -> None:
             notices.append(event)
 

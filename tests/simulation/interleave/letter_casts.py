@@ -6,11 +6,11 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.application.run_slice import run_slice
-from outbox_core.application.settle_dead_letters import Pace, settle_dead_letters
-from outbox_core.domain.dead_letter import DeadFilter, Said
+from outbox_core.dead_letters.resolve import RateLimiter, settle_dead_letters
+from outbox_core.domain.dead_letter import DeadFilter, OperatorRequest
 from outbox_core.domain.errors import DefinitiveError
 from outbox_core.domain.settling import Settling
+from outbox_core.execution.slice import run_slice
 from tests.oracle import DELIVERED, Rest, Rule
 from tests.simulation.interleave.cast import LEASE, cast
 from tests.simulation.interleave.casts import materialized, rule, unslotted
@@ -44,11 +44,11 @@ def _given_up(stage: Stage, *rests: Rest) -> datetime:
 
 def _settles(name: str, settling: Settling, until: datetime) -> Play:
     """Return an operator who settles the letters one by one."""
-    said = Said(by=name, why="mended", operation=name)
+    said = OperatorRequest(by=name, why="mended", operation=name)
 
     def play(store: TenantStore, runtime: Runtime) -> None:
         # A letter a page.
-        settle_dead_letters(store, runtime, settling, said, DeadFilter(until=until), pace=Pace(runtime, 1))
+        settle_dead_letters(store, runtime, settling, said, DeadFilter(until=until), pace=RateLimiter(runtime, 1))
 
     return play
 

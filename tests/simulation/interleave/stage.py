@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.adapters.memory.slots import COLLECTIONS
 from outbox_core.adapters.memory.store import MemoryStore
-from outbox_core.application.drain_tenant import drain_tenant
-from outbox_core.application.offer_slice import offer_slice
-from outbox_core.application.run_slice import run_slice
+from outbox_core.dispatch import dispatch_slice
 from outbox_core.domain.errors import EventConflictError, TransientError, UnclearCommitError
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.execution.slice import run_slice
 from outbox_core.ports.drain_progress import Kept
 from outbox_core.ports.effect_outbox import Settled
 from outbox_core.ports.lifecycle_stream import Page
@@ -592,7 +592,7 @@ class Stage:
 
     def offer(self) -> None:
         """Offer a slice as a sweep does; the token of its message, which is on its way, is among the `tokens`."""
-        assert offer_slice(self.store, self.runtime())
+        assert dispatch_slice(self.store, self.runtime())
         _, _, token = self.messages.pop()
         assert token is not None
         self.tokens.append(token)

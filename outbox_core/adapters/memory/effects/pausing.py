@@ -1,0 +1,55 @@
+"""Paused rows on the twin: laying down what a paused rule owes, and letting it go on."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from outbox_core.adapters.memory.effects.rows import Values, due_time, over
+from outbox_core.domain import effect_lifecycle as lifecycle
+from outbox_core.domain.effect_lifecycle import State
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from outbox_core.adapters.memory.database import Document, MemoryDatabase
+    from outbox_core.domain.effect_lifecycle import Edge
+
+_EFFECTS = "trigger_effects"
+_NEVER = datetime.min.replace(tzinfo=UTC)
+
+
+class PausedRows:
+    """The paused ones among a tenant's rows."""
+
+    _database: MemoryDatabase
+    _tenant_id: str
+
+    def lay_down(self, sub_ids: Collection[str], limit: int) -> int:
+        """See the port."""
+        with self._database.lock:
+            now = self._database.clock.now()
+            due = [row for row in self._in(State.PENDING) if (at := due_time(row)) is not None and at <= now]
+            found = [row for row in sorted(due, key=_since)[:limit] if row.get("sub_id") in sub_ids]
+            return self._take(lifecycle.LAY_DOWN, found, now)
+
+    def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
+        """See the port."""
+        with self._database.lock:
+            held = [row for row in self._in(State.PAUSED) if row.get("sub_id") == sub_id]
+            waiting = sorted((row for row in held if row.get("bot_id") not in but), key=_since)
+            return self._take(lifecycle.RESUME, waiting[:limit], self._database.clock.now())
+
+    def _take(self, edge: Edge, rows: Sequence[Document], now: datetime) -> int:
+        for row in rows:
+            self._database.put(_EFFECTS, over(row, edge, now, Values()))
+        return len(rows)
+
+    def _in(self, state: State) -> list[Document]:
+        rows = self._database.documents(_EFFECTS).values()
+        return [row for row in rows if (row.get("tenant_id"), row.get("state")) == (self._tenant_id, state)]
+
+
+def _since(row: Document) -> datetime:
+    due = row.get("not_before")
+    return due if isinstance(due, datetime) else _NEVER

@@ -1,0 +1,1 @@
+"""Effects and run records in MongoDB."""

@@ -1,0 +1,126 @@
+"""What an audit reads of rows, and the rows that its repair makes again."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.adapters.mongo.audit import AUDIT, write_audit
+from outbox_core.adapters.mongo.documents import StoredAttributes, decode_leniently, document_id, raw
+from outbox_core.adapters.mongo.effects.documents import new_row_document
+from outbox_core.adapters.mongo.effects.rows import BY_ID, EffectRows
+from outbox_core.adapters.mongo.errors import translated
+from outbox_core.adapters.mongo.event_log import whole_number
+from outbox_core.adapters.mongo.inserts import insert_all
+from outbox_core.adapters.mongo.transactions import session_of
+from outbox_core.domain.dead_letter import REPAIRED
+from outbox_core.domain.errors import ContentionError
+from outbox_core.domain.identity import dead_event_key, join_key, require_own
+from outbox_core.ports.effect_outbox import Made
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.domain.dead_letter import OperatorRequest
+    from outbox_core.domain.effect import NewEffect
+    from outbox_core.domain.event import Attributes
+    from outbox_core.ports.transactions import Transaction
+
+_READ_AT_ONCE = 5_000
+_PLACE = dict.fromkeys(("seq", "event_id", "kind", "sub_id"), 1)
+
+
+class AuditedRows(EffectRows):
+    """Rows as they were made, read by key; and rows that are gone, made again."""
+
+    def made(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[Made]:
+        """See the port."""
+        ranges = [_under(join_key(self._tenant, event_id, "")) for event_id in event_ids]
+        dead = [dead_event_key(self._tenant, named) for named in document_ids]
+        asked = [*ranges, *([{"_id": {"$in": dead}}] if dead else [])]
+        if not asked:
+            return []
+        query = {"$or": asked, "tenant_id": self._tenant}
+        with translated():
+            found = raw(self._rows).find(query, {**_PLACE, "attributes": 1}).hint(BY_ID).batch_size(_READ_AT_ONCE)
+            return [_made(decode_leniently(document)) for document in found]
+
+    def walk(self, after: str, limit: int) -> Sequence[Made]:
+        """See the port."""
+        own = _under(join_key(self._tenant, ""))["_id"]
+        query = {"_id": {**own, "$gt": max(after, own["$gt"])}, "tenant_id": self._tenant}
+        with translated():
+            found = raw(self._rows).find(query, _PLACE).sort(BY_ID).hint(BY_ID).limit(limit).batch_size(limit)
+            return [_made(decode_leniently(document)) for document in found]
+
+    def restore(
+        self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, said: OperatorRequest
+    ) -> frozenset[str]:
+        """See the port."""
+        for effect in effects:
+            require_own(self._tenant, effect.tenant_id, "a row")
+        database, session = transaction.database, session_of(transaction)
+        rows = database[self._rows.name]
+        audits = {effect.effect_id: join_key(REPAIRED, effect.effect_id, said.operation) for effect in effects}
+        with translated():
+            # Whoever the row is of: a key stands once.
+            query = {"_id": {"$in": list(audits)}}
+            there = {one["_id"] for one in rows.find(query, {"_id": 1}, session=session).batch_size(len(audits) + 1)}
+            query = {"_id": {"$in": [join_key(self._tenant, key) for key in audits.values()]}}
+            found = database[AUDIT].find(query, {"_id": 1}, session=session).batch_size(len(audits) + 1)
+            audited = {one["_id"] for one in found}
+        ours = {key for key, audit in audits.items() if join_key(self._tenant, audit) in audited}
+        gone = [effect for effect in effects if effect.effect_id not in there]
+        if gone and insert_all(rows, [_restored(effect, now, said) for effect in gone], session):
+            raise ContentionError("a row is made by another one meanwhile")
+        for effect in gone:
+            detail: dict[str, str | int] = {"event_id": effect.event_id, "seq": effect.seq, "operation": said.operation}
+            if effect.effect_id not in ours and not write_audit(
+                transaction,
+                self._tenant,
+                key=audits[effect.effect_id],
+                code=REPAIRED,
+                subject=effect.effect_id,
+                at=now,
+                by=said.by,
+                why=said.why,
+                detail=detail,
+            ):
+                raise ContentionError("the repair of a row is audited by another one meanwhile")
+        return frozenset(effect.effect_id for effect in effects if effect in gone or effect.effect_id in ours)
+
+
+def _restored(effect: NewEffect, now: datetime, said: OperatorRequest) -> dict[str, Any]:
+    entry = {"edge": effect.birth.name, "at": now, "by": said.by, "why": said.why, "operation": said.operation}
+    return {**new_row_document(effect, now), "history": [entry]}
+
+
+def _under(prefix: str) -> dict[str, Any]:
+    """Return the range of the keys that begin with a prefix."""
+    return {"_id": {"$gt": prefix, "$lt": prefix + "\U0010ffff"}}
+
+
+def _made(document: Mapping[str, Any]) -> Made:
+    seq = document.get("seq")
+    return Made(
+        effect_id=document_id(document),
+        seq=None if isinstance(seq, bool) else whole_number(seq),
+        event_id=_text(document, "event_id"),
+        kind=_text(document, "kind"),
+        sub_id=_text(document, "sub_id"),
+        attributes=_attributes(document.get("attributes")),
+    )
+
+
+def _text(document: Mapping[str, Any], name: str) -> str:
+    value = document.get(name)
+    return value if isinstance(value, str) else ""
+
+
+def _attributes(stored: object) -> Attributes | None:
+    if stored is None:
+        return None
+    try:
+        return StoredAttributes.model_validate(stored).to_domain()
+    except ValueError:
+        return None

@@ -1,0 +1,157 @@
+"""Failed rows: pages and counts of them by one index, and what an operator makes of them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.adapters.mongo.audit import audit_document, audited, write_audits
+from outbox_core.adapters.mongo.dead_pages import dead_groups, dead_page, group_of
+from outbox_core.adapters.mongo.documents import document_id, raw, readable
+from outbox_core.adapters.mongo.effects.rows import BY_ID, EffectRows
+from outbox_core.adapters.mongo.effects.transitions import NOW, Values, edge_filter, edge_update
+from outbox_core.adapters.mongo.errors import translated
+from outbox_core.adapters.mongo.transactions import session_of
+from outbox_core.domain import effect_lifecycle as lifecycle
+from outbox_core.domain.dead_letter import (
+    AUDIT_DISCARDED,
+    AUDIT_REMATCHED,
+    AUDIT_REPLAYED,
+    LetterKind,
+    settled_detail,
+)
+from outbox_core.domain.effect import DEAD_EVENT, DISCARDED, REMATCHED
+from outbox_core.domain.effect_lifecycle import State
+from outbox_core.domain.errors import ContentionError
+from outbox_core.domain.identity import join_key
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.domain.dead_letter import DeadFilter, LetterGroup, OperatorRequest, Place
+    from outbox_core.domain.effect_lifecycle import Edge
+    from outbox_core.ports.transactions import Transaction
+
+_TOLD = dict.fromkeys(("seq", "event_id", "kind", "error_class", "attempts"), 1)
+_NO_EVENT: dict[str, Any] = {"kind": {"$ne": DEAD_EVENT}}
+_EVENT: dict[str, Any] = {"kind": DEAD_EVENT}
+
+
+class DeadRows(EffectRows):
+    """The dead letters among a tenant's rows."""
+
+    def dead(self, asked: DeadFilter, *, after: Place | None = None, limit: int = 100) -> Sequence[Mapping[str, Any]]:
+        """See the port."""
+        query = self._asked(asked)
+        if query is None:
+            return []
+        return dead_page(self._rows, query, "updated_at", asked=asked, after=after, limit=limit)
+
+    def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
+        """See the port."""
+        query = self._asked(asked)
+        if query is None:
+            return {}
+        group = {"event": {"$eq": ["$kind", DEAD_EVENT]}, "name": "$bot_id", "error_class": "$error_class"}
+        counted: Counter[LetterGroup] = Counter()
+        for said, rows in dead_groups(self._rows, query, "updated_at", asked, group):
+            kind = LetterKind.EVENT if said["event"] else LetterKind.EFFECT
+            counted[group_of(kind, said)] += rows
+        return counted
+
+    def replay(
+        self,
+        transaction: Transaction,
+        effect_ids: Iterable[Any],
+        said: OperatorRequest,
+        *,
+        upto: datetime | None = None,
+    ) -> frozenset[str]:
+        """See the port."""
+        only = {**_NO_EVENT, **_parked_by(upto)}
+        return self._settle_dead(transaction, effect_ids, said, lifecycle.REPLAY, AUDIT_REPLAYED, only=only)
+
+    def discard(
+        self,
+        transaction: Transaction,
+        effect_ids: Iterable[Any],
+        said: OperatorRequest,
+        *,
+        upto: datetime | None = None,
+    ) -> frozenset[str]:
+        """See the port."""
+        edge, only = lifecycle.DISCARD, _parked_by(upto)
+        return self._settle_dead(transaction, effect_ids, said, edge, AUDIT_DISCARDED, only=only, outcome=DISCARDED)
+
+    def rematched(self, transaction: Transaction, effect_id: str, said: OperatorRequest, rows: int) -> bool:
+        """See the port."""
+        edge, told = lifecycle.REMATCH, {"rows": rows}
+        return effect_id in self._settle_dead(
+            transaction, [effect_id], said, edge, AUDIT_REMATCHED, only=_EVENT, outcome=REMATCHED, told=told
+        )
+
+    def _settle_dead(  # noqa: PLR0913 - what differs between the three
+        self,
+        transaction: Transaction,
+        effect_ids: Iterable[Any],
+        said: OperatorRequest,
+        edge: Edge,
+        code: str,
+        *,
+        only: Mapping[str, Any] | None = None,
+        outcome: str = "",
+        told: Mapping[str, str | int] | None = None,
+    ) -> frozenset[str]:
+        """Take rows over an edge, each with its audit row, but for those that this operation has taken already."""
+        asked = {document_id({"_id": key}): key for key in effect_ids}
+        if not asked:
+            return frozenset()
+        keys = {named: join_key(code, named, said.operation) for named in asked}
+        there = audited(transaction, self._tenant, list(keys.values()))
+        ours = {named for named, key in keys.items() if key in there}
+        own = {**edge_filter(edge, self._tenant, [asked[named] for named in asked.keys() - ours]), **(only or {})}
+        rows, session = transaction.database[self._rows.name], session_of(transaction)
+        with translated():
+            found = raw(rows).find(own, {**_TOLD, "now": NOW}, session=session).hint(BY_ID).batch_size(len(asked) + 1)
+            failed = [readable(document) for document in found]
+        if not failed:
+            return frozenset(ours)
+        taken = edge_filter(edge, self._tenant, [row["_id"] for row in failed])
+        values = Values(outcome=outcome, by=said.by, why=said.why, operation=said.operation)
+        with translated():
+            moved = rows.update_many({**taken, **(only or {})}, edge_update(edge, values), hint=BY_ID, session=session)
+        audits = [
+            audit_document(
+                self._tenant,
+                key=keys[document_id(row)],
+                code=code,
+                subject=document_id(row),
+                at=row["now"],
+                by=said.by,
+                why=said.why,
+                detail={**settled_detail(row), **(told or {}), "operation": said.operation},
+            )
+            for row in failed
+        ]
+        if moved.matched_count != len(failed) or not write_audits(transaction, audits):
+            raise ContentionError("a dead letter is settled by another one meanwhile")
+        return frozenset(ours | {document_id(row) for row in failed})
+
+    def _asked(self, asked: DeadFilter) -> dict[str, Any] | None:
+        """Return the filter of a page without its times; None where it matches no row."""
+        effects, events = asked.asks_for(LetterKind.EFFECT), asked.asks_for(LetterKind.EVENT)
+        if not effects and not events:
+            return None
+        terms = (("bot_id", asked.bot_id), ("sub_id", asked.sub_id), ("error_class", asked.error_class))
+        return {
+            "tenant_id": self._tenant,
+            "state": State.FAILED.value,
+            **({} if effects and events else _NO_EVENT if effects else _EVENT),
+            **{name: value for name, value in terms if value},
+        }
+
+
+def _parked_by(upto: datetime | None) -> dict[str, Any]:
+    """Return the filter of rows that were parked by then; a damaged time is no later one."""
+    return {} if upto is None else {"updated_at": {"$not": {"$gt": upto}}}

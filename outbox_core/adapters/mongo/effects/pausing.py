@@ -1,0 +1,46 @@
+"""Paused rows: laying down what a paused rule owes, and letting it go on."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.adapters.mongo.effects.rows import BY_ID, EffectRows
+from outbox_core.adapters.mongo.effects.transitions import DUE, Values, edge_filter, edge_update
+from outbox_core.adapters.mongo.errors import translated
+from outbox_core.domain import effect_lifecycle as lifecycle
+from outbox_core.domain.effect_lifecycle import State
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from outbox_core.domain.effect_lifecycle import Edge
+
+
+class PausedRows(EffectRows):
+    """The paused ones among a tenant's rows."""
+
+    def lay_down(self, sub_ids: Collection[str], limit: int) -> int:
+        """See the port."""
+        line = {"tenant_id": self._tenant, "state": State.PENDING.value, **DUE}
+        with translated():
+            found = self._rows.find(line, {"sub_id": 1}).hint("live").sort("not_before", 1)
+            first = list(found.limit(limit).batch_size(limit + 1))
+            ids = [row["_id"] for row in first if isinstance(row.get("sub_id"), str) and row["sub_id"] in sub_ids]
+            return self._take(lifecycle.LAY_DOWN, ids) if ids else 0
+
+    def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
+        """See the port."""
+        query: dict[str, Any] = {"tenant_id": self._tenant, "sub_id": sub_id, "state": State.PAUSED.value}
+        if but:
+            query["bot_id"] = {"$nin": list(but)}
+        while True:
+            with translated():
+                found = self._rows.find(query, {"_id": 1}).hint("paused").sort("not_before", 1)
+                ids = [row["_id"] for row in found.limit(limit).batch_size(limit + 1)]
+                # Where none of them was paused any more another one has resumed them, and more may be left.
+                if not ids or (resumed := self._take(lifecycle.RESUME, ids)):
+                    return resumed if ids else 0
+
+    def _take(self, edge: Edge, ids: list[Any]) -> int:
+        taken = edge_filter(edge, self._tenant, ids)
+        return self._rows.update_many(taken, edge_update(edge, Values()), hint=BY_ID).matched_count

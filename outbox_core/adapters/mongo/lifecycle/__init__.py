@@ -1,0 +1,1 @@
+"""The lifecycle stream, its consumers and their dead letters in MongoDB."""

@@ -1,0 +1,1 @@
+"""Check that every drained event has its effects, and recreate missing ones."""

@@ -1,0 +1,115 @@
+"""List a tenant's dead letters of every kind, in the one order of when they were parked."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.domain.consumer import LetterState
+from outbox_core.domain.dead_letter import delivery_of, order_of
+from outbox_core.domain.effect_lifecycle import EDGES, State
+from outbox_core.domain.errors import EffectNotFoundError, LetterNotFoundError
+from outbox_core.domain.letter_reading import NEVER, letter_of_delivery, letter_of_row
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.domain.consumer import DeliveryLetter
+    from outbox_core.domain.dead_letter import DeadFilter, DeadLetter, Place
+    from outbox_core.ports.store import TenantStore
+
+_PARKS = frozenset(edge.name for edge in EDGES if edge.target is State.FAILED)
+
+
+@dataclass(frozen=True, slots=True)
+class LetterPage:
+    """Letters, and from where the next page goes on; None after the last."""
+
+    letters: Sequence[DeadLetter]
+    next: Place | None
+
+
+def list_dead_letters(
+    store: TenantStore, asked: DeadFilter, *, after: Place | None = None, limit: int = 100
+) -> LetterPage:
+    """Return up to `limit` letters from above `after`, the longest dead first.
+
+    Costs what it returns: rows and deliveries are each read by their index. A letter that leaves meanwhile is left out,
+    one that is parked meanwhile comes at the end.
+    """
+    rows = store.effects.dead(asked, after=after, limit=limit)
+    deliveries = store.consumers.dead(asked, after=after, limit=limit)
+    found = [letter_of_row(store.tenant_id, row) for row in rows]
+    found += [letter_of_delivery(store.tenant_id, one) for one in deliveries]
+    page = sorted(found, key=_order)[:limit]
+    return LetterPage(page, page[-1].place if len(page) == limit else None)
+
+
+def _order(letter: DeadLetter) -> tuple[object, ...]:
+    """Return by what letters are ordered; sorting is stable, so keys that are no text stay as their store gave them."""
+    parked_at, rank, text = order_of(letter.parked_at, letter.key)
+    return parked_at, rank, text if isinstance(letter.key, str) else ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WholeLetter:
+    """A letter with all that is stored of it: `row` with its `history` and, under `run`, its run; or `delivery`.
+
+    `dead` says whether it is a dead letter still; `state` is that of the row, or of the delivery's letter.
+    """
+
+    letter: DeadLetter
+    dead: bool
+    state: str
+    row: Mapping[str, Any] | None = None
+    delivery: DeliveryLetter | None = None
+
+
+def show_dead_letter(store: TenantStore, letter_id: str) -> WholeLetter:
+    """Return a letter by its id, one that was settled too; LetterNotFoundError where there never was one, or it left.
+
+    A row that never failed is none.
+    """
+    named = delivery_of(letter_id)
+    if named is not None:
+        return _delivery(store, *named)
+    try:
+        row = store.effects.get(letter_id)
+    except EffectNotFoundError:
+        raise LetterNotFoundError(f"tenant {store.tenant_id} has no dead letter {letter_id[:200]!r}") from None
+    if row.get("state") != State.FAILED and not _was_dead(row):
+        raise LetterNotFoundError(f"{letter_id[:200]!r} is {row.get('state')}, and never was a dead letter")
+    parked_at = row.get("updated_at")
+    shown = row if isinstance(parked_at, datetime) else {**row, "updated_at": NEVER}
+    return WholeLetter(
+        letter=letter_of_row(store.tenant_id, shown),
+        dead=row.get("state") == State.FAILED,
+        state=str(row.get("state")),
+        row=row,
+    )
+
+
+def _was_dead(row: Mapping[str, Any]) -> bool:
+    history = row.get("history")
+    entries = history if isinstance(history, list) else ()
+    return any(isinstance(entry, dict) and entry.get("edge") in _PARKS for entry in entries)
+
+
+def _delivery(store: TenantStore, consumer_id: str, event_id: str) -> WholeLetter:
+    found = store.consumers.letter(consumer_id, event_id)
+    told = {
+        "consumer_id": consumer_id,
+        "event_id": event_id,
+        "sequence": found.sequence,
+        "parked_at": found.parked_at,
+        "attempts": found.attempts,
+        "failure_class": found.failure_class,
+        "replays": found.replays,
+    }
+    return WholeLetter(
+        letter=letter_of_delivery(store.tenant_id, told),
+        dead=found.state is LetterState.UNRESOLVED,
+        state=found.state.value,
+        delivery=found,
+    )

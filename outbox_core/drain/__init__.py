@@ -1,0 +1,1 @@
+"""Match a tenant's new events against its subscriptions and create their effects."""

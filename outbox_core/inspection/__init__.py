@@ -1,0 +1,1 @@
+"""Read-only queries for operators: explanations, effect listings and statistics."""

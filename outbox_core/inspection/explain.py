@@ -1,0 +1,192 @@
+"""Explain an event, a card, a rule or a row: one question, by what it is about."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from outbox_core.domain.dead_letter import AUDIT_DISCARDED, AUDIT_REMATCHED, AUDIT_REPLAYED, REPAIRED
+from outbox_core.domain.errors import CardNotFoundError, EffectNotFoundError, InvalidInputError
+from outbox_core.domain.explanation import (
+    Asked,
+    CardExplanation,
+    EffectExplanation,
+    EventExplanation,
+    SubscriptionExplanation,
+    names_alone,
+)
+from outbox_core.domain.identity import is_event_id, split_key
+from outbox_core.inspection.context import ExplainContext
+from outbox_core.inspection.event import explain_entries, explain_event, explain_number
+from outbox_core.inspection.history import describe_effect, moment, ran
+from outbox_core.inspection.subscription import explain_subscription
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.domain.board import Card
+    from outbox_core.domain.explanation import Ran, RowStory
+    from outbox_core.domain.limits import Limits
+    from outbox_core.domain.pause import Pause
+    from outbox_core.ports.audit import AuditRow
+    from outbox_core.ports.store import TenantStore
+
+Explanation: TypeAlias = EventExplanation | CardExplanation | SubscriptionExplanation | EffectExplanation
+
+MOST = 1_000
+"""How many events one explanation looks at."""
+
+_LAUNCH_PARTS = 3
+_MOST_AUDITED = 100
+_AUDITED = {
+    AUDIT_REPLAYED: "replayed",
+    AUDIT_DISCARDED: "discarded",
+    AUDIT_REMATCHED: "matched again",
+    REPAIRED: "made again",
+}
+
+
+def explain(  # noqa: PLR0913 - what may be asked about
+    store: TenantStore,
+    limits: Limits,
+    pauses: Sequence[Pause],
+    *,
+    event: str | int | None = None,
+    card: str | None = None,
+    subscription: str | None = None,
+    effect: str | None = None,
+    before: int | None = None,
+    limit: int | None = None,
+    data: bool = False,
+) -> Explanation:
+    """Explain one of these; raise InvalidInputError where none, or more than one, is named, or a limit is none."""
+    if sum(one is not None for one in (event, card, subscription, effect)) != 1:
+        raise InvalidInputError("explain: name one of event, card, subscription and effect")
+    if limit is not None and not 1 <= limit <= MOST:
+        raise InvalidInputError(f"limit: {limit} is not between 1 and {MOST}")
+    if event is not None:
+        return explain_event(store, limits, pauses, event, data=data)
+    if card is not None:
+        return explain_card(store, limits, pauses, card, before=before, limit=limit or 20, data=data)
+    if subscription is not None:
+        return explain_subscription(store, limits, pauses, subscription, limit=limit or 100)
+    return explain_effect(store, limits, pauses, str(effect), data=data)
+
+
+def explain_card(
+    store: TenantStore,
+    limits: Limits,
+    pauses: Sequence[Pause],
+    card_id: str,
+    *,
+    before: int | None = None,
+    limit: int = 20,
+    data: bool = False,
+) -> CardExplanation:
+    """Explain a card, and up to `limit` of its board events below the number `before`, the newest first.
+
+    Raises CardNotFoundError where there is neither a card nor an event of one; changes nothing.
+    """
+    known = ExplainContext(store, limits, pauses)
+    try:
+        card = store.cards.get(card_id)
+    except CardNotFoundError:
+        card = None
+    found = store.log.of_card(card_id, before=before, limit=limit + 1)
+    entries = found[:limit]
+    if card is None and not entries and (before is None or not store.log.of_card(card_id, limit=1)):
+        raise CardNotFoundError(f"tenant {store.tenant_id} has no card {card_id[:100]!r}, and no event of one")
+    events = tuple(explain_entries(known, entries, data=data))
+    return CardExplanation(
+        tenant_id=store.tenant_id,
+        card_id=card_id,
+        verdict=_verdict(card, [event.verdict for event in events]),
+        card=None if card is None else replace(card, bot_args=names_alone(card.bot_args)),
+        events=events,
+        next_before=entries[-1].seq if len(found) > limit else None,
+    )
+
+
+def _verdict(card: Card | None, verdicts: Sequence[str]) -> str:
+    if card is None:
+        is_now = "there is no such card"
+    elif card.deleted_at is not None:
+        is_now = f"deleted at {moment(card.deleted_at)}"
+    else:
+        archived = f", archived at {moment(card.archived_at)}" if card.archived_at else ""
+        labels = f", labels [{', '.join(card.labels)}]" if card.labels else ""
+        is_now = f"in {card.state or 'no column'}{labels}{archived}"
+    return f"{is_now}; its newest event {verdicts[0]}" if verdicts else f"{is_now}; no event of it is here"
+
+
+def explain_effect(
+    store: TenantStore, limits: Limits, pauses: Sequence[Pause], effect_id: str, *, data: bool = False
+) -> EffectExplanation:
+    """Explain the row of this id, which names its run too: that may have stayed where the row has left.
+
+    Raises EffectNotFoundError where there is neither; changes nothing.
+    """
+    known = ExplainContext(store, limits, pauses)
+    row = store.effects.rows([effect_id]).get(effect_id)
+    run = store.effects.runs([effect_id]).get(effect_id)
+    if row is None and run is None:
+        raise EffectNotFoundError(
+            f"tenant {store.tenant_id} has neither an effect {effect_id[:200]!r} nor a run of one;"
+            " `outbox effects list` prints their ids, quote them for the shell"
+        )
+    event = _event(known, effect_id, row, data=data)
+    story = next((one for one in event.rows if one.effect_id == effect_id), None) if event is not None else None
+    if story is None and row is not None:
+        story = describe_effect({**row, "run": run}, known.now)
+    parts = split_key(effect_id)
+    sub_id = parts[2] if len(parts) == _LAUNCH_PARTS else ""
+    told = None if run is None else ran(run)
+    return EffectExplanation(
+        tenant_id=store.tenant_id,
+        effect_id=effect_id,
+        verdict=_effect_verdict(story, told),
+        row=story,
+        run=told,
+        rule=next((one for one in event.rules if one.sub_id == sub_id), None) if event is not None else None,
+        event=None if event is None else replace(event, rules=(), rows=(), left=()),
+        card=_card(store, event),
+        asked=tuple(_asked(audited) for audited in reversed(store.audit.rows(subject=effect_id, limit=_MOST_AUDITED))),
+    )
+
+
+def _asked(row: AuditRow) -> Asked:
+    what = _AUDITED.get(row.code, row.code)
+    return Asked(what=what, at=row.at, by=row.by, why=row.why, operation=str(row.detail.get("operation", "")))
+
+
+def _event(
+    known: ExplainContext, effect_id: str, row: Mapping[str, Any] | None, *, data: bool
+) -> EventExplanation | None:
+    """Explain the event that a row's key names, or its number where the key names none; None where it is not there."""
+    # The last part of a dead event's key, the second of any other.
+    parts = split_key(effect_id)
+    event_id = parts[-1] if len(parts) > _LAUNCH_PARTS else parts[1] if len(parts) > 1 else ""
+    seq = known.store.log.find([event_id]).get(event_id) if is_event_id(event_id) else (row or {}).get("seq")
+    if not isinstance(seq, int) or not 1 <= seq <= known.head:
+        return None
+    return explain_number(known, seq, data=data)
+
+
+def _card(store: TenantStore, event: EventExplanation | None) -> Card | None:
+    seen = None if event is None else event.event.attributes
+    if seen is None or not seen.concerns_card:
+        return None
+    try:
+        card = store.cards.get(seen.subject)
+    except CardNotFoundError:
+        return None
+    return replace(card, bot_args=names_alone(card.bot_args))
+
+
+def _effect_verdict(row: RowStory | None, run: Ran | None) -> str:
+    if row is not None:
+        claims = f"claimed {row.claims} times" if row.claims != 1 else "claimed once"
+        return f"{row.state}: {row.text} ({claims}, {row.attempts} tries spent)"
+    if run is not None and run.error is None:
+        return f"its row has left; its bot finished at {moment(run.finished_at)}"
+    return f"its row has left; the last run of its bot failed: {run.error if run is not None else ''}"
