@@ -1,1 +1,1 @@
-"""The twin: every port in one process, without services."""
+"""In-memory implementations of the ports, for a single process with no external services."""

@@ -1,4 +1,4 @@
-"""The audit of one tenant on the twin: `run_audit`."""
+"""A tenant's in-memory audit log."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class MemoryAuditLog:
             if not self.write(event.event_type, event.task_id, event.event_id, by, why, detail, opened):
                 if opened is not None:
                     opened.undo()
-                raise ContentionError(f"the change {event.event_id} is audited already")
+                raise ContentionError(f"lifecycle event {event.event_id} already has an audit record")
 
     def write(
         self,
@@ -48,7 +48,7 @@ class MemoryAuditLog:
         detail: Mapping[str, str | int],
         transaction: MemoryTransaction | None = None,
     ) -> bool:
-        """Write one row, under an id of its code and of what it tells; False where it is there."""
+        """Write an audit record keyed by `code` and `what`. Return False if it exists."""
         document = {
             "_id": join_key(self._tenant_id, code, what),
             "tenant_id": self._tenant_id,
@@ -71,7 +71,7 @@ class MemoryAuditLog:
                 and code in {None, document["code"]}
                 and subject in {None, document["subject"]}
             ]
-        # Of one time, what was written last comes first.
+        # For equal timestamps, the latest write comes first.
         found.sort(key=lambda document: document["at"], reverse=True)
         return [_row(document) for document in found[:limit]]
 

@@ -1,4 +1,4 @@
-"""The boards of one tenant on the twin: `boards`."""
+"""A tenant's in-memory boards."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class MemoryBoards:
             if (0 if before is None else before["version"]) != board.version:
                 if opened is not None:
                     opened.undo()
-                raise ContentionError(f"board {board.board_id} was written meanwhile")
+                raise ContentionError(f"board {board.board_id} was modified concurrently")
             self._database.put(_BOARDS, {**(before or {}), **document}, opened)
         return stored
 

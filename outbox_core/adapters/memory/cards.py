@@ -1,4 +1,4 @@
-"""The cards of one tenant on the twin: `board_cards`."""
+"""A tenant's in-memory cards."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class MemoryCards:
             if (0 if before is None else before["version"]) != card.version:
                 if opened is not None:
                     opened.undo()
-                raise ContentionError(f"card {card.card_id} was written meanwhile")
+                raise ContentionError(f"card {card.card_id} was modified concurrently")
             self._database.put(_CARDS, {**(before or {}), **document}, opened)
         return stored
 

@@ -1,4 +1,4 @@
-"""The twin's clock: the server's time and the process's own time, moved by the same hand."""
+"""The in-memory store's clock, which provides both server time and process time."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ FROZEN_START = datetime(2030, 1, 1, tzinfo=UTC)
 
 
 class MemoryClock:
-    """A server's clock that a test can move; it is also the Clock of a process whose time runs with it.
+    """A server clock that tests can adjust. It also implements the process's Clock.
 
-    Frozen, it moves by `advance` and `sleep` alone, so waiting costs no real time. Ticking, it follows real time.
+    A frozen clock moves only through `advance` and `sleep`, so waits are instant. A ticking clock follows real time.
     """
 
     def __init__(self, start: datetime | None = None, *, frozen: bool = False) -> None:
@@ -27,18 +27,18 @@ class MemoryClock:
         return truncated(self._start + timedelta(seconds=self.monotonic()))
 
     def advance(self, delta: timedelta) -> None:
-        """Move the time; a negative delta is a server whose clock steps back."""
+        """Advance the clock. A negative delta simulates a server clock that moves backward."""
         with self._lock:
             self._moved += delta
 
     def monotonic(self) -> float:
-        """Return the seconds since the clock was made, moves included."""
+        """Return the seconds since the clock was created, including adjustments."""
         with self._lock:
             ran = 0.0 if self._frozen else time.monotonic() - self._began
             return ran + self._moved.total_seconds()
 
     def sleep(self, seconds: float) -> None:
-        """Wait; frozen, by moving the time."""
+        """Sleep, or advance the clock if it is frozen."""
         if self._frozen:
             self.advance(timedelta(seconds=seconds))
         else:
@@ -46,6 +46,6 @@ class MemoryClock:
 
 
 def truncated(instant: datetime) -> datetime:
-    """Return an instant as a store keeps it: UTC, whole milliseconds."""
+    """Convert a time to its stored precision: UTC, whole milliseconds."""
     utc = instant.astimezone(UTC)
     return utc.replace(microsecond=utc.microsecond // 1_000 * 1_000)

@@ -1,10 +1,8 @@
-"""The twin's database: collections of documents, unique indexes, one lock, and transactions.
+"""The in-memory database: collections, unique indexes and transactions behind one lock.
 
-A stored document is never changed in place: a write puts another one under its id. A transaction therefore reads a
-snapshot by copying the collections' tables alone, and keeps its writes to itself until it commits.
-
-As in MongoDB, what an open transaction has written is held: a second transaction that writes there meets contention at
-once, and a write outside of any waits behind it, which here means a TransientError at once.
+Writes replace documents and never mutate them, so a snapshot is a shallow copy of the tables. A transaction buffers its
+writes until it commits. As in MongoDB, it locks the keys it writes, and a second transaction that writes them gets
+ContentionError. A non-transactional write, which would block in MongoDB, raises TransientError immediately.
 """
 
 from __future__ import annotations
@@ -37,11 +35,11 @@ TIME_TO_LIVE = {
     "trigger_effects": ("done_at", DONE_TTL, State.DONE),
     "runs": ("finished_at", RUN_TTL, None),
 }
-"""How long documents stay, from which field on, and in which state."""
+"""TTL settings: retention period, timestamp field and required state."""
 
 
 class MemoryDatabase:
-    """The documents of all tenants. Every use of it stands under `lock`, which one thread may take repeatedly."""
+    """The documents of all tenants. Callers must hold `lock`, which is reentrant."""
 
     def __init__(self, clock: MemoryClock) -> None:
         self.clock = clock
@@ -50,15 +48,15 @@ class MemoryDatabase:
         self._holders: dict[tuple[str, Hashable], MemoryTransaction] = {}
 
     def begin(self) -> MemoryTransaction:
-        """Open a transaction on what is stored now."""
+        """Start a transaction on a snapshot of the current data."""
         return MemoryTransaction(self, {name: dict(table) for name, table in self._tables.items()})
 
     def documents(self, collection: str) -> Mapping[Hashable, Document]:
-        """Return the documents of a collection by `_id`, without what is not committed."""
+        """Return a collection's committed documents by `_id`."""
         return self._tables[collection]
 
     def get(self, collection: str, key: Hashable, transaction: MemoryTransaction | None = None) -> Document | None:
-        """Return the document under an id; in a transaction, of its snapshot and its own writes."""
+        """Return a document by id. A transaction sees its snapshot and its own writes."""
         if transaction is None:
             return self._tables[collection].get(key)
         document: Document | None = transaction.read(collection, key)
@@ -67,7 +65,7 @@ class MemoryDatabase:
     def entry(
         self, collection: str, transaction: MemoryTransaction | None = None, /, **unique: Hashable
     ) -> Hashable | None:
-        """Return the id that a unique index has under these values; in a transaction, that it sees there."""
+        """Look up an id in a unique index, as seen by the transaction if one is given."""
         table, values = _index(collection, tuple(unique)), tuple(unique.values())
         key: Hashable | None = (
             self._tables[table].get(values) if transaction is None else transaction.read(table, values)
@@ -77,9 +75,9 @@ class MemoryDatabase:
     def insert(
         self, collection: str, document: Document, transaction: MemoryTransaction | None = None
     ) -> tuple[str, ...] | None:
-        """Store a new document; return the key pattern of the unique index that refused it, None where it is stored.
+        """Insert a document. Return the key pattern of the violated unique index, or None on success.
 
-        An index is asked for what is stored now, whatever a transaction's snapshot says.
+        Uniqueness is checked against current data, regardless of the transaction's snapshot.
         """
         entries: list[tuple[tuple[str, ...], str, Hashable, Any]] = [(("_id",), collection, document["_id"], document)]
         for pattern in UNIQUE.get(collection, ()):
@@ -95,12 +93,12 @@ class MemoryDatabase:
         return None
 
     def put(self, collection: str, document: Document, transaction: MemoryTransaction | None = None) -> None:
-        """Store a document over the one under its `_id`, or where there is none; unique keys stay what they are."""
+        """Insert or replace a document by `_id`, without updating unique indexes."""
         self._require_free(collection, document["_id"], transaction)
         self._write(collection, document["_id"], document, transaction)
 
     def delete(self, collection: str, key: Hashable) -> bool:
-        """Remove a document and its index entries; say whether it was there."""
+        """Remove a document and its index entries. Return whether it existed."""
         document = self._tables[collection].pop(key, None)
         if document is None:
             return False
@@ -109,7 +107,7 @@ class MemoryDatabase:
         return True
 
     def expire(self, now: datetime) -> None:
-        """Remove what is past its time to live, as MongoDB's TTL indexes do by themselves."""
+        """Remove expired documents, like MongoDB's TTL indexes."""
         for collection, (field, lives, state) in TIME_TO_LIVE.items():
             over = [
                 key
@@ -122,24 +120,24 @@ class MemoryDatabase:
                 self.delete(collection, key)
 
     def apply(self, transaction: MemoryTransaction) -> None:
-        """Make everything visible that a transaction wrote."""
+        """Make a transaction's writes visible."""
         for (table, key), value in transaction.writes.items():
             self._tables[table][key] = value
 
     def let_go(self, transaction: MemoryTransaction) -> None:
-        """Hold nothing for a transaction any more."""
+        """Release a transaction's locks."""
         for written in transaction.writes:
             self._holders.pop(written, None)
 
     def _require_free(self, table: str, key: Hashable, transaction: MemoryTransaction | None) -> None:
-        """Raise where another transaction holds a key, or has written it since this one's snapshot."""
+        """Raise if another transaction has locked the key or written it since this one's snapshot."""
         holder = self._holders.get((table, key))
         if transaction is None:
             if holder is not None:
-                raise TransientError(f"{table}: this write waits behind an open transaction")
+                raise TransientError(f"{table}: this write is blocked by an open transaction")
         elif (holder is not None and holder is not transaction) or transaction.misses(table, key, self._tables[table]):
             transaction.undo()
-            raise ContentionError(f"{table}: another transaction wrote here first")
+            raise ContentionError(f"{table}: write conflict with another transaction")
 
     def _write(self, table: str, key: Hashable, value: object, transaction: MemoryTransaction | None) -> None:
         if transaction is None:
@@ -150,7 +148,7 @@ class MemoryDatabase:
 
 
 class MemoryTransaction:
-    """An open transaction: the snapshot that it reads, and what it wrote."""
+    """An open transaction with its snapshot and buffered writes."""
 
     def __init__(self, database: MemoryDatabase, snapshot: Mapping[str, Table]) -> None:
         self.writes: dict[tuple[str, Hashable], Any] = {}
@@ -161,27 +159,27 @@ class MemoryTransaction:
 
     @property
     def session(self) -> None:
-        """There is none: the twin's transactions are this object."""
+        """Always None: the in-memory store has no sessions."""
         return
 
     @property
     def database(self) -> None:
-        """There is none that a caller could write to."""
+        """Always None: the in-memory store exposes no database handle."""
         return
 
     def commit(self) -> None:
-        """Make every write visible at once; raise ContentionError where the transaction was undone before."""
+        """Apply all writes atomically. Raises ContentionError if the transaction was aborted."""
         with self._database.lock:
             if self._committed:
                 return
             if self._undone:
-                raise ContentionError("the transaction was undone before its commit")
+                raise ContentionError("the transaction was aborted before its commit")
             self._database.apply(self)
             self._database.let_go(self)
             self._committed = True
 
     def undo(self) -> None:
-        """Forget every write, unless it was committed."""
+        """Abort the transaction unless it has committed."""
         with self._database.lock:
             if not self._committed:
                 self._database.let_go(self)
@@ -189,21 +187,21 @@ class MemoryTransaction:
                 self._undone = True
 
     def read(self, table: str, key: Hashable) -> Any:  # noqa: ANN401 - a document, or an index's id
-        """Return what the transaction sees under a key, None where it sees nothing."""
+        """Return the value that the transaction sees for a key, or None."""
         if (table, key) in self.writes:
             return self.writes[table, key]
         return self._snapshot.get(table, {}).get(key)
 
     def wrote(self, table: str, key: Hashable) -> bool:
-        """Say whether the transaction itself wrote under a key."""
+        """Return whether this transaction wrote the key."""
         return (table, key) in self.writes
 
     def misses(self, table: str, key: Hashable, stored: Table) -> bool:
-        """Say whether somebody has written under a key since the snapshot, so that a write here would lose theirs."""
+        """Return whether the key changed since the snapshot, so that writing it would lose an update."""
         return self._undone or self._snapshot.get(table, {}).get(key) is not stored.get(key)
 
     def write(self, table: str, key: Hashable, value: object) -> None:
-        """Note a write down for the commit."""
+        """Buffer a write until the commit."""
         self.writes[table, key] = value
 
 

@@ -1,7 +1,6 @@
-"""Stored documents of the twin: to and from the domain, with the names that MongoDB's documents have.
+"""Encoding and decoding of in-memory documents, which use the same field names as MongoDB.
 
-Reading is strict where a value stands, and lenient where one is missing: an unknown field is ignored, a missing one or
-a null has its default (O08), and a value of a wrong type makes the document malformed, which is a ValueError.
+Unknown fields are ignored, and missing or null fields use defaults (O08). A value of the wrong type raises ValueError.
 """
 
 from __future__ import annotations
@@ -23,23 +22,23 @@ _INTEGERS = range(-(2**63), 2**63)
 
 
 class Fields:
-    """The fields of one document, read by type."""
+    """Typed access to a document's fields."""
 
     def __init__(self, document: object, place: str = "") -> None:
         if not isinstance(document, dict):
-            raise ValueError(f"{place or 'document'}: not a document")  # noqa: TRY004 - malformed is a ValueError
+            raise ValueError(f"{place or 'document'}: not a document")  # noqa: TRY004 - callers catch ValueError
         self._document = document
         self._place = f"{place}." if place else ""
 
     def text(self, name: str, default: str | None = "") -> str:
-        """Return a text; a default of None means that there must be one."""
+        """Return a string. The field is required if `default` is None."""
         value = self._document.get(name)
         if value is None and default is not None:
             return default
         return self._of(name, value, str)
 
     def text_or_none(self, name: str) -> str | None:
-        """Return a text, None where there is none."""
+        """Return a string, or None if it is missing."""
         return None if self._document.get(name) is None else self.text(name)
 
     def number(self, name: str) -> int:
@@ -50,7 +49,7 @@ class Fields:
         return self._of(name, value, int)
 
     def count(self, name: str) -> int:
-        """Return an integer from 0 on; a missing one is 0."""
+        """Return a non-negative integer, or 0 if it is missing."""
         value = self.number(name) if name in self._document else 0
         if value < 0:
             raise ValueError(f"{self._place}{name}: below 0")
@@ -66,11 +65,11 @@ class Fields:
         return self._of(name, self._document.get(name), datetime)
 
     def instant_or_none(self, name: str) -> datetime | None:
-        """Return a time, None where there is none."""
+        """Return a time, or None if it is missing."""
         return None if self._document.get(name) is None else self.instant(name)
 
     def texts(self, name: str) -> tuple[str, ...]:
-        """Return a list of texts."""
+        """Return a list of strings."""
         values = self.sequence(name)
         if not all(isinstance(value, str) for value in values):
             raise self._wrong(name, list)
@@ -91,7 +90,7 @@ class Fields:
         return Fields(self.mapping(name), f"{self._place}{name}")
 
     def carrier(self, name: str) -> dict[str, str]:
-        """Return a nested document that holds texts alone."""
+        """Return a nested document whose values are all strings."""
         value = self.mapping(name)
         if not all(isinstance(text, str) for text in value.values()):
             raise self._wrong(name, dict)
@@ -107,7 +106,7 @@ class Fields:
 
 
 def attributes_of(fields: Fields) -> Attributes:
-    """Return what rules match from an event's or a row's fields."""
+    """Decode the attributes of an event or effect."""
     seen = fields.nested("snapshot")
     return Attributes(
         source=fields.text("source", None),
@@ -128,21 +127,21 @@ def attributes_of(fields: Fields) -> Attributes:
 
 
 def document_id(document: Mapping[str, Any]) -> str:
-    """Return a stored id as text."""
+    """Return the document's `_id` as a string."""
     identity = document.get("_id")
     return identity if isinstance(identity, str) else repr(identity)
 
 
 def storable_document(document: Mapping[str, Any]) -> Document:
-    """Return a document as it would come back from a store; raise ValueError where it cannot be stored."""
+    """Return a document as MongoDB would read it back. Raises ValueError if it cannot be stored."""
     stored: Document = storable(dict(document))
     return stored
 
 
 def storable(value: Any, depth: int = 0) -> Any:  # noqa: ANN401 - any value
-    """Return a value as it would come back from a store: a copy, with lists for tuples and times in milliseconds.
+    """Copy a value as MongoDB would read it back, with lists for tuples and times truncated to milliseconds.
 
-    Raises ValueError for what a store cannot hold: a key that is no text, an integer over 64 bits, any other type.
+    Raises ValueError for non-string keys, integers over 64 bits and unsupported types.
     """
     if depth > _MOST_NESTED:
         raise ValueError(f"nested deeper than {_MOST_NESTED}")
@@ -155,7 +154,7 @@ def storable(value: Any, depth: int = 0) -> Any:  # noqa: ANN401 - any value
             return int(value)
         case str():
             value.encode()  # A lone surrogate is a UnicodeEncodeError, which is a ValueError.
-            return str.__str__(value)  # The text itself, whatever a subclass (an enum's member) prints as.
+            return str.__str__(value)  # Bypass the __str__ of subclasses such as enums.
         case datetime():
             return truncated(value)
         case dict():

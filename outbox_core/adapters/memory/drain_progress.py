@@ -1,4 +1,4 @@
-"""The cursor of one tenant on the twin, and its journal: `trigger_cursors` and `drain_journal`."""
+"""A tenant's in-memory drain cursor and journal."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ class MemoryDrainProgress:
             stored = self._database.get(_CURSORS, self._tenant_id)
             if entry is not None and read.journal >= JOURNAL_ITEMS:
                 for document in (stored or {}).get("journal", ()):
-                    # A copy that is there already is that of a move that was cut short.
+                    # A duplicate was left by an interrupted earlier copy.
                     self._database.insert(_JOURNAL, document)
             if stored is None or (stored.get("seq", 0), stored.get("rev", 0)) != (read.seq, read.rev):
                 return False
@@ -156,7 +156,7 @@ class MemoryDrainProgress:
 
 
 def _entry(document: object) -> JournalEntry:
-    """Return an entry; raise ValueError where it is none."""
+    """Decode a journal entry. Raises ValueError if it is malformed."""
     fields = Fields(document)
     skips = [Fields(skip) for skip in fields.sequence("skips")]
     return JournalEntry(

@@ -1,4 +1,4 @@
-"""The log of one tenant on the twin: `event_sequences` and `board_events`."""
+"""A tenant's in-memory event log."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class MemoryEventLog:
     def allocate(self, count: int) -> Allocation:
         """See the port."""
         if count < 1:
-            raise InvariantError(f"cannot allocate {count} numbers")
+            raise InvariantError(f"cannot allocate {count} sequence numbers")
         with self._database.lock:
             counter = self._counter() or {"_id": self._tenant_id, "tenant_id": self._tenant_id}
             last_seq, was_undrained = counter.get("last_seq", 0), counter.get("undrained", False)
@@ -155,7 +155,7 @@ class MemoryEventLog:
         return self._database.get(_SEQUENCES, self._tenant_id)
 
     def _own(self) -> Iterator[Document]:
-        """Give every event that has a number; one without is not of the log."""
+        """Yield the tenant's events, skipping documents without a sequence number."""
         for document in self._database.documents(_EVENTS).values():
             if document.get("tenant_id") == self._tenant_id and isinstance(document.get("seq"), int):
                 yield document

@@ -1,4 +1,4 @@
-"""The calls of the twin that span tenants."""
+"""Cross-tenant maintenance operations."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class MemoryMaintenance:
             since: dict[str, datetime] = {}
             for row in self._database.documents("trigger_effects").values():
                 if row.get("state") in LIVE:
-                    # What has no due time comes first: the next claim parks it.
+                    # Sort invalid due times first, so that the next claim dead-letters those effects.
                     due = due_time(row) or datetime.min.replace(tzinfo=UTC)
                     since[row["tenant_id"]] = min(due, since.get(row["tenant_id"], due))
         return sorted(
@@ -113,7 +113,7 @@ class MemoryMaintenance:
         return found
 
     def _has_work(self, document: Document) -> bool:
-        """Say whether a consumer is behind, must reconcile, or has a letter to observe again."""
+        """Return whether a consumer is behind, must reconcile or has a dead letter to replay."""
         counter = self._database.get("lifecycle_sequences", document["tenant_id"])
         head, cursor = counter["last_sequence"] if counter else 0, document.get("last_acked_sequence")
         return document.get("must_reconcile", False) or cursor != head or self._replays(document)
@@ -155,7 +155,7 @@ class MemoryMaintenance:
         return [tenant for tenant in found if tenant > after][:limit]
 
     def ensure_schema(self) -> Sequence[str]:
-        """Return nothing: the twin has no schema."""
+        """Return no steps: the in-memory store has no schema."""
         return ()
 
     def identity(self) -> str:
@@ -163,7 +163,7 @@ class MemoryMaintenance:
         return f"memory ({id(self._database):x})"
 
     def pending_schema(self) -> Sequence[str]:
-        """Return nothing: the twin has no schema."""
+        """Return no steps: the in-memory store has no schema."""
         return ()
 
     def _reached(self, tenant_id: str) -> int:

@@ -1,4 +1,4 @@
-"""The numbers of a whole deployment on the twin."""
+"""Deployment-wide metrics of the in-memory store."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _OPEN_STATES = (*LIVE, State.PAUSED, State.FAILED)
 
 
 class MemoryMetricsStore:
-    """Implements ports.metrics.Figures."""
+    """Implements ports.metrics.MetricsStore."""
 
     def __init__(self, database: MemoryDatabase) -> None:
         self._database = database
@@ -126,7 +126,7 @@ class MemoryMetricsStore:
         return kinds, classes
 
     def _standing(self, now: datetime) -> list[Standing]:
-        """Return the conditions that stand, alarm by alarm, those first that stand the longest."""
+        """Return the active conditions by alarm, oldest first."""
         stored = [one for one in self._all("alarms") if one["last_at"] > now - ALARM_STANDS]
         stored.sort(key=lambda one: (one["alarm"], one["first_at"], one["_id"]))
         return [standing_of(one["alarm"], {**one, "since": one["first_at"]}) for one in stored]

@@ -1,4 +1,4 @@
-"""What is paused, on the twin: the documents of pauses, and the marks on cursors, slots and rules."""
+"""Pause documents and the pause markers on cursors, slots and subscriptions."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _OF_RULES = (Paused.SUBSCRIPTION, Paused.BOT)
 
 
 class MemoryPauses:
-    """Implements ports.pauses.Pauses; the lock makes each call one step, so no rule comes between."""
+    """Implements ports.pauses.Pauses. The lock makes each call atomic, so it cannot race with a new subscription."""
 
     def __init__(self, database: MemoryDatabase) -> None:
         self._database = database
@@ -73,7 +73,7 @@ class MemoryPauses:
             for one in standing.values()
             if one["kind"] != Paused.CONSUMER
         ]
-        # A consumer's row says whether it is paused.
+        # The consumer document determines whether a consumer is paused.
         for row in consumers:
             if (at := row.get("paused_at")) is not None:
                 scope = Scope(Paused.CONSUMER, row["tenant_id"], row["consumer_id"])
@@ -120,7 +120,7 @@ class MemoryPauses:
         with self._database.lock:
             rows = self._database.documents("trigger_effects").values()
             waiting = [row for row in rows if row.get("state") == State.PAUSED and row["tenant_id"] in tenants]
-            # A row whose rule cannot be told is nobody's.
+            # Skip effects with an invalid subscription id.
             named = [(row["tenant_id"], str(row["sub_id"])) for row in waiting if is_id(row.get("sub_id"))]
             keys = {join_key(*one): one for one in named}
             concerned = {rule["_id"] for scope in scopes for rule in self._rules_of(scope)} if scopes else set(keys)
@@ -150,9 +150,9 @@ class MemoryPauses:
 
 
 def mark_rule(database: MemoryDatabase, rule: Subscription) -> None:
-    """Mark a rule by the pauses that stand; under the database's lock.
+    """Set the markers of a subscription's active pauses. The caller must hold the database lock.
 
-    Where another rule stands under its id, it is marked by what pauses that one alone.
+    If a different subscription is stored under the id, it gets only the markers that apply to it.
     """
     for scope in scopes_of_rule(rule.tenant_id, rule.sub_id, rule.bot_id):
         stored = database.get(RULES, join_key(rule.tenant_id, rule.sub_id))
@@ -163,20 +163,20 @@ def mark_rule(database: MemoryDatabase, rule: Subscription) -> None:
 
 
 def pauses_of_rules(database: MemoryDatabase, tenant_id: str) -> frozenset[Scope]:
-    """Return the pauses that stand of one tenant's subscriptions and bots, those of bots for all among them."""
+    """Return the active pauses of a tenant's subscriptions and bots, including bots paused for all tenants."""
     with database.lock:
         standing = [_scope(one) for one in database.documents(PAUSES).values() if _stands(one)]
     return frozenset(one for one in standing if one.kind in _OF_RULES and one.tenant_id in {tenant_id, ""})
 
 
 def standing_pause(database: MemoryDatabase, scope: Scope) -> Document | None:
-    """Return the document of a pause that stands."""
+    """Return the document of an active pause, or None."""
     found = database.get(PAUSES, scope.key)
     return found if found is not None and _stands(found) else None
 
 
 def write_pause(database: MemoryDatabase, scope: Scope, said: OperatorRequest) -> None:
-    """Write a pause's document and its audit row."""
+    """Write a pause and its audit record."""
     named = {"_id": scope.key, "kind": scope.kind.value, "tenant_id": scope.tenant_id, "name": scope.name}
     told = {"by": said.by, "why": said.why, "operation": said.operation}
     database.put(PAUSES, {**named, **told, "at": database.clock.now()})
@@ -184,7 +184,7 @@ def write_pause(database: MemoryDatabase, scope: Scope, said: OperatorRequest) -
 
 
 def write_resumption(database: MemoryDatabase, scope: Scope, said: OperatorRequest) -> None:
-    """Lift a pause's document and write the audit row."""
+    """Mark a pause as lifted and write the audit record."""
     found = standing_pause(database, scope)
     if found is not None and scope.kind in _OF_RULES:
         database.put(PAUSES, {**found, "lifted_at": database.clock.now()})
@@ -194,7 +194,7 @@ def write_resumption(database: MemoryDatabase, scope: Scope, said: OperatorReque
 
 
 def was_audited(database: MemoryDatabase, scope: Scope, code: str, said: OperatorRequest) -> bool:
-    """Say whether this very operation did so, in a first try."""
+    """Return whether an earlier attempt of this operation already committed."""
     key = join_key(scope.auditor, scope.audit_key(code, said.operation))
     return database.get("run_audit", key) is not None
 

@@ -1,4 +1,4 @@
-"""The slots of one tenant on the twin: a list on its `tenant_slots` for slices, one on its cursor for the drain."""
+"""A tenant's slots. Slice slots are stored in tenant_slots, and the drain slot on the cursor document."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from outbox_core.ports.runtime import Entropy
 
 COLLECTIONS = {Lane.SLICE: "tenant_slots", Lane.DRAIN: "trigger_cursors"}
-"""Where the slots of each lane stand, as a list under the lane's name."""
+"""The collection that stores each lane's slots, in a list named after the lane."""
 
 
 class MemorySlots:
@@ -75,7 +75,7 @@ class MemorySlots:
         return self._limits.tenant_slots if lane is Lane.SLICE else 1
 
     def _live(self, lane: Lane) -> list[dict[str, Any]]:
-        """Return the slots whose end lies ahead, but not further than a hold reaches for a command that ran late."""
+        """Return unexpired slots that end within the longest hold, allowing for a delayed command."""
         now, reach = self._database.clock.now(), self._limits.longest_hold + self._limits.op_timeout
         return [slot for slot in self._stored(lane) if now < slot["until"] <= now + reach]
 

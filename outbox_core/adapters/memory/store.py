@@ -1,4 +1,4 @@
-"""The twin as a whole."""
+"""The in-memory store."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ class MemoryStore:
     """Implements ports.store.Store within one process.
 
     Args:
-        limits: those of the deployment.
-        clock: the server's clock, and the process's too where `local` is not given.
-        entropy: where claim ids and slot tokens come from.
+        limits: the deployment's limits.
+        clock: the server's clock, also used for the process if `local` is not given.
+        entropy: the source of claim ids and slot tokens.
         local: the process's own clock.
-        database: another store's, to stand beside it as a second process would.
+        database: another store's database, shared to simulate a second process.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The rules of one tenant on the twin: `trigger_subscriptions`."""
+"""A tenant's in-memory subscriptions."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _SUBSCRIPTIONS, _SETS, _VERSIONS = "trigger_subscriptions", "rule_sets", "rule_versions"
 PAUSED_BY = ("paused", "paused_at", "bot_paused_at", "everywhere_paused_at")
-"""Fields that say that a rule is paused: `paused` of a rule as it was kept, the others of one that stands."""
+"""Pause markers. Recorded versions of a subscription use `paused`; current subscriptions use the others."""
 
 
 class MemorySubscriptions:
@@ -36,7 +36,7 @@ class MemorySubscriptions:
 
     def add(self, subscription: Subscription) -> bool:
         """See the port."""
-        require_own(self._tenant_id, subscription.tenant_id, "a rule")
+        require_own(self._tenant_id, subscription.tenant_id, "a subscription")
         with self._database.lock:
             try:
                 document = storable_document({"_id": self._key(subscription.sub_id), **_document(subscription)})
@@ -151,7 +151,7 @@ def _horizon_document(horizon: Horizon) -> Document:
 
 
 def _rule(document: Document) -> Subscription | str:
-    """Return the rule, or why it cannot be read."""
+    """Return the subscription, or why it cannot be read."""
     try:
         fields = Fields(document)
         match = fields.nested("match")
@@ -163,7 +163,7 @@ def _rule(document: Document) -> Subscription | str:
             repo=fields.text("repo"),
             mode=fields.text("mode", DIRECT),
             consume_labels=fields.texts("consume_labels"),
-            vars=storable_document(fields.mapping("vars")),  # A bot may change what it is given.
+            vars=storable_document(fields.mapping("vars")),  # Copied, because a bot may mutate it.
             args_var=fields.text("args_var"),
             enabled=fields.flag("enabled", default=True),
             origin=fields.text("origin"),
@@ -177,7 +177,7 @@ def _rule(document: Document) -> Subscription | str:
 
 
 def _hole(stored: object) -> tuple[int, int]:
-    """Return a range of numbers; what is none would only be noticed when an event is matched, and fail that one."""
+    """Decode a gap's range. Validated here, because an invalid range would otherwise fail an event during matching."""
     if not isinstance(stored, list) or [type(number) for number in stored] != [int, int]:
-        raise ValueError("holes: not two whole numbers")
+        raise ValueError("holes: expected two integers")
     return stored[0], stored[1]

@@ -1,4 +1,4 @@
-"""Transactions of one tenant on the twin."""
+"""A tenant's in-memory transactions."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ class MemoryTransactions:
             transaction.undo()
 
     def adopt(self, session: object) -> AbstractContextManager[Transaction]:
-        """Refuse: this store has no sessions."""
+        """Raise InvalidInputError: this store has no sessions."""
         raise InvalidInputError(
-            f"session: the in-memory store takes none, and this is a {type(session).__name__}; "
+            f"session: the in-memory store does not support sessions, got a {type(session).__name__}; "
             "append with run_in_transaction, or in a bot with run.transaction.append"
         )
 
 
 def inside(transaction: Transaction | None) -> MemoryTransaction | None:
-    """Return a transaction as this store's own; raise InvariantError for another store's."""
+    """Narrow a transaction to MemoryTransaction. Raises InvariantError if it belongs to another store."""
     if transaction is None or isinstance(transaction, MemoryTransaction):
         return transaction
-    raise InvariantError(f"a {type(transaction).__name__} on the in-memory store")
+    raise InvariantError(f"the in-memory store cannot use a {type(transaction).__name__}")

@@ -1,1 +1,1 @@
-"""The ports on MongoDB: every query and every use of the driver lives here."""
+"""MongoDB implementations of the ports. All queries and driver calls are in this package."""

@@ -1,4 +1,4 @@
-"""The audit of one tenant on run_audit."""
+"""A tenant's audit log, stored in run_audit."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _AT_ONCE = 1_000
 
 
 class AuditDocument(StoredDocument):
-    """A row in run_audit."""
+    """An audit record in run_audit."""
 
     id: str = Field(alias="_id")
     tenant_id: str
@@ -64,10 +64,10 @@ class MongoAuditLog:
             why=why,
             detail=detail,
         ):
-            raise ContentionError(f"the change {event.event_id} is audited already")
+            raise ContentionError(f"lifecycle event {event.event_id} already has an audit record")
 
     def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRow]:
-        """See the port; what does not decode is left out."""
+        """See the port. Malformed documents are skipped."""
         asked = {name: value for name, value in (("code", code), ("subject", subject)) if value is not None}
         query = {"tenant_id": self._tenant, **asked}
         with translated():
@@ -91,11 +91,11 @@ class MongoAuditLog:
 
 
 def fresh_key() -> str:
-    """Return the key of an audit row whose write nothing repeats: the consumer's row says whether it was done."""
+    """Return a unique audit key, for writes that the consumer document already makes idempotent."""
     return str(ObjectId())
 
 
-def write_audit(  # noqa: PLR0913 - the fields of a row
+def write_audit(  # noqa: PLR0913 - one argument per stored field
     transaction: Transaction,
     tenant_id: str,
     *,
@@ -107,22 +107,22 @@ def write_audit(  # noqa: PLR0913 - the fields of a row
     why: str = "",
     detail: Mapping[str, str | int],
 ) -> bool:
-    """Write one row in a transaction; False where one is there under its key, and the transaction is undone."""
+    """Insert an audit record. Return False if its key exists, which aborts the transaction."""
     row = audit_document(tenant_id, key=key, code=code, subject=subject, at=at, by=by, why=why, detail=detail)
     return write_audits(transaction, [row])
 
 
 def write_audits(transaction: Transaction, rows: Sequence[dict[str, Any]]) -> bool:
-    """Write rows in a transaction at once; False where one is there under its key, and the transaction is undone."""
+    """Insert audit records in one command. Return False if a key exists, which aborts the transaction."""
     refused = insert_all(transaction.database[AUDIT], rows, session_of(transaction))
     for rejection in refused:
         if rejection.code != DUPLICATE_KEY:
             subject = rows[rejection.index]["subject"]
-            raise InvalidInputError(f"the audit row of {subject} cannot be stored: {rejection.reason}")
+            raise InvalidInputError(f"the audit record of {subject} cannot be stored: {rejection.reason}")
     return not refused
 
 
-def audit_document(  # noqa: PLR0913 - the fields of a row
+def audit_document(  # noqa: PLR0913 - one argument per stored field
     tenant_id: str,
     *,
     key: str,
@@ -133,7 +133,7 @@ def audit_document(  # noqa: PLR0913 - the fields of a row
     why: str,
     detail: Mapping[str, str | int],
 ) -> dict[str, Any]:
-    """Return the stored form of a row."""
+    """Build the document for an audit record."""
     return {
         "_id": join_key(tenant_id, key),
         "tenant_id": tenant_id,
@@ -147,7 +147,7 @@ def audit_document(  # noqa: PLR0913 - the fields of a row
 
 
 def audited(transaction: Transaction, tenant_id: str, keys: Sequence[str]) -> frozenset[str]:
-    """Return those of these keys under which a row stands."""
+    """Return the keys that already have an audit record."""
     query = {"_id": {"$in": [join_key(tenant_id, key) for key in keys]}}
     with translated():
         found = transaction.database[AUDIT].find(query, {"_id": 1}, session=session_of(transaction))

@@ -1,4 +1,4 @@
-"""The boards of one tenant on boards."""
+"""A tenant's boards, stored in the boards collection."""
 
 from __future__ import annotations
 
@@ -58,11 +58,11 @@ class MongoBoards:
         return _board(found)
 
     def put(self, board: Board, transaction: Transaction) -> Board:
-        """See the port; the first version is an insert, every later one an update of the version that was read."""
+        """See the port. Inserts the first version; later writes require the version that was read."""
         require_own(self._tenant, board.tenant_id, "a board")
         stored = replace(board, version=board.version + 1)
         if not self._write(board, _document(stored), session_of(transaction)):
-            raise ContentionError(f"board {board.board_id} was written meanwhile")
+            raise ContentionError(f"board {board.board_id} was modified concurrently")
         return stored
 
     def all(self) -> Sequence[Board]:
@@ -71,7 +71,7 @@ class MongoBoards:
             return [_board(found) for found in self._boards.find({"tenant_id": self._tenant}).sort("board_id", 1)]
 
     def bindings(self, board_ids: Iterable[str]) -> Mapping[str, Binding | str]:
-        """See the port; nothing but the bindings is read, undecoded, so that no other board is stopped by one."""
+        """See the port. Bindings are decoded one at a time, so a malformed one does not affect other boards."""
         keys = {self._key(board_id): board_id for board_id in board_ids}
         query = {"_id": {"$in": list(keys)}, "binding": {"$ne": None}}
         with translated():

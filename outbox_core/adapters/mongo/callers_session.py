@@ -1,4 +1,4 @@
-"""A session that a caller brings: whether an event may be appended in its transaction."""
+"""Checks that an event can safely be appended in the transaction of a caller's session."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 
 _MAJORITY = "write_concern=WriteConcern('majority')"
 _DEFAULT_KEPT = timedelta(minutes=1)
-"""How long the server's default write concern is taken for what it was; an operator may change it at any time."""
+"""How long the server's default write concern is cached. An operator can change it at any time."""
 
 
 class CallersSessions:
-    """Judges sessions; what it asks of the servers it remembers, per client and for all of them."""
+    """Validates callers' sessions and caches the server responses that this needs."""
 
     def __init__(self, database: Database[dict[str, Any]], clock: Clock) -> None:
         self._database = database
@@ -35,12 +35,12 @@ class CallersSessions:
         self._default: tuple[float, Mapping[str, Any]] | None = None
 
     def require_fit(self, session: object) -> ClientSession:
-        """Return the session; raise InvalidInputError, in one line, where an append in it could be lost or misplaced.
+        """Return the session, or raise InvalidInputError if an append in it could be lost or reach another cluster.
 
-        Nothing of the caller's transaction is touched. Raises TransientError where a server does not answer.
+        Does not affect the caller's transaction. Raises TransientError if a server does not respond.
         """
         if not isinstance(session, ClientSession):
-            raise InvalidInputError(f"session: takes a pymongo ClientSession, not a {type(session).__name__}")
+            raise InvalidInputError(f"session: expected a pymongo ClientSession, not a {type(session).__name__}")
         if not session.in_transaction:
             raise InvalidInputError(
                 "session: no transaction is open in it; append within session.start_transaction(), or without a session"
@@ -77,12 +77,12 @@ class CallersSessions:
                     "session: the server's default write concern cannot be read; start the transaction with "
                     f"{_MAJORITY} ({error})"
                 ) from error
-            # Where a set has arbiters it may have none, which is w:1.
+            # A replica set with arbiters may report no default, which means w:1.
             self._default = now, found.get("defaultWriteConcern") or {"w": 1}
         return self._default[1]
 
     def _require_same_servers(self, client: MongoClient[Any]) -> None:
-        """Numbers come by our own connection: in another replica set the event would stand under a foreign one."""
+        """Reject a client of another replica set: sequence numbers are allocated over the outbox's own connection."""
         if client is self._database.client or client in self._known:
             return
         with translated():
@@ -96,22 +96,22 @@ class CallersSessions:
 
 
 def transaction_options(session: ClientSession) -> TransactionOptions:
-    """Return the options with which a session's transaction was started, defaults of its client included.
+    """Return the options of the session's transaction, including client defaults.
 
-    The driver has no public way to ask: this is the one place that reaches into it.
+    PyMongo has no public API for this. This is the only function that reads its private attributes.
     """
     transaction = getattr(session, "_transaction", None)
     options = getattr(transaction, "opts", None)
     if not isinstance(options, TransactionOptions):
         raise ConfigurationError(
-            "session: this version of pymongo does not tell a transaction's write concern; append with "
+            "session: this version of pymongo does not expose a transaction's write concern; append with "
             "run_in_transaction instead"
         )
     return options
 
 
 def _members(client: MongoClient[Any]) -> tuple[str, frozenset[str]]:
-    """Return the set's name and its members as its own configuration names them; a router tells neither."""
+    """Return the replica set's configured name and members. A mongos reports neither."""
     hello = client.admin.command("hello")
     return str(hello.get("setName", "")), frozenset(hello.get("hosts", ()))
 

@@ -1,4 +1,4 @@
-"""The cards of one tenant on board_cards."""
+"""A tenant's cards, stored in board_cards."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class CardDocument(StoredDocument):
     version: Whole = 0
 
     def to_domain(self) -> Card:
-        """Return the domain's form."""
+        """Convert to the domain object."""
         changes = tuple(LabelChange(**entry.model_dump()) for entry in self.label_changes)
         return Card(**{**self.model_dump(), "labels": tuple(self.labels), "label_changes": changes})
 
@@ -91,7 +91,7 @@ class MongoCards:
             return {keys[card["_id"]]: card["deleted_at"] for card in found.batch_size(len(keys) + 1)}
 
     def live(self, *, after: str = "", limit: int = 1_000) -> Sequence[Card]:
-        """See the port; served by the index `live`, which holds nothing that is deleted."""
+        """See the port. Uses the `live` index, which excludes deleted cards."""
         query = {"tenant_id": self._tenant, "card_id": {"$gt": after}, "deleted_at": None}
         with translated():
             found = self._cards.find(query, hint="live").sort("card_id", 1).limit(limit).batch_size(limit)
@@ -133,9 +133,9 @@ class MongoCards:
             return [_card(document) for document in found]
 
     def put(self, card: Card, transaction: Transaction) -> Card:
-        """See the port; the first version is an insert, every later one an update of the version that was read.
+        """See the port. Inserts the first version; later writes require the version that was read.
 
-        A field that this version does not know survives (O08).
+        Unknown fields are preserved (O08).
         """
         require_own(self._tenant, card.tenant_id, "a card")
         stored = replace(card, version=card.version + 1)
@@ -145,7 +145,7 @@ class MongoCards:
         except UnstorableRowError as error:
             raise InvalidInputError(f"card {card.card_id} cannot be stored: {error}") from error
         if not landed:
-            raise ContentionError(f"card {card.card_id} was written meanwhile")
+            raise ContentionError(f"card {card.card_id} was modified concurrently")
         return stored
 
     def _write(self, card: Card, document: dict[str, Any], session: ClientSession | None) -> bool:

@@ -1,4 +1,4 @@
-"""The connection: every option that correctness hangs on is explicit here."""
+"""The MongoDB connection. Every option that correctness depends on is set explicitly."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ DURABLE = WriteConcern(w="majority", j=True)
 CODEC = CodecOptions[dict[str, Any]](
     document_class=dict, tz_aware=True, tzinfo=UTC, datetime_conversion=DatetimeConversion.DATETIME_AUTO
 )
-"""Dates outside Python's years come as plain milliseconds, so that one such document does not stop its batch."""
+"""Decodes dates outside Python's range as milliseconds, so that one such document does not fail its batch."""
 
 TOLERANT = CODEC.with_options(unicode_decode_error_handler="replace")
-"""For reads that span tenants: bytes that are no text, in a document of one, must not end them for all."""
+"""For cross-tenant reads: invalid UTF-8 in one tenant's document must not fail the read for all tenants."""
 
 
 def connect(url: str, db_name: str, limits: Limits) -> Database[dict[str, Any]]:
-    """Return the database handle; nothing is sent yet.
+    """Return the database handle without sending a command.
 
-    Every operation, its retries by the driver included, ends within OP_TIMEOUT, and the server is told to stop
-    before that. Writes are journaled on a majority, reads are of what a majority holds, and both go to the primary,
-    whatever the URL says. Raises ConfigurationError for a URL that is none.
+    Every operation, including driver retries, ends within OP_TIMEOUT; the server's time limit is shorter. Regardless of
+    the URL, writes are journaled on a majority, reads use the majority read concern, and both go to the primary. Raises
+    ConfigurationError for an invalid URL.
     """
     timeout_ms = int(limits.op_timeout.total_seconds() * 1000)
     try:
@@ -55,7 +55,7 @@ def connect(url: str, db_name: str, limits: Limits) -> Database[dict[str, Any]]:
                 maxPoolSize=20,
                 uuidRepresentation="standard",
             )
-    except (ValueError, OSError, ConfigurationError) as error:  # A port or an option that is none; a file of TLS.
+    except (ValueError, OSError, ConfigurationError) as error:  # An invalid port, option or TLS file.
         raise ConfigurationError(f"OUTBOX_MONGO_URL: {' '.join(str(error).split())}") from None
     _warn_if_ignored(client.get_default_database(db_name).name, db_name)
     return database_of(client, db_name)
@@ -73,14 +73,14 @@ def _warn_if_ignored(in_url: str, used: str) -> None:
 
 
 def database_of(client: MongoClient[Any], db_name: str) -> Database[dict[str, Any]]:
-    """Return the database by a client that may be a caller's own, whatever that one's options say."""
+    """Return the database with the outbox's options, overriding those of the client, which may be a caller's."""
     return client.get_database(
         db_name, codec_options=CODEC, read_concern=MAJORITY, write_concern=DURABLE, read_preference=Primary()
     )
 
 
 def _require_known_options(url: str) -> None:
-    """Raise what the driver would only warn of: an option that it does not know, or a value, does nothing."""
+    """Reject unknown URL options and invalid values, which the driver would ignore with a warning."""
     query = url.partition("://")[2].partition("?")[2]
     for option in filter(None, query.split("&")):
         try:
@@ -88,4 +88,6 @@ def _require_known_options(url: str) -> None:
                 split_options(option, validate=True, warn=False)
         except ConfigurationError:
             name = option.partition("=")[0][:40]
-            raise ConfigurationError(f"{name!r} is no option that the driver takes so") from None
+            raise ConfigurationError(
+                f"option {name!r} is unknown or has an invalid value; correct or remove it"
+            ) from None

@@ -1,4 +1,4 @@
-"""Pages of dead letters in the order of when they were parked, whichever collection they stand in."""
+"""Pagination and counts of dead letters in either collection, ordered by the time they were dead-lettered."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 STRETCH = 50_000
 _FIRST_LOOK = 10
-"""Among how many for each one that a page shows it looks at first, then among twice as many, up to STRETCH."""
+"""Size of the first scan, as a multiple of the page size. Each further scan doubles it, up to STRETCH."""
 
 _SCOPE = frozenset({"tenant_id", "state"})
 INDEX = "dead"
-"""Both collections call theirs so; what a query asks for beside the time is answered by its keys."""
+"""The index name in both collections. Its keys cover all filters."""
 
 
 def dead_page(
@@ -35,9 +35,10 @@ def dead_page(
     after: Place | None,
     limit: int,
 ) -> list[dict[str, Any]]:
-    """Return up to `limit` documents from above a place, by `time` and key: one command, or two within a moment.
+    """Return up to `limit` documents after a pagination cursor, ordered by `time` and key.
 
-    Where few are asked for among many, one command or two for each STRETCH of them.
+    Takes one command, or two when continuing within a timestamp. A selective filter takes that many per STRETCH
+    documents scanned.
     """
 
     def read(times: dict[str, Any], most: int) -> list[RawBSONDocument]:
@@ -49,7 +50,7 @@ def dead_page(
     if after is not None and not asked.covers(after.parked_at) and after.parked_at >= (asked.since or FIRST_DATE):
         return []
     if after is not None and after.parked_at >= times["$gte"]:
-        # By expression: a plain comparison would leave out keys of another type than the last one's.
+        # A plain comparison would skip keys whose BSON type differs from that of the last key.
         found = read({time: after.parked_at, "$expr": {"$gt": ["$_id", {"$literal": after.key}]}}, limit)
         times = {"$gt": after.parked_at, **{bound: at for bound, at in times.items() if bound != "$gte"}}
     looked_at = stretches(collection, query, time, times, first=_FIRST_LOOK * limit)
@@ -68,9 +69,9 @@ def stretches(
     *,
     first: int | None = None,
 ) -> Iterator[dict[str, Any]]:
-    """Yield a range of times in pieces of STRETCH letters each, whatever else is asked of them; or so many at `first`.
+    """Split a time range into ranges of STRETCH dead letters (initially `first`), ignoring other filters.
 
-    A command that looked through a million at once would end at its time-out, and so would its repeat.
+    A single command over a million documents would time out on every attempt.
     """
     size = STRETCH if first is None else min(first, STRETCH)
     scope = {name: query[name] for name in _SCOPE}
@@ -90,7 +91,7 @@ def stretches(
 def dead_groups(
     collection: Collection[dict[str, Any]], query: dict[str, Any], time: str, asked: DeadFilter, group: dict[str, Any]
 ) -> Iterator[tuple[dict[str, Any], int]]:
-    """Yield groups of documents and how many each has, counted by index keys; one group may come more than once."""
+    """Yield groups and their sizes, counted from index keys. A group may be yielded more than once."""
     for stretch in stretches(collection, query, time, window(asked)):
         pipeline: list[dict[str, Any]] = [
             {"$match": {**query, time: stretch}},
@@ -102,12 +103,12 @@ def dead_groups(
 
 
 def group_of(kind: LetterKind, said: dict[str, Any]) -> LetterGroup:
-    """Return the group that keys are of; what is no text in them, as in a damaged document, is empty."""
+    """Return the group for these index keys. Values that are not strings become empty strings."""
     name, error_class = (value if isinstance(value := said.get(key), str) else "" for key in ("name", "error_class"))
     return LetterGroup(kind=kind, name=name, error_class=error_class)
 
 
 def window(asked: DeadFilter) -> dict[str, Any]:
-    """Return the range of times of a filter; every date that can be told where it names none."""
+    """Return the filter's time range, which defaults to all representable dates."""
     first = {"$gte": asked.since or FIRST_DATE}
     return {**first, **({"$lte": LAST_DATE} if asked.until is None else {"$lt": asked.until})}

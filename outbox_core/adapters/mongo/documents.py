@@ -1,4 +1,4 @@
-"""Stored documents: how they are read one by one, so that a broken one never stops its neighbours."""
+"""Shared document models and decoding. Documents are decoded individually, so a malformed one affects no others."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def _none_is_missing(value: Any) -> Any:  # noqa: ANN401 - any stored value
 
 
 Text = Annotated[str, BeforeValidator(_none_is_missing)]
-"""A text whose absence an older or a newer version may have stored as null."""
+"""A string that other versions may store as null when it is absent."""
 
 
 def _whole_is_integer(value: Any) -> Any:  # noqa: ANN401 - any stored value
@@ -40,17 +40,17 @@ def _whole_is_integer(value: Any) -> Any:  # noqa: ANN401 - any stored value
 
 
 Whole = Annotated[int, BeforeValidator(_whole_is_integer)]
-"""A counter: an older shell, and many a tool, stores each number that a person types as a double."""
+"""An integer that may be stored as a double, as older shells and many tools do."""
 
 
 class StoredDocument(BaseModel):
-    """A document as this version reads it: unknown fields are ignored, missing ones have their default (O08)."""
+    """Base model for stored documents. Unknown fields are ignored and missing fields use defaults (O08)."""
 
     model_config = ConfigDict(extra="ignore", frozen=True, strict=True, populate_by_name=True)
 
 
 class StoredSnapshot(StoredDocument):
-    """`snapshot` of an event or a row."""
+    """`snapshot` of an event or an effect."""
 
     state: Text = ""
     from_state: Text = ""
@@ -61,7 +61,7 @@ class StoredSnapshot(StoredDocument):
 
 
 class StoredAttributes(StoredDocument):
-    """What rules match, in an event and in a row."""
+    """The attributes that subscriptions match, stored on events and effects."""
 
     source: str
     type: str
@@ -72,7 +72,7 @@ class StoredAttributes(StoredDocument):
     run_id: Text = ""
 
     def to_domain(self) -> Attributes:
-        """Return the domain's form."""
+        """Convert to the domain object."""
         seen = self.snapshot
         return Attributes(
             source=self.source,
@@ -93,12 +93,12 @@ class StoredAttributes(StoredDocument):
 
 
 def raw(collection: Collection[dict[str, Any]]) -> Collection[RawBSONDocument]:
-    """Return the collection so that its documents arrive undecoded."""
+    """Return a view of the collection that yields raw BSON."""
     return collection.with_options(codec_options=_RAW)
 
 
 def decode(document: RawBSONDocument) -> dict[str, Any]:
-    """Decode one document; raise ValueError where it cannot be."""
+    """Decode a document. Raises ValueError if it is malformed."""
     try:
         decoded = bson.decode(document.raw, CODEC)
     except (BSONError, UnicodeDecodeError, OverflowError) as error:
@@ -108,7 +108,7 @@ def decode(document: RawBSONDocument) -> dict[str, Any]:
 
 
 def _without_references(value: Any) -> Any:  # noqa: ANN401 - any decoded value
-    """Return what was stored: an object with the keys $ref and $id is JSON here, which the driver takes for a link."""
+    """Restore the plain objects with $ref and $id keys that the driver decoded as DBRefs."""
     match value:
         case DBRef():
             return _without_references(dict(value.as_doc()))
@@ -121,7 +121,7 @@ def _without_references(value: Any) -> Any:  # noqa: ANN401 - any decoded value
 
 
 def decode_leniently(document: RawBSONDocument) -> dict[str, Any]:
-    """Decode what can be of a document that `decode` refused, to learn its ids; {} where nothing can."""
+    """Decode as much of a malformed document as possible to recover its ids. Return {} on failure."""
     try:
         return bson.decode(document.raw, _LENIENT)
     except (BSONError, UnicodeDecodeError, OverflowError):
@@ -129,7 +129,7 @@ def decode_leniently(document: RawBSONDocument) -> dict[str, Any]:
 
 
 def readable(document: RawBSONDocument) -> dict[str, Any]:
-    """Return a document as it is stored; one that `decode` refuses with what cannot be read of its texts replaced."""
+    """Decode a document, replacing invalid UTF-8 if necessary."""
     try:
         return decode(document)
     except ValueError:
@@ -139,7 +139,7 @@ def readable(document: RawBSONDocument) -> dict[str, Any]:
 
 
 def why_invalid(error: ValueError) -> str:
-    """Return one line on why a document is not of its form."""
+    """Summarize a validation error in one line."""
     if isinstance(error, ValidationError):
         first = error.errors(include_url=False, include_input=False)[0]
         place = ".".join(str(part) for part in first["loc"])
@@ -148,6 +148,6 @@ def why_invalid(error: ValueError) -> str:
 
 
 def document_id(document: Mapping[str, Any]) -> str:
-    """Return a stored id as text."""
+    """Return the document's `_id` as a string."""
     identity = document.get("_id")
     return identity if isinstance(identity, str) else repr(identity)

@@ -1,4 +1,4 @@
-"""A tenant's cursor on trigger_cursors, and its journal on drain_journal."""
+"""A tenant's drain cursor (trigger_cursors) and journal (drain_journal)."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class StoredMark(StoredDocument):
 
 
 class CursorDocument(StoredDocument):
-    """A tenant's row in trigger_cursors, read together with the server's time."""
+    """A document in trigger_cursors, with the server time of the read."""
 
     seq: Whole = 0
     rev: Whole = 0
@@ -79,7 +79,7 @@ class EntryDocument(StoredDocument):
     drained_at: datetime | None = None
 
     def to_domain(self) -> JournalEntry:
-        """Return the entry."""
+        """Convert to the domain object."""
         skips = tuple((skip.seq, skip.reason) for skip in self.skips)
         fields = {name: getattr(self, name) for name in ("entry_id", "follows", "first_seq", "last_seq", "rows")}
         return JournalEntry(
@@ -109,22 +109,22 @@ class MongoDrainProgress:
 
     def enter(self, token: str | None, hold: timedelta) -> tuple[Cursor, str] | None:
         """See the port."""
-        fresh = self._entropy.token()
-        wanted: dict[str, Any] = {"_id": self._tenant}
+        new_token = self._entropy.token()
+        selector: dict[str, Any] = {"_id": self._tenant}
         if token is None:
-            update = taking(self._tenant, Lane.DRAIN, fresh, hold, self._limits)
+            update = taking(self._tenant, Lane.DRAIN, new_token, hold, self._limits)
         else:
-            wanted[f"{Lane.DRAIN.value}.token"] = token
-            update = replacement(Lane.DRAIN, token, fresh, hold, self._limits)
+            selector[f"{Lane.DRAIN.value}.token"] = token
+            update = replacement(Lane.DRAIN, token, new_token, hold, self._limits)
         with translated():
             found = self._slots.find_one_and_update(
-                wanted,
+                selector,
                 update,
                 projection={**_FIELDS, Lane.DRAIN.value: 1},
                 upsert=token is None,
                 return_document=ReturnDocument.AFTER,
             )
-        return (self._cursor(found), fresh) if holds(found, Lane.DRAIN, fresh) else None
+        return (self._cursor(found), new_token) if holds(found, Lane.DRAIN, new_token) else None
 
     def _cursor(self, found: Mapping[str, Any] | None) -> Cursor:
         try:
@@ -170,52 +170,52 @@ class MongoDrainProgress:
                 if not self._move_to_journal(read):
                     return False
                 values |= {"journal": [document], "journal_items": items}
-        held: list[dict[str, Any]] = []
+        array_filters: list[dict[str, Any]] = []
         if slot is not None and slot.hold:
             values[f"{Lane.DRAIN.value}.$[held].until"] = read.now + slot.hold
-            held = [{"held.token": slot.token}]
+            array_filters = [{"held.token": slot.token}]
         elif slot is not None:
             update["$pull"] = {Lane.DRAIN.value: {"token": slot.token}}
         with translated():
             moved = self._cursors.update_one(
                 {"_id": self._tenant, "seq": _as_read(read.seq), "rev": _as_read(read.rev)},
                 {"$set": values, **update},
-                array_filters=held or None,
+                array_filters=array_filters or None,
             )
         return moved.modified_count == 1
 
     def journal(self, after: int, upto: int, limit: int) -> Sequence[JournalEntry]:
         """See the port; the cursor is read first, since entries move from there to the journal."""
-        touching = {"last_seq": {"$gt": after, "$lt": upto + MAX_EVENT_BATCH}, "first_seq": {"$lte": upto}}
+        overlap = {"last_seq": {"$gt": after, "$lt": upto + MAX_EVENT_BATCH}, "first_seq": {"$lte": upto}}
         with translated():
-            standing = self._standing()
-            moved = self._journal.find({"tenant_id": self._tenant, **touching}).sort("last_seq", 1).limit(limit)
+            embedded = self._embedded_entries()
+            moved = self._journal.find({"tenant_id": self._tenant, **overlap}).sort("last_seq", 1).limit(limit)
             documents = list(moved.hint("range").batch_size(limit + 1))
-        decoded = _entries([*documents, *standing]).values()
-        ahead = upto + MAX_EVENT_BATCH
-        touch = [entry for entry in decoded if after < entry.last_seq < ahead and entry.first_seq <= upto]
-        return sorted(touch, key=lambda entry: (entry.last_seq, entry.first_seq))[:limit]
+        decoded = _entries([*documents, *embedded]).values()
+        upper_bound = upto + MAX_EVENT_BATCH
+        overlapping = [entry for entry in decoded if after < entry.last_seq < upper_bound and entry.first_seq <= upto]
+        return sorted(overlapping, key=lambda entry: (entry.last_seq, entry.first_seq))[:limit]
 
     def entries(self, entry_ids: Iterable[str]) -> Mapping[str, JournalEntry]:
-        """See the port; the cursor is read first, as above."""
-        wanted = set(entry_ids)
-        keys = [join_key(self._tenant, entry_id) for entry_id in wanted]
+        """See the port. Reads the cursor first, like `journal`."""
+        selector = set(entry_ids)
+        keys = [join_key(self._tenant, entry_id) for entry_id in selector]
         with translated():
-            standing = self._standing()
+            embedded = self._embedded_entries()
             moved = self._journal.find({"_id": {"$in": keys}, "tenant_id": self._tenant})
             documents = list(moved.batch_size(len(keys) + 1))
-        return {name: entry for name, entry in _entries([*documents, *standing]).items() if name in wanted}
+        return {name: entry for name, entry in _entries([*documents, *embedded]).items() if name in selector}
 
-    def _standing(self) -> Sequence[Any]:
-        """Return the entries that stand on the cursor still."""
+    def _embedded_entries(self) -> Sequence[Any]:
+        """Return the journal entries still embedded in the cursor document."""
         found = self._cursors.find_one({"_id": self._tenant}, {"journal": 1})
-        standing = (found or {}).get("journal")
-        return standing if isinstance(standing, list) else ()
+        embedded = (found or {}).get("journal")
+        return embedded if isinstance(embedded, list) else ()
 
     def _move_to_journal(self, read: Cursor) -> bool:
-        """Copy the entries that stand on the cursor to the journal; the move of the cursor then leaves them out.
+        """Copy the cursor's embedded entries to drain_journal, before the cursor update removes them.
 
-        False where a majority does not hold the cursor as it was read: it has moved on, or has yet to be replicated.
+        Return False if the majority-committed cursor differs from `read`: it has advanced or is not replicated yet.
         """
         as_read = {"_id": self._tenant, "seq": _as_read(read.seq), "rev": _as_read(read.rev)}
         with translated():
@@ -223,10 +223,14 @@ class MongoDrainProgress:
         if found is None:
             return False
         entries = [entry for entry in found.get("journal", ()) if isinstance(entry, dict)]
-        # A copy that is there already is that of a move that was cut short.
-        refused = [one for one in insert_all(self._journal, entries) if one.code != DUPLICATE_KEY] if entries else []
-        if refused:
-            raise TransientError(f"the journal of {self._tenant} does not take an entry: {refused[0].reason}")
+        # A duplicate was left by an interrupted earlier copy.
+        rejected = (
+            [rejection for rejection in insert_all(self._journal, entries) if rejection.code != DUPLICATE_KEY]
+            if entries
+            else []
+        )
+        if rejected:
+            raise TransientError(f"cannot store a journal entry for tenant {self._tenant}: {rejected[0].reason}")
         return True
 
     def _read(self) -> dict[str, Any] | None:
@@ -234,7 +238,7 @@ class MongoDrainProgress:
             return self._cursors.find_one({"_id": self._tenant}, _FIELDS)
 
     def _create(self) -> dict[str, Any] | None:
-        # A duplicate is another drain that created it between our look and our write.
+        # A duplicate key means that a concurrent drain created the cursor.
         with translated(), suppress(DuplicateKeyError):
             self._cursors.update_one(
                 {"_id": self._tenant},
@@ -260,7 +264,7 @@ class MongoDrainProgress:
 
 
 def _entries(documents: Iterable[Any]) -> dict[str, JournalEntry]:
-    """Return the entries by their ids; one that does not decode is left out."""
+    """Return the entries by id, skipping malformed ones."""
     entries: dict[str, JournalEntry] = {}
     for document in documents:
         with suppress(ValueError):
@@ -270,5 +274,5 @@ def _entries(documents: Iterable[Any]) -> dict[str, JournalEntry]:
 
 
 def _as_read(number: int) -> Any:  # noqa: ANN401 - a value, or a condition
-    """Return what finds a number that was read: a missing one is read as 0."""
+    """Return a filter value for a counter that was read. Zero also matches a missing field."""
     return number or {"$in": [0, None]}

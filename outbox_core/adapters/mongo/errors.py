@@ -1,6 +1,6 @@
-"""Transient or definitive: the only module that names the driver's exceptions.
+"""Translation of driver exceptions into transient and definitive outbox errors.
 
-An error is judged by its class, its labels and its code, never by its text. What is not known is transient.
+Errors are classified by class, label and code, never by message. Unknown errors are transient.
 """
 
 from __future__ import annotations
@@ -41,34 +41,34 @@ _REFUSED_FOR_GOOD = frozenset(
     {
         121,  # DocumentValidationFailure
         10334,  # BSONObjectTooLarge
-        17419,  # the document that an update would make is too large
+        17419,  # The updated document would be too large.
     }
 )
 _TRANSACTION_LABEL = "TransientTransactionError"
 
 DRIVER_ERRORS = (PyMongoError, BSONError, OverflowError)
-"""What a call of the driver may raise; OverflowError is an integer over 64 bits."""
+"""Exceptions that a driver call can raise. OverflowError means an integer over 64 bits."""
 
 
 class RunAgainError(ContentionError, PyMongoError):
-    """A ContentionError of a caller's own transaction, which the driver's `with_transaction` answers by another run."""
+    """A ContentionError in a caller's transaction. The driver's `with_transaction` retries it."""
 
     def __init__(self, text: str) -> None:
         PyMongoError.__init__(self, text, [_TRANSACTION_LABEL])
 
 
 def is_contention(error: BaseException) -> bool:
-    """Say whether a transaction was undone by another one, or by a passing fault: its body may run again."""
+    """Return whether a conflict or transient fault aborted the transaction, so that it can be retried."""
     return isinstance(error, PyMongoError) and error.has_error_label(_TRANSACTION_LABEL)
 
 
 def is_refused_for_good(code: int | None) -> bool:
-    """Say whether the store's answer to one document will be the same next time."""
+    """Return whether the error code is a permanent rejection of the document."""
     return code in _REFUSED_FOR_GOOD
 
 
 def as_outbox_error(error: BaseException) -> OutboxError:
-    """Return the error of this package that stands for one of the driver's."""
+    """Convert a driver exception to an outbox error."""
     text = f"{type(error).__name__}: {_brief(error)}"
     if is_contention(error):
         return ContentionError(text)
@@ -77,7 +77,7 @@ def as_outbox_error(error: BaseException) -> OutboxError:
     if isinstance(error, InvalidURI | DriverConfigurationError):
         return ConfigurationError(f"MongoDB: {_brief(error)}")
     if isinstance(error, ServerSelectionTimeoutError):
-        # The driver's text goes on with its time-outs and what it knows of each server.
+        # Drop the timeouts and topology description that the driver appends.
         said = _brief(error).split(" (configured timeouts", 1)[0].split(", Timeout:", 1)[0]
         return UnreachableError(f"MongoDB cannot be reached: {said}")
     if isinstance(error, OperationFailure):
@@ -110,7 +110,7 @@ def _brief(error: BaseException) -> str:
 
 @contextmanager
 def translated() -> Iterator[None]:
-    """Turn what the driver raises inside the block into this package's errors."""
+    """Convert driver exceptions raised in the block to outbox errors."""
     try:
         yield
     except DRIVER_ERRORS as error:

@@ -1,4 +1,4 @@
-"""The log of one tenant on event_sequences and board_events."""
+"""A tenant's event log, stored in event_sequences and board_events."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ if TYPE_CHECKING:
     from outbox_core.ports.transactions import Transaction
 
 _BY_SEQ = ("tenant_id", "seq")
-_FEW = 100
-"""More ids than a trial of plans asks for results: it may then prefer to read the whole log to looking for each."""
+_MAX_UNHINTED_IDS = 100
+"""Lookups of more ids need a hint: they exceed the planner's trial size, so it may choose to scan the whole log."""
 
 
 class EventDocument(StoredAttributes):
@@ -97,20 +97,20 @@ class MongoEventLog:
     def insert(self, events: Sequence[Event], transaction: Transaction | None = None) -> None:
         """See the port."""
         documents = [self._to_document(event) for event in events]
-        # A duplicate costs six inserts and a part of the answer: in one command many could never be told apart in time.
-        at_once = MAX_COMMAND_ROWS if transaction is None else max(1, len(documents))
-        refused: list[tuple[Event, Rejection]] = []
+        # A duplicate costs as much as six inserts and enlarges the response. Too many in one command would time out.
+        chunk_size = MAX_COMMAND_ROWS if transaction is None else max(1, len(documents))
+        rejected: list[tuple[Event, Rejection]] = []
         try:
-            for start in range(0, len(documents), at_once):
-                chunk = documents[start : start + at_once]
+            for start in range(0, len(documents), chunk_size):
+                chunk = documents[start : start + chunk_size]
                 rejections = insert_all(self._events_in(transaction), chunk, session_of(transaction))
-                refused += [(events[start + rejection.index], rejection) for rejection in rejections]
+                rejected += [(events[start + rejection.index], rejection) for rejection in rejections]
         except UnstorableRowError as error:
             raise InvalidInputError(f"an event cannot be stored: {error}") from error
-        if not refused:
+        if not rejected:
             return
         duplicates, taken = [], []
-        for event, rejection in refused:
+        for event, rejection in rejected:
             if rejection.code != DUPLICATE_KEY:
                 raise InvalidInputError(f"event {event.event_id} cannot be stored: {rejection.reason}")
             if rejection.key == _BY_SEQ:
@@ -141,7 +141,7 @@ class MongoEventLog:
         events, session = self._events_in(transaction), session_of(transaction)
         with translated():
             found = events.find(query, {"event_id": 1, "seq": 1}, session=session).batch_size(len(ids) + 1)
-            found = found if len(ids) <= _FEW else found.hint("by_event_id")
+            found = found if len(ids) <= _MAX_UNHINTED_IDS else found.hint("by_event_id")
             return {event["event_id"]: event["seq"] for event in found}
 
     def get(self, event_ids: Iterable[str]) -> Mapping[str, Event | Undecodable]:
@@ -150,7 +150,7 @@ class MongoEventLog:
         query = {"tenant_id": self._tenant, "event_id": {"$in": ids}}
         with translated():
             found = raw(self._events).find(query).batch_size(len(ids) + 1)
-            documents = list(found if len(ids) <= _FEW else found.hint("by_event_id"))
+            documents = list(found if len(ids) <= _MAX_UNHINTED_IDS else found.hint("by_event_id"))
         entries = [(str(decode_leniently(document).get("event_id")), _to_entry(document)) for document in documents]
         return {event_id: entry for event_id, entry in entries if isinstance(entry, Event | Undecodable)}
 
@@ -216,7 +216,7 @@ class MongoEventLog:
         return flagged.modified_count == 1
 
     def _events_in(self, transaction: Transaction | None) -> Collection[dict[str, Any]]:
-        """Return the collection by the connection of the transaction's session: a caller's own is another client's."""
+        """Return the events collection on the transaction's client, which may be the caller's."""
         if transaction is None:
             return self._events
         events: Collection[dict[str, Any]] = transaction.database["board_events"]
@@ -238,7 +238,7 @@ class MongoEventLog:
 
 
 def _to_entry(document: RawBSONDocument) -> LogEntry | None:
-    """Read one stored document; None where it stands under no whole number."""
+    """Decode a log entry. Return None if its sequence number is not an integer."""
     try:
         fields, error = decode(document), None
     except ValueError as not_decoded:
@@ -267,16 +267,16 @@ def _to_entry(document: RawBSONDocument) -> LogEntry | None:
 
 
 def whole_number(number: object) -> int | None:
-    """Return a stored number as a whole one, None where it is none.
+    """Convert a stored number to int. Return None if it is not a whole number.
 
-    The unique index takes 2, 2.0 and a decimal 2 for one number, so whichever of them stands there is no hole.
+    The unique index treats 2, 2.0 and decimal 2 as equal, so any of them occupies the sequence number.
     """
     exact = number.to_decimal() if isinstance(number, Decimal128) else number
     if not isinstance(exact, int | float | Decimal):
         return None
     try:
         whole = int(exact)
-    except (ValueError, OverflowError):  # What is not a number, and what is infinite.
+    except (ValueError, OverflowError):  # NaN or infinity.
         return None
     return whole if whole == exact else None
 

@@ -1,4 +1,4 @@
-"""Inserting documents so that success means durable, and a duplicate is told from a failure."""
+"""Durable bulk inserts that distinguish duplicates from failures."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """One document that was not inserted: its place in the input, the server's code and the index it met."""
+    """A rejected document: its input position, the server's error code and the violated index."""
 
     index: int
     code: int
@@ -39,11 +39,11 @@ def insert_all(
     documents: Sequence[dict[str, Any]],
     session: ClientSession | None = None,
 ) -> list[Rejection]:
-    """Insert documents, unordered; return those that the server rejected one by one.
+    """Insert documents unordered and return the per-document rejections.
 
-    Returns only where every other document is durable: a write-concern error, an answer that does not add up, or any
-    error but the per-document ones raises TransientError. insert_one is never used: it drops the write-concern
-    error that stands beside a duplicate.
+    On return, all other documents are durable. A write concern error, an inconsistent response or a command-level
+    failure raises TransientError. insert_one is avoided because it drops a write concern error that accompanies a
+    duplicate key error.
     """
     with translated():
         try:
@@ -59,7 +59,7 @@ def _rejections(error: BulkWriteError, sent: int, *, in_transaction: bool) -> li
     details = error.details
     errors = details.get("writeErrors", [])
     if details.get("writeConcernErrors"):
-        raise TransientError("the rows were written, but not to a majority") from error
+        raise TransientError("the documents were written, but not to a majority") from error
     if not errors or (not in_transaction and details.get("nInserted", 0) + len(errors) != sent):
         raise as_outbox_error(error) from error
     rejections = [

@@ -1,4 +1,4 @@
-"""Where the driver may be interrupted by an exception out of nowhere, and where that would hurt."""
+"""Decides when an asynchronous exception can safely interrupt the driver."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ if TYPE_CHECKING:
 
 _DRIVER = frozenset({"pymongo", "bson", "gridfs"})
 _WAITING = "pymongo.network_layer"
-"""While it speaks to a server the driver expects anything: whatever is raised closes the connection."""
+"""Safe to interrupt: any exception during network I/O makes the driver close the connection."""
 
 
 def may_interrupt(frame: FrameType | None) -> bool:
-    """Say whether an exception may be raised in this frame.
+    """Return whether an asynchronous exception may be raised in this frame.
 
-    Between a question and its answer the driver would give the connection back to its pool with the answer unread: the
-    next caller fails, and the abort of a transaction that must be undone is such a caller. In the log's own code it
-    could leave a lock taken. Both are left again within moments.
+    Between a request and its response, the driver would return the connection to the pool with the response unread. The
+    next command on it, possibly a transaction abort, would fail. In logging code, a lock could stay held. Both windows
+    are brief.
     """
     while frame is not None:
         module = str(frame.f_globals.get("__name__", ""))
@@ -28,7 +28,7 @@ def may_interrupt(frame: FrameType | None) -> bool:
         if root in _DRIVER or root == "logging":
             return False
         if root not in sys.stdlib_module_names:
-            # Foreign code, also where the driver called it.
+            # User code, even if called by the driver.
             return True
         frame = frame.f_back
     return True

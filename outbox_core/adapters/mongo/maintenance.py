@@ -1,4 +1,4 @@
-"""The named calls that span tenants."""
+"""Cross-tenant maintenance operations."""
 
 from __future__ import annotations
 
@@ -50,17 +50,17 @@ class MongoMaintenance:
     def tick_due(self, name: str, interval: timedelta) -> bool:
         """See the port."""
         ticks, ahead = self._tolerant("ticks"), int(interval.total_seconds() * 1000)
-        # A read's time is that of its beginning: another beat's tick may have come, and been set, after that.
+        # $$NOW is the start time of the read. Another beat process may have recorded a tick since then.
         reach = ahead + int(self._limits.op_timeout.total_seconds() * 1000)
         with translated():
             found = ticks.find_one({"_id": name}, {"next_at": 1, "now": NOW, "latest": {"$add": [NOW, reach]}})
             next_at = None if found is None else found.get("next_at")
-            # One that is no time counts as over: all tenants wait for this tick.
+            # An invalid time counts as elapsed, because all tenants depend on this tick.
             if found is not None and isinstance(next_at, datetime) and found["now"] < next_at <= found["latest"]:
                 return False
             update = [{"$set": {"next_at": {"$add": [NOW, ahead]}}}]
             if found is not None:
-                # What is no date may come otherwise than it is stored, and is looked for by that alone.
+                # A non-date value may not round-trip exactly, so match it by type.
                 read = next_at if isinstance(next_at, datetime | DatetimeMS) else {"$not": {"$type": "date"}}
                 return ticks.update_one({"_id": name, "next_at": read}, update).modified_count == 1
             try:
@@ -80,8 +80,8 @@ class MongoMaintenance:
         """See the port."""
         due: dict[str, float] = {}
         for state, (order, asked) in product(LIVE, ((1, {"$lte": ["$due", NOW]}), (-1, {"$gt": ["$due", LAST_DATE]}))):
-            # One state at a time, with the tenant predicate: only so is this a walk over one key of each tenant, its
-            # first for what is due, its last for what no clock reaches.
+            # Query one state at a time, with the tenant predicate, so that the scan reads one key per tenant: the first
+            # for due effects, the last for out-of-range due times.
             pipeline: list[dict[str, Any]] = [
                 {"$match": {"tenant_id": {"$gt": ""}, "state": state.value}},
                 {"$sort": dict.fromkeys(("tenant_id", "state", "not_before"), order)},
@@ -170,10 +170,10 @@ class MongoMaintenance:
 
 
 def _number(field: str) -> dict[str, Any]:
-    """Read a counter, one that is missing or damaged as 0: it must not end the walk over all the others."""
+    """Read a counter, using 0 if it is missing or malformed so that the scan continues."""
     return {"$convert": {"input": f"${field}", "to": "long", "onError": 0, "onNull": 0}}
 
 
-def _due_order(due: Any) -> float:  # noqa: ANN401 - a stored value, a date if all is well
-    """Sort what is no date first: it is parked by the next claim."""
+def _due_order(due: Any) -> float:  # noqa: ANN401 - any stored value
+    """Sort invalid due times first, so that the next claim dead-letters those effects."""
     return due.timestamp() if hasattr(due, "timestamp") else float("-inf")

@@ -1,4 +1,4 @@
-"""The numbers of a whole deployment: counts that processes hand over, and a look at all tenants by index keys."""
+"""Deployment-wide metrics: counters reported by processes and index scans across tenants."""
 
 from __future__ import annotations
 
@@ -43,17 +43,17 @@ if TYPE_CHECKING:
 _K = TypeVar("_K")
 _READ_S = 60.0
 _MOST = 20_000
-"""How many tenants with undrained events, and how many consumers, one look reads."""
+"""Maximum number of undrained tenants, and of consumers, per read."""
 
 _PLACES = 1_000
-"""In how many logs one command looks for the first that comes after a place."""
+"""Maximum number of log positions looked up per command."""
 
 _INDEXES = ((State.PENDING, "live"), (State.CLAIMED, "live"), (State.PAUSED, "paused"), (State.FAILED, "dead"))
 _JOIN = "|"
 
 
 class MongoMetricsStore:
-    """Implements ports.metrics.Figures."""
+    """Implements ports.metrics.MetricsStore."""
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
@@ -73,9 +73,9 @@ class MongoMetricsStore:
         _write(self._of("alarms"), [_raising(one) for one in conditions])
 
     def read(self, top: int) -> Overview:
-        """See the port; what does not decode is left out, since one document must not blind whoever watches."""
+        """See the port. Malformed documents are skipped so that they cannot break monitoring."""
         with translated():
-            # Within the usual time: whoever watches is to see soon that the store is away.
+            # The first read uses the normal timeout, so that an outage is reported quickly.
             paused, paused_tenants, oldest_pause = self._paused()
         with translated(), pymongo.timeout(_READ_S):
             oldest_due, due_tenants = self._due(top, paused_tenants)
@@ -127,10 +127,10 @@ class MongoMetricsStore:
         return counted
 
     def _due(self, top: int, paused: Sequence[str]) -> tuple[dict[str, timedelta], int]:
-        """Return for how long the first few tenants' rows have been due, and how many have any: one key of each.
+        """Return the longest waits by tenant and the number of tenants with due effects. Reads one key per tenant.
 
-        A paused tenant's rows are due and nobody's fault. The tenants to leave out are named behind `$facet`: before it
-        they would become a predicate of the scan, which then reads every key.
+        Paused tenants are excluded after `$facet`. An earlier filter would become a scan predicate and force a read of
+        every key.
         """
         pending, claimed = ([*_first_due(state)] for state in LIVE)
         others = {"$match": {"_id": {"$nin": list(paused)}}}
@@ -169,9 +169,9 @@ class MongoMetricsStore:
         return kinds, classes
 
     def _undrained(self, top: int, paused: Sequence[str]) -> tuple[dict[str, int], dict[str, timedelta], int]:
-        """Return what no cursor has passed; the ages are those of every tenant's first event, of which few are kept.
+        """Return undrained event counts and, for the top tenants, the age of the first undrained event.
 
-        None is spared by when its cursor moved: that of a tenant that stands moves no less, with marks and counts.
+        The cursor's update time cannot rule out a tenant: a stalled drain still writes marks and failure counts.
         """
         sequences = self._of("event_sequences")
         query = {"undrained": True, "tenant_id": {"$gt": ""}}
@@ -187,7 +187,7 @@ class MongoMetricsStore:
     def _first_after(
         self, log: str, number: str, time: str, places: Mapping[_K, tuple[str, int]]
     ) -> dict[_K, timedelta]:
-        """Return the age of the first document after each place, a tenant and a number, in a log; one key of each."""
+        """Return the age of the first document after each (tenant, sequence number). Reads one key for each."""
         ages: dict[_K, timedelta] = {}
         keys = list(places)
         for some in (keys[at : at + _PLACES] for at in range(0, len(keys), _PLACES)):
@@ -232,7 +232,7 @@ class MongoMetricsStore:
         return counted, tenants, oldest
 
     def _consumers(self) -> dict[tuple[str, str], tuple[int, Mapping[str, Any]]]:
-        """Return each consumer that is not retired: how many events it has not acknowledged, and its row."""
+        """Return the lag and document of each consumer that is not retired."""
         names = ("tenant_id", "consumer_id", "last_acked_sequence", "paused_at", "stopped_for")
         fields = {**dict.fromkeys(names, 1), "now": NOW}
         query = {"tenant_id": {"$gt": ""}, "retired_at": None}
@@ -252,13 +252,13 @@ class MongoMetricsStore:
     def _waiting(
         self, consumers: Mapping[tuple[str, str], tuple[int, Mapping[str, Any]]]
     ) -> dict[tuple[str, str], timedelta]:
-        """Return the age of what each consumer stands before; a paused one waits for nothing."""
+        """Return the age of each unpaused consumer's next event."""
         behind = {key: one for key, (lag, one) in consumers.items() if lag and one.get("paused_at") is None}
         places = {key: (key[0], max(0, whole_of(one.get("last_acked_sequence")))) for key, one in behind.items()}
         return self._first_after(OUTBOX, "sequence", "occurred_at", places)
 
     def _standing(self, top: int) -> tuple[dict[str, int], Sequence[Standing]]:
-        """Return how many conditions of each alarm stand, and the first few of each."""
+        """Return the number of active conditions per alarm and the first `top` of each."""
         since = {"$subtract": [NOW, int(ALARM_STANDS.total_seconds() * 1_000)]}
         told = {"subject": "$subject", "text": "$text", "since": "$first_at"}
         first = {"$topN": {"n": top, "sortBy": {"first_at": 1, "_id": 1}, "output": told}}
@@ -284,7 +284,7 @@ class MongoMetricsStore:
 
 
 def _first_due(state: State) -> list[dict[str, Any]]:
-    """Return the stages that give each tenant's longest due row of a state: a distinct scan."""
+    """Return a distinct scan for each tenant's longest overdue effect in a state."""
     return [
         {"$match": {"tenant_id": {"$gt": ""}, "state": state.value}},
         {"$sort": {"tenant_id": 1, "state": 1, "not_before": 1}},
@@ -305,7 +305,7 @@ def _raising(condition: Raised) -> UpdateOne:
 
 
 def _write(collection: Collection[dict[str, Any]], writes: list[UpdateOne]) -> None:
-    """Write them all; one that met another process at a document's making is written again."""
+    """Apply the upserts, retrying those that lost a race to create a document."""
     if not writes:
         return
     with translated():
@@ -318,7 +318,7 @@ def _write(collection: Collection[dict[str, Any]], writes: list[UpdateOne]) -> N
             try:
                 collection.bulk_write([writes[one["index"]] for one in refused], ordered=False)
             except PyMongoError:
-                # Not the later one: it may say that nobody was reached, and some are written.
+                # Raise the first error. The second may imply that nothing was written.
                 raise error from None
 
 
@@ -333,7 +333,7 @@ def _count(kinds: dict[str, int], classes: dict[str, int], kind: LetterKind, err
 
 
 def _age(document: Mapping[str, Any] | None, field: str) -> timedelta | None:
-    """Return how long ago a stored time was, 0 where it lies ahead; None where there is none."""
+    """Return the age of a stored time: zero if it is in the future, None if it is missing."""
     since = None if document is None else document.get(field)
     if document is None or not isinstance(since, datetime):
         return None

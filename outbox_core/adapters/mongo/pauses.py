@@ -1,4 +1,4 @@
-"""What is paused: the documents of pauses, and the marks on cursors, slots and rules."""
+"""Pause documents and the pause markers on cursors, slots and subscriptions."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ _UNMARKED = dict.fromkeys(RULE_MARKS)
 
 
 class PauseDocument(StoredDocument):
-    """A pause; `lifted_at` is that of one whose rows may still come to wait."""
+    """A pause. A lifted one is kept with `lifted_at`, because in-flight effects may still be paused."""
 
     kind: Text
     tenant_id: Text = ""
@@ -77,11 +77,10 @@ class PauseDocument(StoredDocument):
 class MongoPauses:
     """Implements ports.pauses.Pauses.
 
-    A rule is stored together with the marks of the pauses that stand. One that is made while its bot's pause is written
-    is seen by neither transaction. So whoever makes one looks for pauses once more after it is stored, and a bot's
-    pause marks its rules once more after it stands: whichever of the two came second sees the other. Each such mark
-    touches the pause's document in its own transaction, so it meets a resumption that lifts the marks at the same time,
-    and one of them runs again.
+    A subscription is stored with the markers of its active pauses. If it is created while its bot is being paused,
+    neither transaction sees the other. Both therefore check again after committing, and the later one sets the marker.
+    That transaction also writes the pause document, so it conflicts with a concurrent resume and one of the two
+    retries.
     """
 
     def __init__(
@@ -132,7 +131,7 @@ class MongoPauses:
         return self._changed(write)
 
     def all(self) -> Sequence[Pause]:
-        """See the port; what does not decode is left out."""
+        """See the port. Malformed documents are skipped."""
         told = {
             (scope := stored.scope()).key: Pause(scope=scope, at=stored.at, by=stored.by, why=stored.why)
             for stored in self._read(_STANDS, "_id_")
@@ -141,7 +140,7 @@ class MongoPauses:
         return sorted([*others, *self._consumers(told)], key=lambda pause: pause.scope.key)
 
     def _consumers(self, told: Mapping[str, Pause]) -> Iterator[Pause]:
-        """Return the consumers whose rows say that they are paused, each with what is `told` of it."""
+        """Yield a pause for each consumer marked as paused, with the details from `told`."""
         query = {"paused_at": {"$type": "date"}, "retired_at": None}
         with translated():
             wanted = {"tenant_id": 1, "consumer_id": 1, "paused_at": 1}
@@ -156,7 +155,7 @@ class MongoPauses:
             yield Pause(scope=scope, at=row["paused_at"], by=by, why=why)
 
     def of_rules(self, tenant_id: str) -> frozenset[Scope]:
-        """Return the pauses that stand of one tenant's subscriptions and bots, those of bots for all among them."""
+        """Return the active pauses of a tenant's subscriptions and bots, including bots paused for all tenants."""
         return frozenset(scope for scope in self._standing_of_rules() if scope.tenant_id in {tenant_id, ""})
 
     def complete(self) -> int:
@@ -171,7 +170,7 @@ class MongoPauses:
         return completed
 
     def _standing_of_rules(self) -> list[Scope]:
-        """Return what is paused by the keys alone: a pause whose document is damaged holds its rules still."""
+        """Read paused scopes from the keys only, so that a malformed pause still applies."""
         with translated():
             found = list(self._pauses.find(_STANDS, {"_id": 1}).hint(BY_ID).batch_size(_AT_ONCE))
         scopes = [_scope_of(str(one["_id"])) for one in found]
@@ -206,7 +205,7 @@ class MongoPauses:
             return [one["_id"] for one in self._rows(pipeline)]
 
     def free(self, tenants: Collection[str], scopes: Collection[Scope] = ()) -> Sequence[tuple[str, str]]:
-        """See the port; of the rows it reads the keys, and with `scopes` those alone that are to go on."""
+        """See the port. Reads only the effects' index keys and, with `scopes`, only those to be resumed."""
         rules = self._database[RULES]
         held: dict[str, Any] = {"tenant_id": {"$in": list(tenants)}}
         with translated():
@@ -220,14 +219,14 @@ class MongoPauses:
                 {"$group": {"_id": {"tenant_id": "$tenant_id", "sub_id": "$sub_id"}}},
             ]
             waiting = [(one["_id"].get("tenant_id"), one["_id"].get("sub_id")) for one in self._rows(pipeline)]
-            # A row whose rule cannot be told is nobody's.
+            # Skip effects with an invalid subscription id.
             keys = {join_key(*one): one for one in waiting if all(map(is_id, one))}
             marked = rules.find({"_id": {"$in": list(keys)}, "$nor": [_UNMARKED]}, {"_id": 1}).hint(BY_ID)
             paused = {rule["_id"] for rule in marked.batch_size(_AT_ONCE)}
         return sorted(one for key, one in keys.items() if key not in paused)
 
     def _unmarked(self, tenants: Collection[str], scopes: Collection[Scope]) -> Iterator[dict[str, Any]]:
-        """Yield the rules of these tenants that such pauses concern and none marks, a read for each index."""
+        """Yield the tenants' subscriptions in these scopes that have no pause marker. Takes one read per index."""
         branches: dict[str, list[dict[str, Any]]] = {}
         for scope in scopes:
             query, hint = _rules_of(scope)
@@ -241,11 +240,11 @@ class MongoPauses:
             yield from found.batch_size(_AT_ONCE)
 
     def _rows(self, pipeline: list[dict[str, Any]]) -> Iterable[dict[str, Any]]:
-        """Aggregate paused rows."""
+        """Aggregate paused effects."""
         return self._database["trigger_effects"].aggregate(pipeline, hint="paused", batchSize=_AT_ONCE)
 
     def insert(self, rule: Subscription, document: dict[str, Any]) -> Rejection | None:
-        """Store a rule together with the marks of the pauses that stand; return why it was not stored."""
+        """Insert a subscription with the markers of its active pauses. Return the rejection, if any."""
 
         def write(transaction: Transaction) -> None:
             if rejections := insert_all(transaction.database[RULES], [document], session_of(transaction)):
@@ -261,7 +260,7 @@ class MongoPauses:
         return None
 
     def rewrite(self, write_rule: Callable[[ClientSession | None], Subscription]) -> None:
-        """Update a subscription and set the marks of its active pauses in one transaction."""
+        """Update a subscription and set the markers of its active pauses in one transaction."""
 
         def write(transaction: Transaction) -> Subscription:
             with translated():
@@ -273,9 +272,9 @@ class MongoPauses:
         self.mark(self._transact(write))
 
     def mark(self, rule: Subscription) -> None:
-        """Mark a rule by the pauses that stand: one may have come while it was stored.
+        """Set the markers of active pauses, including any created while the subscription was being stored.
 
-        Where another rule stands under its id, it is marked by what pauses that one alone.
+        If a different subscription is stored under the id, it gets only the markers that apply to it.
         """
         with translated():
             standing = self._standing_over(rule)
@@ -288,7 +287,7 @@ class MongoPauses:
         return [scopes[one["_id"]] for one in self._pauses.find(query, {"_id": 1}, session=session).hint(BY_ID)]
 
     def _mark_late(self, scope: Scope, rule: Subscription | None = None) -> bool:
-        """Mark rules of a pause, or one of them, while the pause stands."""
+        """Mark one or all of the subscriptions in a scope if its pause is still active."""
 
         def write(transaction: Transaction) -> bool:
             with translated():
@@ -303,10 +302,10 @@ class MongoPauses:
         return list(_decoded(documents))
 
     def _changed(self, write: Callable[[Transaction], None]) -> bool:
-        """Run a transaction that changes something, else is undone; say whether this operation did so, then or now.
+        """Run a transaction, aborting if it changes nothing. Return whether this or an earlier attempt made a change.
 
-        It begins with the marks. A tenant's stand where slots are written all the time: what is written between a
-        transaction's first look and its write undoes it, and a busy tenant would never be paused.
+        The markers must be written first. A tenant's markers share documents with its slots, and a slot update between
+        the snapshot and the write aborts the transaction, so a busy tenant could otherwise never be paused.
         """
         try:
             self._transact(write)
@@ -319,7 +318,7 @@ class MongoPauses:
 
 
 class _AsItWasError(Exception):
-    """Nothing is to be changed: the transaction is undone. `done` where a first try of the operation has done it."""
+    """Aborts a transaction with nothing to change. `done` is true if an earlier attempt made the change."""
 
     def __init__(self, *, done: bool) -> None:
         super().__init__(done)
@@ -327,7 +326,7 @@ class _AsItWasError(Exception):
 
 
 class _RejectedError(Exception):
-    """The server did not take a rule: the transaction is undone."""
+    """Aborts the transaction because the server rejected a subscription."""
 
     def __init__(self, rejection: Rejection) -> None:
         super().__init__(rejection)
@@ -335,12 +334,12 @@ class _RejectedError(Exception):
 
 
 def done_before(transaction: Transaction, scope: Scope, code: str, said: OperatorRequest) -> bool:
-    """Say whether this very operation did so in a first try, whose answer was lost."""
+    """Return whether an earlier attempt of this operation already committed."""
     return bool(audited(transaction, scope.auditor, [scope.audit_key(code, said.operation)]))
 
 
 def write_pause(transaction: Transaction, scope: Scope, said: OperatorRequest) -> None:
-    """Write a pause's document and its audit row."""
+    """Write a pause and its audit record."""
     texts = {"_id": scope.key, "kind": scope.kind.value, "tenant_id": scope.tenant_id, "name": scope.name}
     texts |= {"by": said.by, "why": said.why, "operation": said.operation}
     stored = transaction.database[PAUSES].find_one_and_update(
@@ -357,7 +356,7 @@ def write_pause(transaction: Transaction, scope: Scope, said: OperatorRequest) -
 
 
 def write_resumption(transaction: Transaction, scope: Scope, said: OperatorRequest, at: datetime) -> None:
-    """Lift a pause's document and write the audit row."""
+    """Mark a pause as lifted and write the audit record."""
     pauses, session = transaction.database[PAUSES], session_of(transaction)
     if scope.kind in {Paused.SUBSCRIPTION, Paused.BOT}:
         pauses.update_one({"_id": scope.key}, [{"$set": {"lifted_at": NOW}}], hint=BY_ID, session=session)
@@ -367,7 +366,7 @@ def write_resumption(transaction: Transaction, scope: Scope, said: OperatorReque
 
 
 def _standing(transaction: Transaction, scope: Scope) -> dict[str, Any] | None:
-    """Return a pause's document and the server's time, None where it does not stand."""
+    """Return the pause document with the server time, or None if the pause is not active."""
     query, wanted = {"_id": scope.key, **_STANDS}, {"operation": 1, "now": NOW}
     session = session_of(transaction)
     found: dict[str, Any] | None = transaction.database[PAUSES].find_one(query, wanted, session=session, hint=BY_ID)
@@ -389,9 +388,9 @@ def _audit(transaction: Transaction, scope: Scope, code: str, at: datetime, said
 
 
 def _mark(transaction: Transaction, scope: Scope, rule: Subscription | None = None) -> bool:
-    """Set the marks of a pause; False where there was nothing to mark.
+    """Set a pause's markers. Return False if there is nothing to mark.
 
-    Each is written anew, over one that is there: so two that mark and lift at the same time conflict.
+    Existing markers are overwritten so that a concurrent pause and resume conflict.
     """
     session = session_of(transaction)
     if scope.kind is Paused.TENANT:
@@ -427,14 +426,14 @@ def _lift(transaction: Transaction, scope: Scope) -> None:
 
 
 def _rules_of(scope: Scope) -> tuple[dict[str, Any], str]:
-    """Return the filter of the rules that a pause concerns, and its index."""
+    """Return the filter and index for the subscriptions in a scope."""
     if scope.kind is Paused.SUBSCRIPTION:
         return {"tenant_id": scope.tenant_id, "sub_id": scope.name}, "by_sub_id"
     return {"bot_id": scope.name, "tenant_id": scope.tenant_id or {"$gt": ""}}, "by_bot"
 
 
 def _scope_of(key: str) -> Scope | None:
-    """Return what a pause's key names; None for one that this version does not make."""
+    """Parse a pause key. Return None if its format is unknown."""
     try:
         kind, tenant_id, name = split_key(key)
         return Scope(Paused(kind), tenant_id, name)

@@ -1,4 +1,4 @@
-"""Makes a fresh mongod a replica set of one, and waits until it takes writes."""
+"""Sets up a single-member replica set and waits until it accepts writes."""
 
 from __future__ import annotations
 
@@ -29,22 +29,21 @@ def await_primary(
 ) -> None:
     """Initiate the set if it is new, correct its address if that changed, wait for the primary.
 
-    Every step looks before it acts, so a repeat call, or one after a crash in the middle, goes on
-    from what is there. The set must have this one member only.
+    Idempotent, and safe to call after a crash. The set must have exactly one member.
 
     Args:
-        host: where the member listens, as the set's configuration shall name it.
-        port: likewise.
+        host: the member's host in the replica set configuration.
+        port: the member's port.
         replica_set: the name that the server was started with.
-        within: how long the whole may take.
-        pid: the server's process id; another server that answers there is left alone.
+        within: the overall timeout.
+        pid: the server's process id; another server on the port is not modified.
         alive: whether the server's process still runs.
 
     Raises:
         TransientError: there is no primary in time, or the process ended.
     """
     deadline = time.monotonic() + within.total_seconds()
-    last: str = "no answer"
+    last: str = "no response"
     client: MongoClient[dict[str, Any]] = MongoClient(
         host,
         port,
@@ -59,16 +58,16 @@ def await_primary(
                 if _advance(client, f"{host}:{port}", replica_set, pid):
                     return
             except PyMongoError as error:
-                # Connections are cut, and commands refused, while the member changes its state.
+                # The member drops connections and rejects commands while it changes state.
                 last = str(error)
             time.sleep(_POLL_S)
     raise TransientError(f"the replica set {replica_set} has no primary at {host}:{port}: {last}")
 
 
 def _advance(client: MongoClient[dict[str, Any]], address: str, replica_set: str, pid: int) -> bool:
-    """Do the next step towards a primary; returns whether there is one."""
+    """Perform the next setup step. Return whether the member is primary."""
     if client.admin.command("serverStatus")["pid"] != pid:
-        return False  # It took the port first; ours is about to end.
+        return False  # Another server took the port, so ours is about to exit.
     hello = client.admin.command("hello")
     if hello.get("isWritablePrimary"):
         return True

@@ -1,4 +1,4 @@
-"""Rules as they were when a batch was matched: each version once, and the sets of them that journal entries name."""
+"""Subscription history: deduplicated versions, and the sets of versions that journal entries refer to."""
 
 from __future__ import annotations
 
@@ -27,10 +27,9 @@ _AT_ONCE = 1_000
 
 
 class RuleSets:
-    """The collections rule_sets and rule_versions; what this process has kept before it does not look for again.
+    """Access to rule_sets and rule_versions, with a cache of what this process has already stored.
 
-    A set names its versions in one binary value, twelve bytes each: a tenant with ten thousand rules that changes one
-    of them costs 120 KB.
+    A set lists its versions in one binary value, 12 bytes each. Changing one of 10,000 subscriptions costs 120 KB.
     """
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
@@ -45,7 +44,7 @@ class RuleSets:
         rules: Mapping[str, tuple[str, Subscription]],
         to_document: Callable[[Subscription], dict[str, Any]],
     ) -> None:
-        """Store the versions that are not there, then the set; a repeat, and a race, end in the same documents."""
+        """Store the missing versions, then the set. Idempotent and safe to call concurrently."""
         key = join_key(tenant_id, name)
         if key in self._known:
             return
@@ -78,7 +77,7 @@ class RuleSets:
             _insert(self._versions, documents)
 
     def read(self, tenant_id: str, name: str) -> Mapping[str, RawBSONDocument] | None:
-        """Return the rules of a set by their versions, as they were stored; None where the set is not there."""
+        """Return a set's raw subscriptions by version, or None if the set does not exist."""
         with translated():
             found = self._sets.find_one({"_id": join_key(tenant_id, name), "tenant_id": tenant_id})
         if found is None:
@@ -99,7 +98,7 @@ class RuleSets:
         return rules
 
     def versions(self, tenant_id: str, sub_id: str) -> Sequence[RawBSONDocument]:
-        """Return every version of a rule that was kept, as it was stored."""
+        """Return all recorded versions of a subscription as raw documents."""
         query = {"tenant_id": tenant_id, "sub_id": sub_id}
         with translated():
             found = [decode_leniently(one) for one in raw(self._versions).find(query).batch_size(_AT_ONCE)]
@@ -109,4 +108,4 @@ class RuleSets:
 def _insert(collection: Collection[dict[str, Any]], documents: list[dict[str, Any]]) -> None:
     refused = [one for one in insert_all(collection, documents) if one.code != DUPLICATE_KEY]
     if refused:
-        raise TransientError(f"{collection.name} does not take a document: {refused[0].reason}")
+        raise TransientError(f"{collection.name} rejected a document: {refused[0].reason}")

@@ -1,7 +1,7 @@
-"""Collections, validators and indexes, in numbered steps that schema_versions records.
+"""Collections, validators and indexes, applied in numbered steps that are recorded in schema_versions.
 
-A step is never changed after a release: what comes later is a later step, so a fresh database and an upgraded one are
-equal. Each index names the query that it serves.
+Never change a released step. Add a new one, so that new and upgraded databases are identical. The comment on each index
+names the query it serves.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _OF_TENANT: dict[str, Any] = {
     "validator": {
         "$jsonSchema": {"required": ["tenant_id"], "properties": {"tenant_id": {"bsonType": "string", "minLength": 1}}}
     },
-    # The server's defaults, said aloud: a collection that was there already then has the same options as a new one.
+    # Explicit server defaults, so that existing and new collections get the same options.
     "validationLevel": "strict",
     "validationAction": "error",
 }
@@ -44,7 +44,7 @@ _OF_TENANT: dict[str, Any] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Collection:
-    """A collection of a step; one of a tenant's demands its tenant_id. `replaces` names earlier steps' indexes."""
+    """A collection in a step. Tenant collections require tenant_id. `replaces` names indexes of earlier steps."""
 
     name: str
     indexes: tuple[IndexModel, ...] = ()
@@ -68,15 +68,15 @@ def _index(name: str, *fields: str, **options: Any) -> IndexModel:  # noqa: ANN4
 _LOG = (
     Collection(
         name="event_sequences",
-        # The drain tick: which tenants have something to drain. Its size is what is busy, not what exists.
+        # The drain tick. Contains only tenants with undrained events.
         indexes=(_index("undrained", "tenant_id", partialFilterExpression={"undrained": True}),),
     ),
     Collection(
         name="board_events",
         indexes=(
-            # The drain reads after its cursor; a number is given once.
+            # Drain reads after the cursor. Keeps sequence numbers unique.
             _index("by_seq", "tenant_id", "seq", unique=True),
-            # Appending twice, and reading the events of a claimed batch.
+            # Deduplicating appends, and reading the events of a claimed batch.
             _index("by_event_id", "tenant_id", "event_id", unique=True),
         ),
     ),
@@ -94,7 +94,7 @@ _EFFECTS = (
     Collection(
         name="trigger_effects",
         indexes=(
-            # The claim, the sweep, and the search for rows that are never due. Small however long the history is.
+            # Claims, sweeps and the search for invalid due times. Does not grow with history.
             _index(
                 "live",
                 "tenant_id",
@@ -102,7 +102,7 @@ _EFFECTS = (
                 "not_before",
                 partialFilterExpression={"state": {"$in": [state.value for state in LIVE]}},
             ),
-            # Done rows leave by themselves; live and failed ones are not in this index at all.
+            # Expires done effects. Live and failed effects are not in this index.
             _index(
                 "done_ttl",
                 "done_at",
@@ -119,7 +119,7 @@ _EFFECTS = (
     ),
 )
 _BOARD = (
-    # The card of a pull request, which a comment names by its link alone.
+    # Finding a pull request's card from a comment, which carries only the link.
     Collection(name="board_cards", indexes=(_index("by_link", "tenant_id", "link"),)),
 )
 _PACE = (Collection(name="tenant_slots"), Collection(name="ticks", of_tenant=False))
@@ -129,7 +129,7 @@ _BOARDS = (
     Collection(
         name="board_cards",
         indexes=(
-            # Renaming or removing a column takes its cards along.
+            # Moving cards when their column is renamed or removed.
             _index("by_column", "tenant_id", "board", "state"),
             # A page of a board.
             _index("by_board", "tenant_id", "board", "card_id"),
@@ -137,23 +137,23 @@ _BOARDS = (
     ),
 )
 _LIFECYCLE = (
-    # A tenant's counter, which the deletions of a tenant wait for one after the other.
+    # One counter per tenant, which serializes the tenant's deletions.
     Collection(name="lifecycle_sequences"),
     Collection(
         name="lifecycle_outbox",
         indexes=(
-            # A consumer reads after its cursor, pruning removes from the lowest on; a number is given once.
+            # Consumer reads and pruning. Keeps sequence numbers unique.
             _index("by_sequence", "tenant_id", "sequence", unique=True),
-            # One event of each deletion and of each restore.
+            # One event per deletion or restore.
             _index("by_event_id", "tenant_id", "event_id", unique=True),
         ),
     ),
     Collection(
         name="lifecycle_consumer_cursors",
         indexes=(
-            # A tenant's consumers: their lags, and how far pruning may go. A consumer is registered once.
+            # Consumer lag and the pruning limit. Keeps registrations unique.
             _index("by_consumer_id", "tenant_id", "consumer_id", unique=True),
-            # The consumers' tick, across tenants: which are due. It holds what takes part, and is asked from its start.
+            # The consumer tick: due consumers across tenants. Contains only active consumers.
             _index(
                 "due", "next_poll_at", "consumer_id", partialFilterExpression={"retired_at": None, "paused_at": None}
             ),
@@ -162,13 +162,13 @@ _LIFECYCLE = (
     Collection(
         name="lifecycle_dead_letters",
         indexes=(
-            # A page of letters in their order, of one state: by operators, and by a consumer that replays.
+            # Pages of dead letters by state, for operators and replaying consumers.
             _index("by_state", "tenant_id", "state", "_id"),
-            # The consumers' tick, across tenants: which have something to observe again. Its size is what waits.
+            # The consumer tick: pending replays across tenants. Contains only those dead letters.
             _index(
                 "replaying", "tenant_id", "consumer_id", partialFilterExpression={"state": LetterState.REPLAYING.value}
             ),
-            # Pruning: what was resolved long ago.
+            # Pruning old resolved dead letters.
             _index(
                 "resolved", "tenant_id", "settled_at", partialFilterExpression={"state": LetterState.RESOLVED.value}
             ),
@@ -177,16 +177,16 @@ _LIFECYCLE = (
     Collection(
         name="run_audit",
         indexes=(
-            # The newest rows.
+            # The newest audit records.
             _index("by_time", "tenant_id", "at", "_id"),
-            # The newest rows of one kind, and what became of one card or one consumer.
+            # The newest audit records by code, and the history of a card or consumer.
             _index("by_code", "tenant_id", "code", "at", "_id"),
             _index("by_subject", "tenant_id", "subject", "at", "_id"),
         ),
     ),
     Collection(
         name="board_cards",
-        # Reconciling reads the live cards by id, however many deleted ones stand between them.
+        # Reconciliation reads live cards by id without scanning deleted ones.
         indexes=(_index("live", "tenant_id", "card_id", partialFilterExpression={"deleted_at": None}),),
     ),
 )
@@ -195,10 +195,9 @@ _OPERATORS = (
     Collection(
         name="trigger_effects",
         indexes=(
-            # Each ends with the state: a server may read each document for what the keys do not say, and a count
-            # would read them all.
+            # Each index ends with the state. Otherwise the server may fetch every document to count them.
             #
-            # Dead letters by the time at which they were parked; a page's other filters are answered by its keys.
+            # Dead letters by time. The keys also cover the other filters.
             _index(
                 "dead",
                 "tenant_id",
@@ -211,7 +210,7 @@ _OPERATORS = (
                 "state",
                 partialFilterExpression={"state": State.FAILED.value},
             ),
-            # Paused rows: which rules have some, and those of one rule in due order.
+            # Subscriptions with paused effects, and each one's effects in due order.
             _index(
                 "paused",
                 "tenant_id",
@@ -220,51 +219,51 @@ _OPERATORS = (
                 "state",
                 partialFilterExpression={"state": State.PAUSED.value},
             ),
-            # Done rows: the newest ones, and how many of each outcome.
+            # The newest done effects, and counts by outcome.
             _index(
                 "done", "tenant_id", "done_at", "outcome", "state", partialFilterExpression={"state": State.DONE.value}
             ),
         ),
-        # It had no key to go on from, nor to filter by.
+        # That index lacks the keys for pagination and filtering.
         replaces=("failed",),
     ),
     Collection(
         name="lifecycle_dead_letters",
-        # Dead letters by the time at which they were parked, as above.
+        # Dead letters by time, as above.
         indexes=(_index("dead", "tenant_id", "state", "parked_at", "_id", "consumer_id", "failure_class"),),
     ),
     Collection(
         name="drain_journal",
-        # Which batches touch a range of numbers, told by the keys alone.
+        # Batches that overlap a range of sequence numbers, found from the keys.
         indexes=(_index("range", "tenant_id", "last_seq", "first_seq"),),
         replaces=("by_range",),
     ),
     Collection(
         name="board_events",
-        # What happened to a card, the newest first.
+        # A card's history, newest first.
         indexes=(_index("by_card", "tenant_id", "subject", "seq", partialFilterExpression={"source": BOARD}),),
     ),
     Collection(
         name="trigger_subscriptions",
-        # Which rules launch a bot, of one tenant or of all, when it is paused or resumed.
+        # A bot's subscriptions in one or all tenants, for pausing and resuming it.
         indexes=(_index("by_bot", "bot_id", "tenant_id"),),
     ),
     Collection(
         name="lifecycle_consumer_cursors",
-        # Which consumers are paused, of all tenants.
+        # Paused consumers across tenants.
         indexes=(_index("paused", "paused_at", partialFilterExpression={"paused_at": {"$type": "date"}}),),
     ),
-    # By their names alone: the sets of rules that journal entries name.
+    # The subscription sets that journal entries refer to, read only by id.
     Collection(name="rule_sets"),
-    # The rules in them by their names; and every version that a rule has had.
+    # Subscription versions, read by id or by subscription.
     Collection(name="rule_versions", indexes=(_index("by_sub_id", "tenant_id", "sub_id"),)),
     Collection(
         name="pauses",
-        # The sweep: what was lifted lately. What stands is read whole, by people and for the figures.
+        # The sweep: recently lifted pauses. Listings and metrics read all active pauses.
         indexes=(_index("lifted", "lifted_at", partialFilterExpression={"lifted_at": {"$type": "date"}}),),
         of_tenant=False,
     ),
-    # Counts of what only workers know, and conditions that they met: a few documents, read whole.
+    # Counters and conditions reported by workers. These few documents are read in full.
     Collection(name="counters", of_tenant=False),
     Collection(
         name="alarms",
@@ -308,9 +307,9 @@ def database_identity(database: Database[dict[str, Any]]) -> str:
 
 
 def apply_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
-    """Apply the steps that are not recorded, in order; return their names. Two that race do the same work twice.
+    """Apply the pending steps in order and return their names. Safe to call concurrently.
 
-    Raises ConfigurationError where the server is no replica set or too old: transactions would not work.
+    Raises ConfigurationError if the server is too old or not a replica set, because transactions would not work.
     """
     _require_fit(database)
     names = pending_steps(database)
@@ -320,7 +319,7 @@ def apply_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
         with translated():
             for collection in step.collections:
                 _ensure(database, collection)
-            # A duplicate is another process that applied the same step meanwhile.
+            # A duplicate key means that another process applied the step concurrently.
             with suppress(DuplicateKeyError):
                 database["schema_versions"].insert_one(
                     {"_id": step.number, "name": step.name, "applied_at": datetime.now(UTC)}

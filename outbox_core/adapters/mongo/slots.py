@@ -1,4 +1,4 @@
-"""A tenant's slots: a list on its tenant_slots for slices, one on its cursor for the drain."""
+"""A tenant's slots. Slice slots are stored in tenant_slots, and the drain slot on the cursor document."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 _CHUNK = 1_000
 _COLLECTIONS = {Lane.SLICE: "tenant_slots", Lane.DRAIN: "trigger_cursors"}
 PAUSED = {"$eq": [{"$type": "$paused_at"}, "date"]}
-"""Whether an operator holds the tenant: its mark stands where its slots do, so looking for it costs nothing."""
+"""Whether the tenant is paused. The marker is in the slots' document, so the check needs no extra read."""
 
-_AT_ONCE, _LOCAL = WriteConcern(w=1), ReadConcern("local")
-"""A slot that a failover takes back is one that ends early: nothing waits for a majority to hold it."""
+_PRIMARY_ACK, _LOCAL = WriteConcern(w=1), ReadConcern("local")
+"""Slots do not need majority writes: one that is rolled back in a failover only expires early."""
 
 
 class MongoSlots:
@@ -54,9 +54,9 @@ class MongoSlots:
 
     def rotate(self, lane: Lane, token: str, hold: timedelta) -> str | None:
         """See the port."""
-        fresh = self._entropy.token()
-        found = self._replace(lane, token, fresh, hold)
-        return fresh if holds(found, lane, fresh) else None
+        new_token = self._entropy.token()
+        found = self._replace(lane, token, new_token, hold)
+        return new_token if holds(found, lane, new_token) else None
 
     def extend(self, lane: Lane, token: str, hold: timedelta) -> bool:
         """See the port."""
@@ -73,18 +73,18 @@ class MongoSlots:
         slots = None if before is None else before[lane.value]
         return isinstance(slots, list) and len(slots) >= _cap(lane, self._limits)
 
-    def _replace(self, lane: Lane, token: str, fresh: str, hold: timedelta) -> dict[str, Any] | None:
+    def _replace(self, lane: Lane, token: str, new_token: str, hold: timedelta) -> dict[str, Any] | None:
         with translated():
             return slots_of(self._database, lane).find_one_and_update(
                 {"_id": self._tenant, f"{lane.value}.token": token},
-                replacement(lane, token, fresh, hold, self._limits),
+                replacement(lane, token, new_token, hold, self._limits),
                 return_document=ReturnDocument.AFTER,
             )
 
 
 def slots_of(database: Database[dict[str, Any]], lane: Lane) -> Collection[dict[str, Any]]:
-    """Return the collection in which the slots of a lane stand."""
-    return database.get_collection(_COLLECTIONS[lane], write_concern=_AT_ONCE, read_concern=_LOCAL)
+    """Return the collection that stores a lane's slots."""
+    return database.get_collection(_COLLECTIONS[lane], write_concern=_PRIMARY_ACK, read_concern=_LOCAL)
 
 
 def take_slots(
@@ -95,7 +95,7 @@ def take_slots(
     limits: Limits,
     token: str,
 ) -> Mapping[str, str]:
-    """Take one free slot of each tenant under one token, in two commands a thousand tenants."""
+    """Acquire one free slot per tenant under a shared token, in two commands per 1,000 tenants."""
     slots = slots_of(database, lane)
     taken: dict[str, str] = {}
     for start in range(0, len(tenants), _CHUNK):
@@ -107,7 +107,7 @@ def take_slots(
             try:
                 slots.bulk_write(writes, ordered=False)
             except BulkWriteError as error:
-                # Two offers met at a tenant's first slot; the other one has it.
+                # A duplicate key means that a concurrent dispatch acquired the tenant's first slot.
                 if {item.get("code") for item in error.details.get("writeErrors", [])} != {DUPLICATE_KEY}:
                     raise
             found = slots.find({"_id": {"$in": list(chunk)}, f"{lane.value}.token": token}, {"_id": 1})
@@ -116,7 +116,7 @@ def take_slots(
 
 
 def taking(tenant_id: str, lane: Lane, token: str, hold: timedelta, limits: Limits) -> list[dict[str, Any]]:
-    """Return the update that takes a slot of a lane under `token` where one is free, and the tenant is not paused."""
+    """Return the update that acquires a slot under `token` if one is free and the tenant is not paused."""
     cap = _cap(lane, limits)
     return [
         {
@@ -140,13 +140,16 @@ def taking(tenant_id: str, lane: Lane, token: str, hold: timedelta, limits: Limi
 
 
 def replacement(lane: Lane, token: str, fresh: str, hold: timedelta, limits: Limits) -> list[dict[str, Any]]:
-    """Return the update that lets a held slot go on under a fresh token.
+    """Return the update that renews a held slot under a new token.
 
-    Where the tenant is paused the slot is freed: nothing goes on with it, and it is there when the tenant goes on.
+    If the tenant is paused, the slot is released instead, so that it is available on resume.
     """
-    live, ours = _live(lane, limits.longest_hold + limits.op_timeout), {"$eq": ["$$slot.token", {"$literal": token}]}
-    renewed = {"$map": {"input": live, "as": "slot", "in": {"$cond": [ours, _slot(fresh, hold), "$$slot"]}}}
-    others = {"$filter": {"input": live, "as": "slot", "cond": {"$not": [ours]}}}
+    live, has_token = (
+        _live(lane, limits.longest_hold + limits.op_timeout),
+        {"$eq": ["$$slot.token", {"$literal": token}]},
+    )
+    renewed = {"$map": {"input": live, "as": "slot", "in": {"$cond": [has_token, _slot(fresh, hold), "$$slot"]}}}
+    others = {"$filter": {"input": live, "as": "slot", "cond": {"$not": [has_token]}}}
     return [{"$set": {lane.value: {"$cond": [PAUSED, others, renewed]}}}]
 
 
@@ -155,10 +158,10 @@ def _cap(lane: Lane, limits: Limits) -> int:
 
 
 def _live(lane: Lane, reach: timedelta) -> dict[str, Any]:
-    """Slots whose end lies ahead, but not beyond `reach` (a server's clock may have stepped back).
+    """Select unexpired slots that end within `reach`, in case the server clock moved backward.
 
-    A command's time is that of its beginning, so one that began first and ran last finds slots that end later than the
-    longest hold from its own time: by at most what a command lasts.
+    $$NOW is the command's start time, so a delayed command can see valid slots that exceed the longest hold by up to
+    the duration of a command.
     """
     field = f"${lane.value}"
     return {
@@ -179,6 +182,6 @@ def _ahead(duration: timedelta) -> dict[str, Any]:
 
 
 def holds(document: Mapping[str, Any] | None, lane: Lane, token: str) -> bool:
-    """A slot that somebody has damaged is held by nobody, and ends with its time."""
+    """Return whether `token` holds a slot. A malformed slot has no holder and expires normally."""
     slots = None if document is None else document.get(lane.value)
     return isinstance(slots, list) and any(isinstance(slot, dict) and slot.get("token") == token for slot in slots)

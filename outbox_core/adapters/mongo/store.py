@@ -1,4 +1,4 @@
-"""The store of all tenants on one database."""
+"""The MongoDB store. All tenants share one database."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rules of one tenant on trigger_subscriptions."""
+"""A tenant's subscriptions, stored in trigger_subscriptions."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ if TYPE_CHECKING:
 _READ_AT_ONCE = 2_000
 _MOST_KNOWN = 4_096
 _LONGEST_KNOWN = 4_096
-"""Rules that stay decoded, and the bytes of the longest: some 6 MB of a process where all are as long as most are."""
+"""Decode cache limits: number of subscriptions, and bytes per subscription. About 6 MB at typical sizes."""
 
 
 class StoredMatch(StoredDocument):
-    """`match` of a rule."""
+    """`match` of a subscription."""
 
     sources: list[str] = []
     types: list[str] = []
@@ -54,7 +54,7 @@ class StoredMatch(StoredDocument):
 
 
 class SubscriptionDocument(StoredDocument):
-    """A rule in trigger_subscriptions; `from_seq` and `holes` are its horizon."""
+    """A subscription in trigger_subscriptions; `from_seq` and `holes` are its horizon."""
 
     tenant_id: str
     sub_id: str
@@ -78,7 +78,7 @@ class SubscriptionDocument(StoredDocument):
 
     @property
     def is_paused(self) -> bool:
-        """`paused` is that of a rule as it was kept, the others of one that stands; each scope has its own mark."""
+        """Return whether any pause applies. Recorded versions use `paused`; current ones have a marker per scope."""
         return self.paused or any((self.paused_at, self.bot_paused_at, self.everywhere_paused_at))
 
 
@@ -93,11 +93,11 @@ class MongoSubscriptions:
 
     def add(self, subscription: Subscription) -> bool:
         """See the port."""
-        require_own(self._tenant, subscription.tenant_id, "a rule")
+        require_own(self._tenant, subscription.tenant_id, "a subscription")
         rejection = self._pauses.insert(subscription, _to_document(subscription))
         if rejection is not None and rejection.code != DUPLICATE_KEY:
             raise InvalidInputError(f"subscription {subscription.sub_id} cannot be stored: {rejection.reason}")
-        # A first try may have died before this.
+        # An earlier attempt may have crashed before setting the markers.
         self._pauses.mark(subscription)
         return rejection is None
 
@@ -143,7 +143,7 @@ class MongoSubscriptions:
         """See the port."""
         changed = {"enabled": enabled, **(_horizon_document(horizon) if horizon is not None else {})}
         query = {"tenant_id": self._tenant, "sub_id": sub_id}
-        # A rule that says nothing is enabled.
+        # A subscription without the field is enabled.
         other: Any = False if enabled else {"$ne": False}
         with translated():
             written = self._rules.update_one({**query, "enabled": other}, {"$set": changed})
@@ -217,15 +217,15 @@ def _horizon_document(horizon: Horizon) -> dict[str, Any]:
 
 @lru_cache(maxsize=_MOST_KNOWN)
 def _known(stored: bytes) -> Subscription | str:
-    """Return what these bytes say, decoded once: a drain reads every rule for each batch, and few have changed.
+    """Decode a subscription with caching. The drain reads all subscriptions for each batch, and few change.
 
-    The bytes are the whole key, so nothing older than what was just read can come of it.
+    The cache key is the whole document, so the result is never stale.
     """
     return _to_subscription(RawBSONDocument(stored))
 
 
 def _to_subscription(document: RawBSONDocument) -> Subscription | str:
-    """Return the rule, or why it cannot be read."""
+    """Return the subscription, or why it cannot be read."""
     try:
         stored = SubscriptionDocument.model_validate(decode(document))
         match = {name: tuple(values) for name, values in stored.match.model_dump().items()}

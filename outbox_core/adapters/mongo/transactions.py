@@ -39,8 +39,8 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-_PAUSE = 0.02
-_PAUSE_MAX = 0.5
+_RETRY_DELAY = 0.02
+_MAX_RETRY_DELAY = 0.5
 
 
 class MongoTransaction:
@@ -67,17 +67,17 @@ class MongoTransaction:
         if self._committed:
             return
         _require_open(self._session)
-        give_up = time.monotonic() + 2 * self._limits.op_timeout.total_seconds()
+        deadline = time.monotonic() + 2 * self._limits.op_timeout.total_seconds()
         while True:
             try:
                 self._session.commit_transaction()
             except DRIVER_ERRORS as error:
                 if is_contention(error):
                     raise as_outbox_error(error) from error
-                # Whatever else it says, it may have happened, and may be open still: a commit may be sent again, and
-                # is answered by what became of it.
-                if time.monotonic() >= give_up:
-                    raise UnclearCommitError("the answer to a commit was lost") from error
+                # After any other error, the transaction may be committed or still open. Resending the commit is safe
+                # and returns the actual result.
+                if time.monotonic() >= deadline:
+                    raise UnclearCommitError("the response to a commit was lost") from error
                 time.sleep(0.05)
             else:
                 self._committed = True
@@ -98,12 +98,12 @@ class AdoptedTransaction:
 
     @property
     def database(self) -> Database[dict[str, Any]]:
-        """This store's database, by the caller's client: a session works by the client that started it alone."""
+        """The outbox database on the caller's client. A session works only with the client that started it."""
         return self._database
 
     def commit(self) -> None:
         """See the port."""
-        raise InvariantError("a caller's own transaction is committed by the caller alone")
+        raise InvariantError("only the caller can commit a transaction that it started")
 
 
 class MongoTransactions:
@@ -120,11 +120,11 @@ class MongoTransactions:
         with translated():
             session = self._database.client.start_session()
         try:
-            # Leaving the session's block undoes what is not committed.
+            # Leaving the block aborts an uncommitted transaction.
             with session:
                 session.start_transaction(
                     read_concern=ReadConcern("snapshot"),
-                    # Untold, it would be the client's, and so what the URL says.
+                    # The default is the client's write concern, which the URL can change.
                     write_concern=self._database.write_concern,
                     read_preference=Primary(),
                 )
@@ -137,13 +137,13 @@ class MongoTransactions:
     @contextmanager
     def adopt(self, session: object) -> Iterator[Transaction]:
         """See the port."""
-        # The caller's client may have no time-out of its own.
+        # The caller's client may have no timeout.
         with pymongo.timeout(self._limits.op_timeout.total_seconds()):
-            fit = self._callers.require_fit(session)
+            validated = self._callers.require_fit(session)
             try:
-                yield AdoptedTransaction(database_of(fit.client, self._database.name), fit)
+                yield AdoptedTransaction(database_of(validated.client, self._database.name), validated)
             except (ContentionError, EventConflictError) as error:
-                raise RunAgainError(f"the session's transaction was undone; run it again: {error}") from error
+                raise RunAgainError(f"the session's transaction was aborted; run it again: {error}") from error
 
 
 def transacted(
@@ -153,30 +153,30 @@ def transacted(
     limits: Limits,
     write: Callable[[Transaction], _T],
 ) -> _T:
-    """Run a short transaction of this store's own; `write` may run more than once, and what it raises undoes it.
+    """Run a short internal transaction. `write` may run more than once, and an exception from it aborts.
 
-    A commit whose answer was lost raises UnclearCommitError: the same call then finds what it did.
+    Raises UnclearCommitError if the commit response is lost. Repeating the call then detects the earlier commit.
     """
-    give_up = clock.monotonic() + limits.op_timeout.total_seconds()
-    pause = _PAUSE
+    deadline = clock.monotonic() + limits.op_timeout.total_seconds()
+    delay = _RETRY_DELAY
     while True:
         try:
             with transactions.begin() as transaction:
-                answer = write(transaction)
+                result = write(transaction)
                 transaction.commit()
-                return answer
+                return result
         except ContentionError:
-            if clock.monotonic() >= give_up:
+            if clock.monotonic() >= deadline:
                 raise
-        clock.sleep(pause * entropy.jitter())
-        pause = min(2 * pause, _PAUSE_MAX)
+        clock.sleep(delay * entropy.jitter())
+        delay = min(2 * delay, _MAX_RETRY_DELAY)
 
 
 def session_of(transaction: Transaction | None) -> ClientSession | None:
-    """Return the session of a transaction of this store, None for none.
+    """Return the transaction's session, or None if there is no transaction.
 
-    Raises InvalidInputError where the transaction's body has ended it: what is written under its session then would
-    stand alone, a done mark beside writes that were undone.
+    Raises InvalidInputError if the body has ended the transaction. Further writes would commit individually and could
+    mark an effect done although its writes were aborted.
     """
     if transaction is None:
         return None

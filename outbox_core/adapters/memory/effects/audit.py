@@ -1,4 +1,4 @@
-"""What an audit reads of rows on the twin, and the rows that its repair makes again."""
+"""Effect queries for audits, and repair of missing effects."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _EFFECTS = "trigger_effects"
 
 
 class AuditedRows:
-    """Rows as they were made, read by key; and rows that are gone, made again."""
+    """Reads effects by key and recreates missing ones."""
 
     _database: MemoryDatabase
     _tenant_id: str
@@ -55,7 +55,7 @@ class AuditedRows:
         made: set[str] = set()
         with self._database.lock:
             for effect in effects:
-                require_own(self._tenant_id, effect.tenant_id, "a row")
+                require_own(self._tenant_id, effect.tenant_id, "an effect")
                 key = effect.effect_id
                 what = join_key(key, said.operation)
                 audited = self._database.get("run_audit", join_key(self._tenant_id, REPAIRED, what), opened) is not None
@@ -64,7 +64,7 @@ class AuditedRows:
                 if self._database.get(_EFFECTS, key, opened) is not None:
                     continue
                 if self._database.insert(_EFFECTS, _restored(effect, now, said), opened) is not None:
-                    raise ContentionError("a row is made by another one meanwhile")
+                    raise ContentionError("an effect was created concurrently")
                 detail: dict[str, str | int] = {
                     "event_id": effect.event_id,
                     "seq": effect.seq,

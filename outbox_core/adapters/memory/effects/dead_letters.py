@@ -1,4 +1,4 @@
-"""Failed rows on the twin: pages and counts of them, and what an operator makes of them."""
+"""Listing, counting, replaying and discarding dead-lettered effects."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _EFFECTS = "trigger_effects"
 
 
 class DeadRows:
-    """The dead letters among a tenant's rows."""
+    """Operations on a tenant's dead-lettered effects."""
 
     _database: MemoryDatabase
     _tenant_id: str
@@ -93,7 +93,7 @@ class DeadRows:
             transaction, [effect_id], said, edge, AUDIT_REMATCHED, only=only, outcome=REMATCHED, told=told
         )
 
-    def _settle_dead(  # noqa: PLR0913 - what differs between the three
+    def _settle_dead(  # noqa: PLR0913 - shared by replay, discard and rematched
         self,
         transaction: Transaction,
         effect_ids: Iterable[Any],
@@ -148,7 +148,7 @@ class DeadRows:
 
 
 def is_after(parked_at: object, upto: datetime | None) -> bool:
-    """Say whether a letter was parked after a time, by which it was listed."""
+    """Return whether the dead-letter time is later than `upto`."""
     return upto is not None and isinstance(parked_at, datetime) and parked_at > upto
 
 

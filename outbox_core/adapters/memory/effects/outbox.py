@@ -1,4 +1,4 @@
-"""The rows of one tenant on the twin: `trigger_effects` and `runs`."""
+"""A tenant's in-memory effect outbox: creating, claiming and settling effects."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         return deepcopy(sorted(rows, key=lambda row: str(row["_id"]))[:limit])
 
     def _born(self, effect: NewEffect, now: datetime) -> Document:
-        require_own(self._tenant_id, effect.tenant_id, "a row")
+        require_own(self._tenant_id, effect.tenant_id, "an effect")
         return born(effect, now)
 
     def _own(self) -> Iterator[Document]:
@@ -176,7 +176,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
                 yield row
 
     def _keyed(self, row: Document) -> bool:
-        """Say whether a row's key is the tenant's too: lists and counts go by the keys."""
+        """Return whether the effect's key belongs to this tenant. Lists and counts select by key."""
         return str(row["_id"]).startswith(join_key(self._tenant_id, ""))
 
     def _row(self, effect_id: str, opened: MemoryTransaction | None = None) -> Document | None:
@@ -188,16 +188,16 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         return run if run is not None and run.get("tenant_id") == self._tenant_id else None
 
     def _due(self, now: datetime) -> Sequence[Document]:
-        """Return the due rows in due order."""
+        """Return the due effects in due order."""
         takes = (lifecycle.CLAIM, lifecycle.RECLAIM)
         due = [row for row in self._own() if any(may_take(row, edge, now) for edge in takes)]
-        due.sort(key=lambda row: row["not_before"])  # Of one time, in the order of their birth.
+        due.sort(key=lambda row: row["not_before"])  # Ties keep creation order.
         return due
 
     def _candidates(
         self, limit: int, now: datetime, claim_id: str, *, crowded: bool
     ) -> tuple[Sequence[Document], bool]:
-        """Return what one claim takes of the oldest due rows, and whether other rows are due as well."""
+        """Return the oldest due effects for one claim, and whether more are due."""
         window = looked_at(limit, crowded=crowded)
         candidates = self._due(now)[:window]
         shared = _choose(candidates) if candidates else []
@@ -205,7 +205,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         return chosen, len(chosen) < len(candidates)
 
     def _claim(self, row: Document, now: datetime, values: Values) -> Effect | None:
-        """Claim a row; None where it is malformed and was parked under its fence."""
+        """Claim an effect. If it is malformed, dead-letter it under the claim and return None."""
         edge = lifecycle.CLAIM if row["state"] == State.PENDING else lifecycle.RECLAIM
         claimed = over(row, edge, now, values)
         self._database.put(_EFFECTS, claimed)
@@ -216,10 +216,10 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
             return None
 
     def _park_unreachable(self, now: datetime) -> int:
-        """Park live rows whose due time is none: they would never be due."""
+        """Dead-letter live effects with an invalid due time, which would never run."""
         broken = [row for row in self._own() if may_take(row, lifecycle.PARK_MALFORMED, now)]
         for row in broken[: self._limits.claim_batch]:
-            self._park(row, now, "not_before: not a date that a clock reaches")
+            self._park(row, now, "not_before: not a date in the supported range")
         return len(broken[: self._limits.claim_batch])
 
     def _park(self, row: Document, now: datetime, error: str) -> None:
@@ -227,7 +227,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         self._database.put(_EFFECTS, over(row, lifecycle.PARK_MALFORMED, now, values))
 
     def _state_under(self, claim: Claim, effect_id: str) -> str | None:
-        """Return the state of a row while its claim_id is this claim's, None otherwise."""
+        """Return the effect's state if it has this claim's id, otherwise None."""
         with self._database.lock:
             row = self._row(effect_id)
         return None if row is None or row.get("claim_id") != claim.claim_id else str(row["state"])
@@ -240,7 +240,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         values: Values,
         opened: MemoryTransaction | None = None,
     ) -> Sequence[str]:
-        """Take rows over an edge where the claim holds them; return the ids that it took."""
+        """Apply a transition to the effects that the claim holds and return their ids."""
         moved = []
         with self._database.lock:
             now = self._database.clock.now()
@@ -282,7 +282,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
 
 
 def _choose(candidates: Sequence[Document]) -> Sequence[Document]:
-    """Choose what one claim takes: the oldest alone where it must be, else all that may share a batch (E28)."""
+    """Choose the oldest effect if it must run alone, otherwise all effects that can share a batch (E28)."""
     oldest = candidates[0]
     if oldest["state"] == State.CLAIMED or oldest.get("runs_alone"):
         return [oldest]

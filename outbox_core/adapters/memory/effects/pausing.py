@@ -1,4 +1,4 @@
-"""Paused rows on the twin: laying down what a paused rule owes, and letting it go on."""
+"""Pausing and resuming the effects of a subscription."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _NEVER = datetime.min.replace(tzinfo=UTC)
 
 
 class PausedRows:
-    """The paused ones among a tenant's rows."""
+    """Pauses and resumes a tenant's effects."""
 
     _database: MemoryDatabase
     _tenant_id: str

@@ -1,4 +1,4 @@
-"""Pages, counts and histories of rows on the twin."""
+"""Pages, counts and histories of in-memory effects."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _EFFECTS = "trigger_effects"
 _RUNS = "runs"
 
 _TIMES = {State.FAILED: "updated_at", State.DONE: "done_at"}
-"""By which time, other than `not_before`, a state's rows are in order; of these the newest come first."""
+"""Sort fields of the states that are listed newest first. Other states sort by `not_before`."""
 
 
 class PagingRows:
-    """Reads of many rows."""
+    """Pages, counts and bulk reads of effects."""
 
     _database: MemoryDatabase
     _tenant_id: str
@@ -102,7 +102,7 @@ class PagingRows:
         return bool(document.get("tenant_id") == self._tenant_id)
 
     def _in_order(self, state: State, sub_id: str | None) -> list[Document]:
-        """Return a state's rows in its order; a row that has no time in it is left out."""
+        """Return a state's effects in order, skipping those without a valid sort time."""
         found = [
             row
             for row in self._database.documents(_EFFECTS).values()
@@ -123,7 +123,7 @@ def _time_of(state: State) -> str:
 
 
 def _from(found: list[Document], state: State, place: RowPlace) -> list[Document]:
-    """Return the rows from a place on."""
+    """Return the effects from a pagination cursor onward."""
 
     def before(row: Document) -> bool:
         rule = row["sub_id"] if state is State.PAUSED else ""
@@ -141,7 +141,7 @@ def _from(found: list[Document], state: State, place: RowPlace) -> list[Document
 
 
 def _after(state: State, looked: Sequence[Document], place: RowPlace | None) -> str:
-    """Return the place after the last row that was looked at."""
+    """Return the pagination cursor after the last scanned effect."""
     last = looked[-1]
     rule = last["sub_id"] if state is State.PAUSED else ""
     time = last[_time_of(state)]

@@ -1,4 +1,4 @@
-"""The rows of `trigger_effects` on the twin: their form, and the one function that takes a row over an edge."""
+"""The document format and state transitions of in-memory effects."""
 
 from __future__ import annotations
 
@@ -21,10 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Values:
-    """What an edge takes from outside: who claims, for how long, what is recorded.
-
-    `by`, `why` and `operation` are those of an operator.
-    """
+    """The parameters of a transition. `by`, `why` and `operation` come from an operator's request."""
 
     claim_id: str = ""
     worker: str = ""
@@ -39,10 +36,10 @@ class Values:
 
 
 def born(effect: NewEffect, now: datetime) -> Document:
-    """Return the row that `birth` creates; raise UnstorableRowError where it cannot be stored."""
+    """Build the document for a new effect. Raises UnstorableRowError if it cannot be stored."""
     try:
         if effect.attributes is not None:
-            effect.attributes.require_storable("what rules match")
+            effect.attributes.require_storable("the event attributes")
         attributes = None if effect.attributes is None else effect.attributes.document()
         row = storable_document(
             {
@@ -63,14 +60,14 @@ def born(effect: NewEffect, now: datetime) -> Document:
             }
         )
     except (ValueError, InvalidInputError) as error:
-        raise UnstorableRowError(f"a row of event {effect.event_id} cannot be stored: {error}") from error
+        raise UnstorableRowError(f"an effect of event {effect.event_id} cannot be stored: {error}") from error
     hold = effect.hold
     held = Values() if hold is None else Values(claim_id=hold.claim_id, worker=hold.worker, duration=hold.lease)
     return over(row, effect.birth, truncated(now), replace(held, error=effect.error, error_class=effect.error_class))
 
 
 def may_take(row: Document, edge: Edge, now: datetime, claim_id: str = "") -> bool:
-    """Say whether a row may go over an edge: its state, the fence, the edge's guard."""
+    """Return whether the effect satisfies the edge's source state, fence and guard."""
     if edge.fence is Fence.HOLD and not claim_id:
         raise InvariantError(f"{edge.name} without a claim_id")
     if row.get("state") not in edge.sources:
@@ -87,8 +84,8 @@ def may_take(row: Document, edge: Edge, now: datetime, claim_id: str = "") -> bo
             return bool(claim_id) or due_time(row) is None
 
 
-def over(row: Document, edge: Edge, now: datetime, values: Values) -> Document:  # noqa: C901, PLR0912 - a line a column
-    """Return a row after an edge; every field that the edge does not name stays."""
+def over(row: Document, edge: Edge, now: datetime, values: Values) -> Document:  # noqa: C901, PLR0912 - one branch per field
+    """Return the effect after a transition, preserving unrelated fields."""
     moved = {**row, "state": edge.target.value, "updated_at": now}
     match edge.attempts:
         case Attempts.KEEP:
@@ -102,7 +99,7 @@ def over(row: Document, edge: Edge, now: datetime, values: Values) -> Document: 
             claim_id=values.claim_id,
             claimed_by=values.worker,
             claimed_at=now,
-            # A count that cannot be read may hide an earlier claim, and a first one asks for no finished run.
+            # A malformed count may hide an earlier claim, and a first claim skips the check for a finished run.
             claims=count_of(row, "claims", unreadable=1) + 1,
         )
     if edge.due_at is Flag.SET:
@@ -114,7 +111,7 @@ def over(row: Document, edge: Edge, now: datetime, values: Values) -> Document: 
             moved["not_before"] = now
         case NotBefore.LEASE:
             ends = now + values.duration
-            # A renewal never shortens a lease that somebody set for longer.
+            # A renewal never shortens a lease.
             moved["not_before"] = ends if edge.fence is Fence.MINT else max(due_time(row) or ends, ends)
         case NotBefore.DELAY:
             moved["not_before"] = now + values.duration
@@ -148,7 +145,7 @@ def over(row: Document, edge: Edge, now: datetime, values: Values) -> Document: 
 
 
 def _history(row: Document, edge: Edge, now: datetime, values: Values) -> list[Document]:
-    """Return the row's history with one entry more: what held the row until now, and what it came to; the last few."""
+    """Return the history with the current claim and its outcome appended, limited to MAX_HISTORY entries."""
     said = {"error": values.error[:MAX_HISTORY_ERROR_CHARS], "error_class": values.error_class}
     asked = {"by": values.by, "why": values.why, "operation": values.operation}
     entry: Document = {
@@ -162,29 +159,29 @@ def _history(row: Document, edge: Edge, now: datetime, values: Values) -> list[D
 
 
 def due_time(row: Document) -> datetime | None:
-    """Return when a live row is due; None for a settled row, and for one whose time is none."""
+    """Return a live effect's due time, or None if it is settled or the time is invalid."""
     due = row.get("not_before")
     return due if row.get("state") in LIVE and isinstance(due, datetime) else None
 
 
 def count_of(row: Document, name: str, unreadable: int = 0) -> int:
-    """Return a count; what is none has a default, so that a broken row can be claimed, and parked, like any other."""
+    """Return a counter, with a default if it is invalid so that the effect can be claimed and dead-lettered."""
     value = row.get(name)
     return value if isinstance(value, int) and not isinstance(value, bool) else unreadable
 
 
 def effect_of(row: Document) -> Effect:
-    """Return a claimed row as a worker sees it; raise ValueError, saying why, where it is malformed (E45).
+    """Decode a claimed effect. Raises ValueError if it is malformed (E45).
 
-    The fields must yield the key: a row forged under another event's key is malformed. Where only the tenant differs
-    the row is another tenant's, which `owner` says and the execution refuses.
+    The key must match the fields, which rejects an effect forged under another event's key. If only the tenant differs,
+    `owner` reports the key's tenant and execution rejects the effect.
     """
     fields = Fields(row)
     effect_id, event_id, sub_id = fields.text("_id", None), fields.text("event_id", None), fields.text("sub_id")
     kind = fields.text("kind") or LAUNCH
     owner = split_key(effect_id)[0]
     if key_of(kind, owner, event_id, sub_id) not in {effect_id, None}:
-        raise ValueError("the key is not that of the row's kind, tenant, event and subscription")
+        raise ValueError("the key does not match the effect's kind, tenant, event and subscription")
     created_at = fields.instant("created_at")
     return Effect(
         effect_id=effect_id,

@@ -1,4 +1,4 @@
-"""The consumers of one tenant on the twin: `lifecycle_consumer_cursors` and `lifecycle_dead_letters`."""
+"""A tenant's in-memory consumers: registration, status and operator actions."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class MemoryConsumers(LeasedRows, LetterRows):
                     self._settle(letter, by=by, why="its consumer was retired")
             retired = {**found, **self._minted(found), "retired_at": now, "failing": None, **FREE}
             self._database.put(CURSORS, storable_document(retired))
-            # Brought back, it is not paused.
+            # A consumer that is registered again starts unpaused.
             self._database.delete(PAUSES, self._scope(consumer_id).key)
             self._told(delivery.RETIRE, retired, by, why, {"cursor": str(consumer_of(found).cursor)})
             return True
@@ -93,7 +93,7 @@ class MemoryConsumers(LeasedRows, LetterRows):
         write, code = (write_pause, AUDIT_PAUSED) if paused else (write_resumption, AUDIT_RESUMED)
         with self._database.lock:
             asked = [self._scope(one) for one in consumer_ids or () if is_id(one)]
-            # A first try of this very operation may have done so, and its answer was lost.
+            # Include changes from an earlier attempt of this operation whose response was lost.
             changed = {scope.name for scope in asked if was_audited(self._database, scope, code, said)}
             now, wanted = self._now(), None if consumer_ids is None else set(consumer_ids)
             for document in self._documents():

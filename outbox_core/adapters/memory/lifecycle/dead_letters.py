@@ -1,4 +1,4 @@
-"""Dead letters on the twin: deliveries that were given up, each with its own copy of its event."""
+"""Dead-lettered lifecycle deliveries, each with a copy of its event (L10, L11)."""
 
 from __future__ import annotations
 
@@ -161,7 +161,7 @@ class LetterRows(ConsumerRows):
         opened = inside(transaction)
         with self._database.lock:
             held = self._held(lease, delivery.RENEW, opened) is not None
-            # Where it is settled already, what the observer wrote now must not commit beside it.
+            # If the dead letter is already settled, the observer's writes must not commit.
             if not (held and self._settle_replayed(lease, event_id, why, opened)):
                 raise self._lost(lease, opened)
 
@@ -226,14 +226,14 @@ class LetterRows(ConsumerRows):
         return letter
 
     def _was_audited(self, code: str, what: str) -> bool:
-        """Say whether an operation has done this to a letter; one that is none has not."""
+        """Return whether the operation already has this audit record. False if there is no operation id."""
         return bool(what) and self._database.get("run_audit", join_key(self._tenant_id, code, what)) is not None
 
     def _letter_key(self, consumer_id: str, event_id: str) -> str:
         return join_key(self._tenant_id, letter_key(consumer_id, event_id))
 
     def _settle_replayed(self, lease: Lease, event_id: str, why: str, opened: MemoryTransaction | None) -> bool:
-        """Resolve a letter that waits for its replay; False where it does not any more, or is gone."""
+        """Resolve a dead letter. Return False if it is missing or no longer awaiting replay."""
         letter = self._database.get(LETTERS, self._letter_key(lease.consumer.consumer_id, event_id), opened)
         if letter is None or letter["state"] != LetterState.REPLAYING:
             return False
@@ -242,7 +242,7 @@ class LetterRows(ConsumerRows):
 
 
 def _whole(letter: Document) -> None:
-    """Raise where no consumer could observe a letter again."""
+    """Raise DefinitiveError if the dead letter is malformed and cannot be replayed."""
     try:
         letter_of(letter)
     except ValueError as error:

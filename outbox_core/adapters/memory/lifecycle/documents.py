@@ -1,4 +1,4 @@
-"""Stored documents of lifecycle observation on the twin, with the names that MongoDB's documents have."""
+"""Document formats for lifecycle events, consumers and dead letters."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def event_document(event: LifecycleEvent) -> Document:
 
 
 def entry_of(document: Document) -> StreamEntry:
-    """Return an event as the domain has it, or why it cannot be given to an observer."""
+    """Decode an event, or return the reason it cannot be delivered."""
     kind = document.get("event_type")
     if isinstance(kind, str) and kind not in EVENT_TYPES:
         return _unreadable(document, f"a newer version wrote the event type {kind!r}", unknown=True)
@@ -44,7 +44,7 @@ def entry_of(document: Document) -> StreamEntry:
 
 
 def event_of(document: object) -> LifecycleEvent:
-    """Return an event; raise ValueError where it does not decode."""
+    """Decode an event. Raises ValueError if it is malformed."""
     fields = Fields(document)
     event = LifecycleEvent(
         tenant_id=fields.text("tenant_id", None),
@@ -59,7 +59,7 @@ def event_of(document: object) -> LifecycleEvent:
         payload_version=fields.number("payload_version"),
     )
     if event.event_id != fields.text("event_id", None):
-        raise ValueError("event_id: not that of its own fields")
+        raise ValueError("event_id: does not match the event's fields")
     return event
 
 
@@ -74,7 +74,7 @@ def _unreadable(document: Document, why: str, *, unknown: bool) -> UnreadableEve
 
 
 def consumer_of(document: Document) -> Consumer:
-    """Return a registration; one that does not decode has a cursor that cannot be, and says why it waits."""
+    """Decode a registration. A malformed one gets an invalid cursor and a reason in `stopped_for`."""
     try:
         return _consumer(document)
     except ValueError as error:
@@ -85,7 +85,7 @@ def consumer_of(document: Document) -> Consumer:
             start=Start.LATEST,
             cursor=INVALID_CURSOR,
             registered_at=registered_at if isinstance(registered_at, datetime) else _NEVER,
-            # Retired by an operator it is over, whatever else is in it.
+            # Retirement applies even if the rest of the document is malformed.
             retired_at=_NEVER if isinstance(document.get("retired_at"), datetime) else None,
             stopped_for=f"its row does not decode: {error}",
             damaged=True,
@@ -125,7 +125,7 @@ def _failing(fields: Fields) -> Failing:
 
 
 def cursor_of(stored: Any) -> int | None:  # noqa: ANN401 - a stored value
-    """Return a stored cursor: -1 where it is no number from 0 on."""
+    """Decode a cursor: None if it is missing, -1 if it is not a non-negative integer."""
     if stored is None:
         return None
     if isinstance(stored, bool) or not isinstance(stored, int) or stored < 0:
@@ -134,7 +134,7 @@ def cursor_of(stored: Any) -> int | None:  # noqa: ANN401 - a stored value
 
 
 def letter_of(document: Document) -> DeliveryLetter:
-    """Return a dead letter; its event is None where that does not decode."""
+    """Decode a dead letter. A malformed event becomes None."""
     fields = Fields(document)
     try:
         event = event_of(document.get("event"))

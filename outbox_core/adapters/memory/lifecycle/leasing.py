@@ -1,4 +1,4 @@
-"""Leases and cursors on the twin: every write is fenced, and one that moves the cursor demands where it was read."""
+"""Consumer leases and cursors. All writes are fenced, and cursor updates use compare-and-set (L06, L07)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class LeasedRows(ConsumerRows):
-    """What the process that holds the lease does."""
+    """Operations of the lease holder."""
 
     def lease(self, consumer_id: str, owner: str, duration: timedelta) -> Lease | None:
         """See the port."""
@@ -40,7 +40,7 @@ class LeasedRows(ConsumerRows):
             }
             self._database.put(CURSORS, storable_document(taken))
             row = consumer_of(taken)
-            # A row that does not decode waits for an operator; nothing could be written under its lease.
+            # A malformed registration needs an operator. No write could succeed under its lease.
             return Lease(consumer=row, fence=row.fence, taken_at=now) if row.lease_owner == owner else None
 
     def renew(self, lease: Lease, duration: timedelta) -> bool:

@@ -1,4 +1,4 @@
-"""What the twin's consumers and dead letters share: finding rows, holding them to an edge, and their audit."""
+"""Base class of the in-memory consumer store: lookups, transition checks and audit records."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 CURSORS = "lifecycle_consumer_cursors"
 LETTERS = "lifecycle_dead_letters"
 FREE: Mapping[str, Any] = {"lease_owner": "", "lease_until": None}
-"""What a row says that nobody holds."""
+"""The lease fields of an unleased consumer."""
 
 
 class ConsumerRows:
-    """The rows of one tenant's consumers. Every use stands under the database's lock."""
+    """Access to a tenant's consumer documents. Callers must hold the database lock."""
 
     def __init__(self, database: MemoryDatabase, tenant_id: str, limits: Limits) -> None:
         self._database = database
@@ -77,22 +77,22 @@ class ConsumerRows:
     def _held(
         self, lease: Lease, edge: Edge, opened: MemoryTransaction | None = None, *, read: int | None = None
     ) -> Document | None:
-        """Return the row where the edge's filter matches it: the fence, not retired, the cursor as it was read."""
+        """Return the consumer if it passes the edge's fence, retirement and cursor checks."""
         found = self._find(lease.consumer.consumer_id, opened)
         if found is None or found.get("retired_at") is not None:
             return None
-        # A lease that was given back, or taken away, is void although the fence is the same.
+        # Also check the owner, because a released or revoked lease keeps its fence.
         ours = (lease.fence, lease.consumer.lease_owner)
         if edge.fence is Fence.HOLD and (found.get("fence"), found.get("lease_owner")) != ours:
             return None
         if edge.cursor is not Cursor.EVENT:
             return found
-        # A cursor that is no number is reconciled; nothing moves on from it.
+        # An invalid cursor cannot advance. It must be reconciled.
         stands = found.get("last_acked_sequence") == read and (read is None or read >= 0)
         return found if stands else None
 
     def _stands_at(self, lease: Lease, sequence: int) -> bool:
-        """Say whether a first try of a write under this lease has moved the cursor to where it was to go."""
+        """Return whether an earlier attempt under this lease already moved the cursor to `sequence`."""
         held = self._held(lease, delivery.RENEW)
         return held is not None and held.get("last_acked_sequence") == sequence
 
@@ -102,7 +102,7 @@ class ConsumerRows:
         return {"fence": fence + 1 if isinstance(fence, int) else 1}
 
     def _moved(self, edge: Edge, sequence: int) -> dict[str, Any]:
-        """Return what an edge that moves the cursor writes."""
+        """Return the fields to set for an edge that moves the cursor."""
         moved: dict[str, Any] = {"last_acked_sequence": sequence}
         return moved | {"failing": None} if edge.failing is Failing.CLEAR else moved
 
@@ -110,7 +110,7 @@ class ConsumerRows:
     def _lost(lease: Lease, opened: MemoryTransaction | None) -> LeaseLostError:
         if opened is not None:
             opened.undo()
-        return LeaseLostError(f"consumer {lease.consumer.consumer_id}: the lease, or the cursor, is another's now")
+        return LeaseLostError(f"consumer {lease.consumer.consumer_id}: the lease was lost or the cursor has moved")
 
     def _change(self, lease: Lease, edge: Edge, **fields: object) -> bool:
         with self._database.lock:
@@ -153,15 +153,15 @@ class ConsumerRows:
     ) -> None:
         what = what or join_key(consumer_id, str(len(self._database.documents("run_audit"))))
         if not self._audit.write(code, consumer_id, what, by, why, {"consumer_id": consumer_id, **detail}, opened):
-            raise ContentionError("two audit rows met")
+            raise ContentionError("an audit record with this key already exists")
 
 
 def active(document: Document) -> bool:
-    """Say whether a stored registration takes part."""
+    """Return whether the consumer is neither retired nor paused."""
     return document.get("retired_at") is None and document.get("paused_at") is None
 
 
 def leased(document: Document, now: datetime, reach: timedelta) -> bool:
-    """Say whether somebody holds a registration's lease; one that ends further ahead than `reach` is nobody's."""
+    """Return whether the consumer is leased. A lease that ends more than `reach` ahead is invalid."""
     until = document.get("lease_until")
     return until is not None and now < until <= now + reach

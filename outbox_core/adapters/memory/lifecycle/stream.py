@@ -1,4 +1,4 @@
-"""The lifecycle stream of one tenant on the twin: `lifecycle_sequences` and `lifecycle_outbox`."""
+"""A tenant's in-memory lifecycle stream."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class MemoryLifecycleStream:
             counter = self._database.get(_SEQUENCES, self._tenant_id)
         head = 0 if counter is None else counter["last_sequence"]
         if not isinstance(head, int):
-            raise InvariantError(f"the lifecycle counter of tenant {self._tenant_id} is damaged: it is no whole number")
+            raise InvariantError(f"the lifecycle counter of tenant {self._tenant_id} is damaged: not an integer")
         return head
 
     def read_after(self, sequence: int, limit: int) -> Page:
@@ -83,7 +83,7 @@ class MemoryLifecycleStream:
             removed = 0
             for document in self.rows_after(0)[:limit]:
                 occurred_at = document["occurred_at"]
-                # What has no time at all is old: every consumer has passed it.
+                # An event without a date counts as old. Every consumer has already passed it.
                 if document["sequence"] > up_to or (isinstance(occurred_at, datetime) and occurred_at >= before):
                     break
                 self._database.delete(_OUTBOX, document["_id"])
@@ -91,7 +91,7 @@ class MemoryLifecycleStream:
         return removed
 
     def rows_after(self, sequence: int) -> list[Document]:
-        """Return the stored rows above a number, ascending."""
+        """Return the documents after a sequence number, in ascending order."""
         found = self._database.documents(_OUTBOX).values()
         own = [one for one in found if one["tenant_id"] == self._tenant_id and one["sequence"] > sequence]
         return sorted(own, key=lambda document: document["sequence"])

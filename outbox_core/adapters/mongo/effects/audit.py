@@ -1,4 +1,4 @@
-"""What an audit reads of rows, and the rows that its repair makes again."""
+"""Effect queries for audits, and repair of missing effects."""
 
 from __future__ import annotations
 
@@ -26,31 +26,33 @@ if TYPE_CHECKING:
     from outbox_core.domain.event import Attributes
     from outbox_core.ports.transactions import Transaction
 
-_READ_AT_ONCE = 5_000
-_PLACE = dict.fromkeys(("seq", "event_id", "kind", "sub_id"), 1)
+_BATCH_SIZE = 5_000
+_IDENTITY_FIELDS = dict.fromkeys(("seq", "event_id", "kind", "sub_id"), 1)
 
 
 class AuditedRows(EffectRows):
-    """Rows as they were made, read by key; and rows that are gone, made again."""
+    """Reads effects by key and recreates missing ones."""
 
     def made(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[Made]:
         """See the port."""
-        ranges = [_under(join_key(self._tenant, event_id, "")) for event_id in event_ids]
-        dead = [dead_event_key(self._tenant, named) for named in document_ids]
-        asked = [*ranges, *([{"_id": {"$in": dead}}] if dead else [])]
-        if not asked:
+        ranges = [_prefix_range(join_key(self._tenant, event_id, "")) for event_id in event_ids]
+        dead = [dead_event_key(self._tenant, stored_id) for stored_id in document_ids]
+        clauses = [*ranges, *([{"_id": {"$in": dead}}] if dead else [])]
+        if not clauses:
             return []
-        query = {"$or": asked, "tenant_id": self._tenant}
+        query = {"$or": clauses, "tenant_id": self._tenant}
         with translated():
-            found = raw(self._rows).find(query, {**_PLACE, "attributes": 1}).hint(BY_ID).batch_size(_READ_AT_ONCE)
+            found = (
+                raw(self._rows).find(query, {**_IDENTITY_FIELDS, "attributes": 1}).hint(BY_ID).batch_size(_BATCH_SIZE)
+            )
             return [_made(decode_leniently(document)) for document in found]
 
     def walk(self, after: str, limit: int) -> Sequence[Made]:
         """See the port."""
-        own = _under(join_key(self._tenant, ""))["_id"]
-        query = {"_id": {**own, "$gt": max(after, own["$gt"])}, "tenant_id": self._tenant}
+        key_range = _prefix_range(join_key(self._tenant, ""))["_id"]
+        query = {"_id": {**key_range, "$gt": max(after, key_range["$gt"])}, "tenant_id": self._tenant}
         with translated():
-            found = raw(self._rows).find(query, _PLACE).sort(BY_ID).hint(BY_ID).limit(limit).batch_size(limit)
+            found = raw(self._rows).find(query, _IDENTITY_FIELDS).sort(BY_ID).hint(BY_ID).limit(limit).batch_size(limit)
             return [_made(decode_leniently(document)) for document in found]
 
     def restore(
@@ -58,24 +60,27 @@ class AuditedRows(EffectRows):
     ) -> frozenset[str]:
         """See the port."""
         for effect in effects:
-            require_own(self._tenant, effect.tenant_id, "a row")
+            require_own(self._tenant, effect.tenant_id, "an effect")
         database, session = transaction.database, session_of(transaction)
         rows = database[self._rows.name]
         audits = {effect.effect_id: join_key(REPAIRED, effect.effect_id, said.operation) for effect in effects}
         with translated():
-            # Whoever the row is of: a key stands once.
+            # No tenant filter: `_id` is unique across tenants.
             query = {"_id": {"$in": list(audits)}}
-            there = {one["_id"] for one in rows.find(query, {"_id": 1}, session=session).batch_size(len(audits) + 1)}
+            existing = {
+                document["_id"]
+                for document in rows.find(query, {"_id": 1}, session=session).batch_size(len(audits) + 1)
+            }
             query = {"_id": {"$in": [join_key(self._tenant, key) for key in audits.values()]}}
             found = database[AUDIT].find(query, {"_id": 1}, session=session).batch_size(len(audits) + 1)
-            audited = {one["_id"] for one in found}
-        ours = {key for key, audit in audits.items() if join_key(self._tenant, audit) in audited}
-        gone = [effect for effect in effects if effect.effect_id not in there]
-        if gone and insert_all(rows, [_restored(effect, now, said) for effect in gone], session):
-            raise ContentionError("a row is made by another one meanwhile")
-        for effect in gone:
+            audited = {document["_id"] for document in found}
+        already_repaired = {key for key, audit in audits.items() if join_key(self._tenant, audit) in audited}
+        missing = [effect for effect in effects if effect.effect_id not in existing]
+        if missing and insert_all(rows, [_restored(effect, now, said) for effect in missing], session):
+            raise ContentionError("an effect was created concurrently")
+        for effect in missing:
             detail: dict[str, str | int] = {"event_id": effect.event_id, "seq": effect.seq, "operation": said.operation}
-            if effect.effect_id not in ours and not write_audit(
+            if effect.effect_id not in already_repaired and not write_audit(
                 transaction,
                 self._tenant,
                 key=audits[effect.effect_id],
@@ -86,16 +91,18 @@ class AuditedRows(EffectRows):
                 why=said.why,
                 detail=detail,
             ):
-                raise ContentionError("the repair of a row is audited by another one meanwhile")
-        return frozenset(effect.effect_id for effect in effects if effect in gone or effect.effect_id in ours)
+                raise ContentionError("a concurrent repair wrote the effect's audit record")
+        return frozenset(
+            effect.effect_id for effect in effects if effect in missing or effect.effect_id in already_repaired
+        )
 
 
-def _restored(effect: NewEffect, now: datetime, said: OperatorRequest) -> dict[str, Any]:
-    entry = {"edge": effect.birth.name, "at": now, "by": said.by, "why": said.why, "operation": said.operation}
+def _restored(effect: NewEffect, now: datetime, request: OperatorRequest) -> dict[str, Any]:
+    entry = {"edge": effect.birth.name, "at": now, "by": request.by, "why": request.why, "operation": request.operation}
     return {**new_row_document(effect, now), "history": [entry]}
 
 
-def _under(prefix: str) -> dict[str, Any]:
+def _prefix_range(prefix: str) -> dict[str, Any]:
     """Return the range of the keys that begin with a prefix."""
     return {"_id": {"$gt": prefix, "$lt": prefix + "\U0010ffff"}}
 

@@ -1,4 +1,4 @@
-"""Taking due rows, keeping them while they are worked, and giving them back."""
+"""Claiming due effects, renewing their leases and releasing them."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ if TYPE_CHECKING:
     from outbox_core.domain.effect_lifecycle import Edge
 
 
-_READ_BACK_PAUSE = 0.25
+_READ_BACK_DELAY = 0.25
 _LINEARIZABLE = ReadConcern("linearizable")
 
 
 class ClaimingRows(EffectRows):
-    """The claim, the renewal and the release."""
+    """Claims, renews and releases effects."""
 
     def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False) -> Claim:
         """See the port."""
@@ -49,7 +49,7 @@ class ClaimingRows(EffectRows):
         candidates = self._candidates(window)
         read_at = self._clock.monotonic()
         if not candidates:
-            parked = self._park_unreachable()
+            dead_lettered = self._park_unreachable()
             return Claim(
                 claim_id=claim_id,
                 worker=worker,
@@ -57,7 +57,7 @@ class ClaimingRows(EffectRows):
                 claimed_at=EPOCH,
                 lease_ends=0.0,
                 more=False,
-                parked=parked,
+                parked=dead_lettered,
             )
         edge, shared = _choose(candidates)
         chosen = taken(shared, limit, claim_id, crowded=crowded and len(candidates) == window)
@@ -68,12 +68,12 @@ class ClaimingRows(EffectRows):
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
                 self._rows.update_many(self._claim_filter(edge, chosen, now), update, hint=BY_ID)
         except TransientError:
-            # It may have claimed, or may yet: look only when it can no longer begin, nor go on.
+            # The write may have been applied or still be in flight. Read back only after its deadline.
             unclear = True
-            surely_over = read_at + (CLAIM_ARRIVAL + CLAIM_WRITE_TIME).total_seconds()
-            self._clock.sleep(max(0.0, surely_over - self._clock.monotonic()))
-        give_up = sent_at + lease.total_seconds() / 2
-        effects, parked = self._read_back_until(give_up, claim_id, chosen, unclear=unclear)
+            write_deadline = read_at + (CLAIM_ARRIVAL + CLAIM_WRITE_TIME).total_seconds()
+            self._clock.sleep(max(0.0, write_deadline - self._clock.monotonic()))
+        deadline = sent_at + lease.total_seconds() / 2
+        effects, dead_lettered = self._read_back_until(deadline, claim_id, chosen, unclear=unclear)
         return Claim(
             claim_id=claim_id,
             worker=worker,
@@ -81,12 +81,12 @@ class ClaimingRows(EffectRows):
             claimed_at=now,
             lease_ends=sent_at + lease.total_seconds(),
             more=len(chosen) < len(candidates),
-            parked=parked,
-            lost=len(chosen) - len(effects) - parked,
+            parked=dead_lettered,
+            lost=len(chosen) - len(effects) - dead_lettered,
         )
 
     def _candidates(self, limit: int) -> list[dict[str, Any]]:
-        """Due rows of both live states in due order, with the server's time (query Q1, by the live index)."""
+        """Return due pending and claimed effects in due order, with the server time. Uses the `live` index."""
         query = {"tenant_id": self._tenant, "state": {"$in": LIVE_STATES}, **DUE}
         fields = {"state": 1, "runs_alone": 1, "now": NOW}
         with translated():
@@ -98,23 +98,24 @@ class ClaimingRows(EffectRows):
         return {**found, "$expr": {"$and": [found["$expr"], in_time]}}
 
     def _read_back_until(
-        self, give_up: float, claim_id: str, chosen: Sequence[Any], *, unclear: bool
+        self, deadline: float, claim_id: str, chosen: Sequence[Any], *, unclear: bool
     ) -> tuple[list[Effect], int]:
-        """Read what the claim owns, on a majority; keep asking while the store does not answer."""
+        """Read the claimed effects with majority read concern, retrying transient errors until the deadline."""
         while True:
             try:
                 if unclear:
                     self._await_majority(chosen)
                 return self._read_back(claim_id, chosen)
             except TransientError:
-                if self._clock.monotonic() >= give_up:
+                if self._clock.monotonic() >= deadline:
                     raise
-                self._clock.sleep(_READ_BACK_PAUSE)
+                self._clock.sleep(_READ_BACK_DELAY)
 
     def _await_majority(self, chosen: Sequence[Any]) -> None:
-        """Wait until a majority holds what the primary does: a read of it does not wait for what it lacks.
+        """Wait until the primary's writes reach a majority, which a majority read does not do.
 
-        Where the others lag, a claim whose write concern failed would not be found, and its rows wait for their lease.
+        Otherwise, with lagging secondaries, a claim whose write concern failed would not be found and its effects would
+        wait for the lease to expire.
         """
         with translated():
             self._rows.with_options(read_concern=_LINEARIZABLE).find_one({"_id": chosen[0]}, {"_id": 1})
@@ -128,33 +129,33 @@ class ClaimingRows(EffectRows):
         }
         with translated():
             documents = list(raw(self._rows).find(query).hint(BY_ID).batch_size(len(chosen) + 1))
-        effects, broken = [], []
+        effects, malformed = [], []
         for document in documents:
             try:
                 effects.append(launch_of(decode(document)))
             except ValueError as error:
-                # Pairs: an `_id` may be a document, which no dictionary takes as a key.
-                broken.append((decode_leniently(document).get("_id"), why_invalid(error)))
-        for identity, reason in broken:
+                # A list of pairs, because an `_id` may be a document, which is not hashable.
+                malformed.append((decode_leniently(document).get("_id"), why_invalid(error)))
+        for identity, reason in malformed:
             self._park_malformed([identity], reason, claim_id)
-        return sorted(effects, key=lambda effect: (effect.due_at, effect.effect_id)), len(broken)
+        return sorted(effects, key=lambda effect: (effect.due_at, effect.effect_id)), len(malformed)
 
     def _park_unreachable(self) -> int:
-        """Park rows whose due time no clock will ever reach, or that has no date at all (E45)."""
+        """Dead-letter effects whose due time is out of range or not a date (E45)."""
         query = {"tenant_id": self._tenant, "state": {"$in": LIVE_STATES}, **MALFORMED}
         with translated():
             found = [document["_id"] for document in self._rows.find(query, {"_id": 1}).limit(self._limits.claim_batch)]
-        return self._park_malformed(found, "not_before: not a date that a clock reaches", "") if found else 0
+        return self._park_malformed(found, "not_before: not a date in the supported range", "") if found else 0
 
     def _park_malformed(self, ids: Sequence[Any], reason: str, claim_id: str) -> int:
         edge = lifecycle.PARK_MALFORMED
         with translated():
-            parked = self._rows.update_many(
+            dead_lettered = self._rows.update_many(
                 edge_filter(edge, self._tenant, ids, claim_id),
                 edge_update(edge, Values(error=bounded(f"malformed: {reason}"), error_class=MALFORMED_ROW)),
                 hint=BY_ID,
             )
-        return parked.modified_count
+        return dead_lettered.modified_count
 
     def is_due(self) -> bool:
         """See the port."""
@@ -170,7 +171,7 @@ class ClaimingRows(EffectRows):
 
 
 def _choose(candidates: Sequence[Mapping[str, Any]]) -> tuple[Edge, list[Any]]:
-    """Choose what one claim takes: the oldest alone where it must be, else all that may share a batch (E28)."""
+    """Choose the oldest effect if it must run alone, otherwise all effects that can share a batch (E28)."""
     oldest = candidates[0]
     if oldest["state"] == State.CLAIMED.value:
         return lifecycle.RECLAIM, [oldest["_id"]]

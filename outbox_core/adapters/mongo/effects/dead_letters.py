@@ -1,4 +1,4 @@
-"""Failed rows: pages and counts of them by one index, and what an operator makes of them."""
+"""Listing, counting, replaying and discarding dead-lettered effects."""
 
 from __future__ import annotations
 
@@ -33,31 +33,31 @@ if TYPE_CHECKING:
     from outbox_core.domain.effect_lifecycle import Edge
     from outbox_core.ports.transactions import Transaction
 
-_TOLD = dict.fromkeys(("seq", "event_id", "kind", "error_class", "attempts"), 1)
+_AUDIT_FIELDS = dict.fromkeys(("seq", "event_id", "kind", "error_class", "attempts"), 1)
 _NO_EVENT: dict[str, Any] = {"kind": {"$ne": DEAD_EVENT}}
 _EVENT: dict[str, Any] = {"kind": DEAD_EVENT}
 
 
 class DeadRows(EffectRows):
-    """The dead letters among a tenant's rows."""
+    """Operations on a tenant's dead-lettered effects."""
 
     def dead(self, asked: DeadFilter, *, after: Place | None = None, limit: int = 100) -> Sequence[Mapping[str, Any]]:
         """See the port."""
-        query = self._asked(asked)
+        query = self._dead_query(asked)
         if query is None:
             return []
         return dead_page(self._rows, query, "updated_at", asked=asked, after=after, limit=limit)
 
     def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
         """See the port."""
-        query = self._asked(asked)
+        query = self._dead_query(asked)
         if query is None:
             return {}
         group = {"event": {"$eq": ["$kind", DEAD_EVENT]}, "name": "$bot_id", "error_class": "$error_class"}
         counted: Counter[LetterGroup] = Counter()
-        for said, rows in dead_groups(self._rows, query, "updated_at", asked, group):
-            kind = LetterKind.EVENT if said["event"] else LetterKind.EFFECT
-            counted[group_of(kind, said)] += rows
+        for group_key, count in dead_groups(self._rows, query, "updated_at", asked, group):
+            kind = LetterKind.EVENT if group_key["event"] else LetterKind.EFFECT
+            counted[group_of(kind, group_key)] += count
         return counted
 
     def replay(
@@ -86,41 +86,60 @@ class DeadRows(EffectRows):
 
     def rematched(self, transaction: Transaction, effect_id: str, said: OperatorRequest, rows: int) -> bool:
         """See the port."""
-        edge, told = lifecycle.REMATCH, {"rows": rows}
+        edge, extra_detail = lifecycle.REMATCH, {"rows": rows}
         return effect_id in self._settle_dead(
-            transaction, [effect_id], said, edge, AUDIT_REMATCHED, only=_EVENT, outcome=REMATCHED, told=told
+            transaction,
+            [effect_id],
+            said,
+            edge,
+            AUDIT_REMATCHED,
+            only=_EVENT,
+            outcome=REMATCHED,
+            extra_detail=extra_detail,
         )
 
-    def _settle_dead(  # noqa: PLR0913 - what differs between the three
+    def _settle_dead(  # noqa: PLR0913 - shared by replay, discard and rematched
         self,
         transaction: Transaction,
         effect_ids: Iterable[Any],
-        said: OperatorRequest,
+        request: OperatorRequest,
         edge: Edge,
         code: str,
         *,
         only: Mapping[str, Any] | None = None,
         outcome: str = "",
-        told: Mapping[str, str | int] | None = None,
+        extra_detail: Mapping[str, str | int] | None = None,
     ) -> frozenset[str]:
-        """Take rows over an edge, each with its audit row, but for those that this operation has taken already."""
-        asked = {document_id({"_id": key}): key for key in effect_ids}
-        if not asked:
+        """Apply a transition and audit it for each effect, skipping those that this operation already settled."""
+        stored_ids = {document_id({"_id": key}): key for key in effect_ids}
+        if not stored_ids:
             return frozenset()
-        keys = {named: join_key(code, named, said.operation) for named in asked}
-        there = audited(transaction, self._tenant, list(keys.values()))
-        ours = {named for named, key in keys.items() if key in there}
-        own = {**edge_filter(edge, self._tenant, [asked[named] for named in asked.keys() - ours]), **(only or {})}
+        keys = {effect_id: join_key(code, effect_id, request.operation) for effect_id in stored_ids}
+        audited_keys = audited(transaction, self._tenant, list(keys.values()))
+        already_settled = {effect_id for effect_id, key in keys.items() if key in audited_keys}
+        query = {
+            **edge_filter(
+                edge, self._tenant, [stored_ids[effect_id] for effect_id in stored_ids.keys() - already_settled]
+            ),
+            **(only or {}),
+        }
         rows, session = transaction.database[self._rows.name], session_of(transaction)
         with translated():
-            found = raw(rows).find(own, {**_TOLD, "now": NOW}, session=session).hint(BY_ID).batch_size(len(asked) + 1)
+            found = (
+                raw(rows)
+                .find(query, {**_AUDIT_FIELDS, "now": NOW}, session=session)
+                .hint(BY_ID)
+                .batch_size(len(stored_ids) + 1)
+            )
             failed = [readable(document) for document in found]
         if not failed:
-            return frozenset(ours)
-        taken = edge_filter(edge, self._tenant, [row["_id"] for row in failed])
-        values = Values(outcome=outcome, by=said.by, why=said.why, operation=said.operation)
+            return frozenset(already_settled)
+        update_filter = edge_filter(edge, self._tenant, [row["_id"] for row in failed])
+        values = Values(outcome=outcome, by=request.by, why=request.why, operation=request.operation)
         with translated():
-            moved = rows.update_many({**taken, **(only or {})}, edge_update(edge, values), hint=BY_ID, session=session)
+            result = rows.update_many(
+                {**update_filter, **(only or {})}, edge_update(edge, values), hint=BY_ID, session=session
+            )
         audits = [
             audit_document(
                 self._tenant,
@@ -128,22 +147,22 @@ class DeadRows(EffectRows):
                 code=code,
                 subject=document_id(row),
                 at=row["now"],
-                by=said.by,
-                why=said.why,
-                detail={**settled_detail(row), **(told or {}), "operation": said.operation},
+                by=request.by,
+                why=request.why,
+                detail={**settled_detail(row), **(extra_detail or {}), "operation": request.operation},
             )
             for row in failed
         ]
-        if moved.matched_count != len(failed) or not write_audits(transaction, audits):
-            raise ContentionError("a dead letter is settled by another one meanwhile")
-        return frozenset(ours | {document_id(row) for row in failed})
+        if result.matched_count != len(failed) or not write_audits(transaction, audits):
+            raise ContentionError("a dead letter was settled concurrently")
+        return frozenset(already_settled | {document_id(row) for row in failed})
 
-    def _asked(self, asked: DeadFilter) -> dict[str, Any] | None:
-        """Return the filter of a page without its times; None where it matches no row."""
-        effects, events = asked.asks_for(LetterKind.EFFECT), asked.asks_for(LetterKind.EVENT)
+    def _dead_query(self, filters: DeadFilter) -> dict[str, Any] | None:
+        """Build the query without its time range. Return None if no effect can match."""
+        effects, events = filters.asks_for(LetterKind.EFFECT), filters.asks_for(LetterKind.EVENT)
         if not effects and not events:
             return None
-        terms = (("bot_id", asked.bot_id), ("sub_id", asked.sub_id), ("error_class", asked.error_class))
+        terms = (("bot_id", filters.bot_id), ("sub_id", filters.sub_id), ("error_class", filters.error_class))
         return {
             "tenant_id": self._tenant,
             "state": State.FAILED.value,
@@ -153,5 +172,5 @@ class DeadRows(EffectRows):
 
 
 def _parked_by(upto: datetime | None) -> dict[str, Any]:
-    """Return the filter of rows that were parked by then; a damaged time is no later one."""
+    """Return a filter for effects dead-lettered by `upto`. Malformed timestamps also match."""
     return {} if upto is None else {"updated_at": {"$not": {"$gt": upto}}}

@@ -1,4 +1,4 @@
-"""The stored forms of an effect and of its run."""
+"""Document formats for effects and run records."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class EffectDocument(StoredDocument):
-    """A row of trigger_effects as a claim reads it."""
+    """The fields of a trigger_effects document that a claim reads."""
 
     id: str = Field(alias="_id")
     tenant_id: str
@@ -40,16 +40,16 @@ class EffectDocument(StoredDocument):
 
 
 def launch_of(document: dict[str, Any]) -> Effect:
-    """Return a claimed row; raise ValueError, saying why, where it is not one.
+    """Decode a claimed effect. Raises ValueError if it is malformed (E45).
 
-    The fields must yield the key: a row forged under another event's key is malformed. Where only the tenant differs
-    the row is another tenant's, which `owner` says and the execution refuses.
+    The key must match the fields, which rejects an effect forged under another event's key. If only the tenant differs,
+    `owner` reports the key's tenant and execution rejects the effect.
     """
     stored = EffectDocument.model_validate(document)
     kind = stored.kind or LAUNCH
     owner = split_key(stored.id)[0]
     if key_of(kind, owner, stored.event_id, stored.sub_id) not in {stored.id, None}:
-        raise ValueError("the key is not that of the row's kind, tenant, event and subscription")
+        raise ValueError("the key does not match the effect's kind, tenant, event and subscription")
     return Effect(
         effect_id=stored.id,
         owner=owner,
@@ -71,9 +71,9 @@ def launch_of(document: dict[str, Any]) -> Effect:
 
 
 def new_row_document(effect: NewEffect, now: datetime) -> dict[str, Any]:
-    """Return the stored form of a row at its birth."""
+    """Build the document for a new effect."""
     edge = effect.birth
-    hold = effect.hold if edge.target is State.CLAIMED else None
+    initial_lease = effect.hold if edge.target is State.CLAIMED else None
     return {
         "_id": effect.effect_id,
         "tenant_id": effect.tenant_id,
@@ -85,28 +85,28 @@ def new_row_document(effect: NewEffect, now: datetime) -> dict[str, Any]:
         "sub_id": effect.sub_id,
         "bot_id": effect.bot_id,
         "attempts": 0,
-        "claims": int(effect.again) if hold is None else 1,
-        "not_before": now if hold is None else now + hold.lease,
+        "claims": int(effect.again) if initial_lease is None else 1,
+        "not_before": now if initial_lease is None else now + initial_lease.lease,
         "due_at": now,
-        "claim_id": None if hold is None else hold.claim_id,
+        "claim_id": None if initial_lease is None else initial_lease.claim_id,
         "runs_alone": False,
         "trace": dict(effect.trace),
         "created_at": now,
         "updated_at": now,
-        **({"claimed_by": hold.worker, "claimed_at": now} if hold is not None else {}),
+        **({"claimed_by": initial_lease.worker, "claimed_at": now} if initial_lease is not None else {}),
         **({"last_error": effect.error, "error_class": effect.error_class} if edge.target is State.FAILED else {}),
     }
 
 
 def run_document(tenant_id: str, effect: Effect, claim: Claim, run: RunRecord) -> dict[str, Any]:
-    """Return the stored form of a run record."""
-    return {"_id": effect.effect_id, "tenant_id": tenant_id, **_told_of(effect, claim, run)}
+    """Build the document for a run record."""
+    return {"_id": effect.effect_id, "tenant_id": tenant_id, **_run_fields(effect, claim, run)}
 
 
 def run_update(tenant_id: str, effect: Effect, claim: Claim, run: RunRecord) -> UpdateOne:
-    """Return the write of a run record that only a newer or the same claim may do.
+    """Build a fenced upsert for a run record.
 
-    Over a record of a newer claim the upsert meets its `_id` and is refused: a duplicate key.
+    It fails with a duplicate key error if a newer claim has written the record.
     """
     claims = effect.claims
     return UpdateOne(
@@ -115,13 +115,13 @@ def run_update(tenant_id: str, effect: Effect, claim: Claim, run: RunRecord) -> 
             "tenant_id": tenant_id,
             "$or": [{"claims": {"$lt": claims}}, {"claims": claims, "claim_id": claim.claim_id}],
         },
-        {"$set": _told_of(effect, claim, run)},
+        {"$set": _run_fields(effect, claim, run)},
         upsert=True,
     )
 
 
-def _told_of(effect: Effect, claim: Claim, run: RunRecord) -> dict[str, Any]:
-    keeps = run.result is None or json_bytes(run.result, "the result") <= MAX_RESULT_BYTES
+def _run_fields(effect: Effect, claim: Claim, run: RunRecord) -> dict[str, Any]:
+    result_fits = run.result is None or json_bytes(run.result, "the result") <= MAX_RESULT_BYTES
     return {
         "claims": effect.claims,
         "claim_id": claim.claim_id,
@@ -130,7 +130,7 @@ def _told_of(effect: Effect, claim: Claim, run: RunRecord) -> dict[str, Any]:
         "args": dict(run.args),
         "started_at": run.started_at,
         "finished_at": run.finished_at,
-        "result": run.result if keeps else None,
-        "result_dropped": not keeps,
+        "result": run.result if result_fits else None,
+        "result_dropped": not result_fits,
         "error": run.error,
     }

@@ -1,4 +1,4 @@
-"""The rows of one tenant on trigger_effects and runs: these modules alone handle a claim_id."""
+"""A tenant's effect outbox, stored in trigger_effects and runs. Only this package handles claim_id."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
 
 
 class MongoEffectOutbox(ClaimingRows, SettlingRows, ReadingRows, AuditedRows, PagingRows, DeadRows, PausedRows):
-    """Implements ports.effect_outbox.EffectOutbox: materialize here, the rest by what it does."""
+    """Implements ports.effect_outbox.EffectOutbox. The base classes provide everything except effect creation."""
 
     def check(self, effect: NewEffect) -> None:
         """See the port."""
-        require_own(self._tenant, effect.tenant_id, "a row")
+        require_own(self._tenant, effect.tenant_id, "an effect")
         try:
             if effect.attributes is not None:
-                effect.attributes.require_storable("what rules match")
+                effect.attributes.require_storable("the event attributes")
             if effect.trace:
                 json_bytes(dict(effect.trace), "the trace")
         except InvalidInputError as error:
@@ -45,7 +45,7 @@ class MongoEffectOutbox(ClaimingRows, SettlingRows, ReadingRows, AuditedRows, Pa
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
         """See the port."""
         for effect in effects:
-            require_own(self._tenant, effect.tenant_id, "a row")
+            require_own(self._tenant, effect.tenant_id, "an effect")
         inserted: set[str] = set()
         refused: dict[str, str] = {}
         for start in range(0, len(effects), self._limits.command_rows):
@@ -54,8 +54,8 @@ class MongoEffectOutbox(ClaimingRows, SettlingRows, ReadingRows, AuditedRows, Pa
             for rejection in rejections:
                 if (rejection.code, rejection.key) != (DUPLICATE_KEY, ("_id",)):
                     refused[documents[rejection.index]["_id"]] = rejection.reason
-            known = {rejection.index for rejection in rejections}
-            inserted |= {document["_id"] for index, document in enumerate(documents) if index not in known}
+            rejected_indexes = {rejection.index for rejection in rejections}
+            inserted |= {document["_id"] for index, document in enumerate(documents) if index not in rejected_indexes}
         if refused:
             raise RowsRefusedError(refused, frozenset(inserted))
         return frozenset(inserted)

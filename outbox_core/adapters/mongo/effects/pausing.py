@@ -1,4 +1,4 @@
-"""Paused rows: laying down what a paused rule owes, and letting it go on."""
+"""Pausing and resuming the effects of a subscription."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
 
 
 class PausedRows(EffectRows):
-    """The paused ones among a tenant's rows."""
+    """Pauses and resumes a tenant's effects."""
 
     def lay_down(self, sub_ids: Collection[str], limit: int) -> int:
         """See the port."""
-        line = {"tenant_id": self._tenant, "state": State.PENDING.value, **DUE}
+        query = {"tenant_id": self._tenant, "state": State.PENDING.value, **DUE}
         with translated():
-            found = self._rows.find(line, {"sub_id": 1}).hint("live").sort("not_before", 1)
-            first = list(found.limit(limit).batch_size(limit + 1))
-            ids = [row["_id"] for row in first if isinstance(row.get("sub_id"), str) and row["sub_id"] in sub_ids]
+            found = self._rows.find(query, {"sub_id": 1}).hint("live").sort("not_before", 1)
+            oldest = list(found.limit(limit).batch_size(limit + 1))
+            ids = [row["_id"] for row in oldest if isinstance(row.get("sub_id"), str) and row["sub_id"] in sub_ids]
             return self._take(lifecycle.LAY_DOWN, ids) if ids else 0
 
     def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
@@ -37,10 +37,10 @@ class PausedRows(EffectRows):
             with translated():
                 found = self._rows.find(query, {"_id": 1}).hint("paused").sort("not_before", 1)
                 ids = [row["_id"] for row in found.limit(limit).batch_size(limit + 1)]
-                # Where none of them was paused any more another one has resumed them, and more may be left.
+                # No match means that another process resumed this batch. More paused effects may remain.
                 if not ids or (resumed := self._take(lifecycle.RESUME, ids)):
                     return resumed if ids else 0
 
     def _take(self, edge: Edge, ids: list[Any]) -> int:
-        taken = edge_filter(edge, self._tenant, ids)
-        return self._rows.update_many(taken, edge_update(edge, Values()), hint=BY_ID).matched_count
+        query = edge_filter(edge, self._tenant, ids)
+        return self._rows.update_many(query, edge_update(edge, Values()), hint=BY_ID).matched_count

@@ -1,4 +1,4 @@
-"""Looking at rows, for people and for the next sweep; nothing here changes one."""
+"""Read-only effect queries for inspection and for scheduling the next sweep."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
     from pymongo.collection import Collection
 
-_EVENTS_AT_ONCE = 100
-_ROWS_AT_ONCE = 1_000
-_RUNS_AT_ONCE = 200
+_EVENT_BATCH = 100
+_EFFECT_BATCH = 1_000
+_RUN_BATCH = 200
 """A run may hold a result of 64 KiB."""
 
 
@@ -60,14 +60,14 @@ class ReadingRows(EffectRows):
             return list(self._rows.find(query).sort(BY_ID).hint(BY_ID).limit(limit))
 
     def _own_rows(self, after: str = "") -> dict[str, Any]:
-        """Return the range of the tenant's row keys: the index on `_id` serves what no other index holds whole."""
+        """Return the tenant's `_id` range. No other index contains all of its effects."""
         prefix = join_key(self._tenant, "")
         return {"_id": {"$gt": max(after, prefix), "$lt": prefix + "\U0010ffff"}}
 
 
 @dataclass(frozen=True, slots=True)
 class _Order:
-    """The order of a state's rows: the index that gives it, the time in it, and in which direction."""
+    """The index, time field and direction by which effects in one state are sorted."""
 
     index: str
     time: str
@@ -85,55 +85,55 @@ _ORDERS = {
 
 
 class PagingRows(EffectRows):
-    """Reads of many rows."""
+    """Pages, counts and bulk reads of effects."""
 
     def page(self, state: str, *, sub_id: str | None = None, after: str = "", limit: int = 100) -> RowPage:
         """See the port."""
         wanted = State(state)
-        place = place_of(after, wanted.value, sub_id)
+        cursor = place_of(after, wanted.value, sub_id)
         filtered = sub_id is not None and not _ORDERS[wanted].keys_say_rule
-        most = max(limit, LOOKED_AT) if filtered else limit
-        found = self._from(wanted, sub_id, place, most + 1)
-        looked = found[:most]
+        scan_limit = max(limit, LOOKED_AT) if filtered else limit
+        found = self._from(wanted, sub_id, cursor, scan_limit + 1)
+        scanned = found[:scan_limit]
         rows: list[dict[str, Any]] = []
-        for position, row in enumerate(looked, 1):
+        for position, row in enumerate(scanned, 1):
             if not filtered or row.get("sub_id") == sub_id:
                 rows.append(row)
             if len(rows) == limit:
-                looked = looked[:position]
+                scanned = scanned[:position]
                 break
-        ends = len(looked) == len(found)
-        return RowPage(rows, "" if ends or not looked else _after(wanted, looked, place), len(looked))
+        exhausted = len(scanned) == len(found)
+        return RowPage(rows, "" if exhausted or not scanned else _after(wanted, scanned, cursor), len(scanned))
 
-    def _from(self, state: State, sub_id: str | None, place: RowPlace | None, limit: int) -> list[dict[str, Any]]:
-        """Return up to `limit` rows of a state from a place on."""
+    def _from(self, state: State, sub_id: str | None, cursor: RowPlace | None, limit: int) -> list[dict[str, Any]]:
+        """Return up to `limit` effects in a state, starting at a pagination cursor."""
         order = _ORDERS[state]
         query: dict[str, Any] = {"tenant_id": self._tenant, "state": state.value}
         if state is not State.PAUSED:
             if sub_id is not None and order.keys_say_rule:
                 query["sub_id"] = sub_id
-            return self._read(order, {**query, order.time: _times(order, place)}, place, limit)
-        # By rule first: the rest of the rule where the page before ended, then those of later rules.
-        first, found = (sub_id if place is None else place.sub_id), []
+            return self._read(order, {**query, order.time: _times(order, cursor)}, cursor, limit)
+        # Paused effects sort by subscription: finish the previous page's subscription, then read the later ones.
+        first, found = (sub_id if cursor is None else cursor.sub_id), []
         if first is not None:
-            found = self._read(order, {**query, "sub_id": first, order.time: _times(order, place)}, place, limit)
+            found = self._read(order, {**query, "sub_id": first, order.time: _times(order, cursor)}, cursor, limit)
         if sub_id is None and len(found) < limit:
             later = {"$gt": first} if first is not None else {"$gte": ""}
-            every = {**query, "sub_id": later, order.time: _times(order, None)}
-            found += self._read(order, every, None, limit - len(found))
+            later_query = {**query, "sub_id": later, order.time: _times(order, None)}
+            found += self._read(order, later_query, None, limit - len(found))
         return found
 
-    def _read(self, order: _Order, query: dict[str, Any], place: RowPlace | None, limit: int) -> list[dict[str, Any]]:
+    def _read(self, order: _Order, query: dict[str, Any], cursor: RowPlace | None, limit: int) -> list[dict[str, Any]]:
         keys = [(order.time, order.direction)]
         sort = [("sub_id", 1), *keys] if order.index == "paused" else keys
         with translated():
             found = self._rows.find(query).sort(sort).hint(order.index).limit(limit).batch_size(limit)
-            return list(found if place is None else found.skip(place.skip))
+            return list(found if cursor is None else found.skip(cursor.skip))
 
     def rows(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         """See the port."""
         found: dict[str, Mapping[str, Any]] = {}
-        for ids in _chunks(list(effect_ids), _ROWS_AT_ONCE):
+        for ids in _chunks(list(effect_ids), _EFFECT_BATCH):
             query = {"_id": {"$in": ids}, "tenant_id": self._tenant}
             with translated():
                 found |= {row["_id"]: row for row in self._rows.find(query).hint(BY_ID).batch_size(len(ids) + 1)}
@@ -142,7 +142,7 @@ class PagingRows(EffectRows):
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         """See the port."""
         found: dict[str, Mapping[str, Any]] = {}
-        for ids in _chunks(list(effect_ids), _RUNS_AT_ONCE):
+        for ids in _chunks(list(effect_ids), _RUN_BATCH):
             query = {"_id": {"$in": ids}, "tenant_id": self._tenant}
             with translated():
                 found |= {run["_id"]: run for run in self._runs.find(query).hint(BY_ID).batch_size(len(ids) + 1)}
@@ -152,12 +152,12 @@ class PagingRows(EffectRows):
         """See the port."""
         rows: list[Mapping[str, Any]] = [{"$count": "rows"}]
         counted: dict[str, int] = {}
-        asked = [(state, "live", rows) for state in LIVE_STATES]
-        asked += [(State.PAUSED.value, "paused", rows), (State.FAILED.value, "dead", rows)]
-        asked += [(State.DONE.value, "done", [{"$group": {"_id": "$outcome", "rows": {"$sum": 1}}}])]
-        # Of one moment: a row that moves on between two commands would else be counted twice, or not at all.
+        queries = [(state, "live", rows) for state in LIVE_STATES]
+        queries += [(State.PAUSED.value, "paused", rows), (State.FAILED.value, "dead", rows)]
+        queries += [(State.DONE.value, "done", [{"$group": {"_id": "$outcome", "rows": {"$sum": 1}}}])]
+        # Without a snapshot, an effect that changes state between commands would be counted twice or missed.
         with translated(), self._rows.database.client.start_session(snapshot=True) as session:
-            for state, index, pipeline in asked:
+            for state, index, pipeline in queries:
                 match = {"$match": {"tenant_id": self._tenant, "state": state}}
                 for group in self._rows.aggregate([match, *pipeline], hint=index, session=session):
                     name = f"{state}:{group['_id']}" if state == State.DONE.value else state
@@ -169,47 +169,49 @@ class PagingRows(EffectRows):
         events, documents = list(event_ids), list(document_ids)
         dead = {dead_event_key(self._tenant, join_key(self._tenant, event_id)) for event_id in events}
         dead |= {dead_event_key(self._tenant, document) for document in documents}
-        found = {**self.rows(dead), **self._under(self._rows, events, _ROWS_AT_ONCE)}
+        found = {**self.rows(dead), **self._by_events(self._rows, events, _EFFECT_BATCH)}
         return [found[key] for key in sorted(found)]
 
     def runs_of(self, event_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         """See the port."""
-        return self._under(self._runs, list(event_ids), _RUNS_AT_ONCE)
+        return self._by_events(self._runs, list(event_ids), _RUN_BATCH)
 
-    def _under(
-        self, collection: Collection[dict[str, Any]], event_ids: list[str], at_once: int
+    def _by_events(
+        self, collection: Collection[dict[str, Any]], event_ids: list[str], batch_size: int
     ) -> dict[str, Mapping[str, Any]]:
-        """Return a collection's documents under the keys of these events, by key."""
+        """Return the documents that belong to these events, by key."""
         found: dict[str, Mapping[str, Any]] = {}
-        for chunk in _chunks(event_ids, _EVENTS_AT_ONCE):
+        for chunk in _chunks(event_ids, _EVENT_BATCH):
             prefixes = [join_key(self._tenant, event_id, "") for event_id in chunk]
-            under = [{"_id": {"$gt": prefix, "$lt": prefix + "\U0010ffff"}} for prefix in prefixes]
-            query = {"$or": under, "tenant_id": self._tenant}
+            ranges = [{"_id": {"$gt": prefix, "$lt": prefix + "\U0010ffff"}} for prefix in prefixes]
+            query = {"$or": ranges, "tenant_id": self._tenant}
             with translated():
-                found |= {one["_id"]: one for one in collection.find(query).hint(BY_ID).batch_size(at_once)}
+                found |= {
+                    document["_id"]: document for document in collection.find(query).hint(BY_ID).batch_size(batch_size)
+                }
         return found
 
 
-def _times(order: _Order, place: RowPlace | None) -> dict[str, Any]:
-    """Return the range of times from a place on; every date where there is none."""
-    if place is None:
+def _times(order: _Order, cursor: RowPlace | None) -> dict[str, Any]:
+    """Return the time range from a pagination cursor onward, or all dates if there is no cursor."""
+    if cursor is None:
         return {"$gte": FIRST_DATE, "$lte": LAST_DATE}
-    return {"$gte": place.at, "$lte": LAST_DATE} if order.direction == 1 else {"$gte": FIRST_DATE, "$lte": place.at}
+    return {"$gte": cursor.at, "$lte": LAST_DATE} if order.direction == 1 else {"$gte": FIRST_DATE, "$lte": cursor.at}
 
 
-def _after(state: State, looked: Sequence[Mapping[str, Any]], place: RowPlace | None) -> str:
-    """Return the place after the last row that was looked at: how many of its time were passed is said with it."""
-    order, last = _ORDERS[state], looked[-1]
-    rule = last["sub_id"] if state is State.PAUSED else ""
+def _after(state: State, scanned: Sequence[Mapping[str, Any]], cursor: RowPlace | None) -> str:
+    """Return the cursor after the last scanned effect, including how many effects with its timestamp to skip."""
+    order, last = _ORDERS[state], scanned[-1]
+    sub_id = last["sub_id"] if state is State.PAUSED else ""
 
     def here(row: Mapping[str, Any]) -> bool:
-        return row[order.time] == last[order.time] and (not rule or row["sub_id"] == rule)
+        return row[order.time] == last[order.time] and (not sub_id or row["sub_id"] == sub_id)
 
-    skip = sum(here(row) for row in looked)
-    number = in_ms(last[order.time])
-    if place is not None and (place.number, place.sub_id) == (number, rule):
-        skip += place.skip
-    return place_text(RowPlace(state.value, number, skip, rule))
+    skip = sum(here(row) for row in scanned)
+    time_ms = in_ms(last[order.time])
+    if cursor is not None and (cursor.number, cursor.sub_id) == (time_ms, sub_id):
+        skip += cursor.skip
+    return place_text(RowPlace(state.value, time_ms, skip, sub_id))
 
 
 def _chunks(items: list[str], size: int) -> Iterator[list[str]]:

@@ -1,4 +1,4 @@
-"""What every part of the outbox of effects shares: its collections, its index hint and one fenced move."""
+"""Base class of the effect outbox: collections, index hint and fenced update."""
 
 from __future__ import annotations
 
@@ -25,17 +25,16 @@ if TYPE_CHECKING:
 
 
 BY_ID = [("_id", 1)]
-"""Every write over known ids names this index: left alone, the planner takes the live one and reads every live row."""
+"""Hint for all writes by id. Without it, the planner picks the `live` index and scans every live effect."""
 
 LIVE_STATES = [state.value for state in LIVE]
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
-# Every read of a batch asks for it whole (batch_size): the driver's first answer holds 101 documents, and the rest
-# would be another command.
+# Batch reads set batch_size, because the default first batch of 101 documents would require a second command.
 
 
 class EffectRows:
-    """The rows of one tenant on trigger_effects and runs."""
+    """Access to a tenant's documents in trigger_effects and runs."""
 
     def __init__(
         self, database: Database[dict[str, Any]], tenant_id: str, limits: Limits, clock: Clock, entropy: Entropy
@@ -52,7 +51,7 @@ class EffectRows:
         if not ids:
             return 0
         with translated():
-            moved = self._rows.update_many(
+            result = self._rows.update_many(
                 edge_filter(edge, self._tenant, ids, claim.claim_id), edge_update(edge, values), hint=BY_ID
             )
-        return moved.matched_count
+        return result.matched_count

@@ -1,4 +1,4 @@
-"""Writing what became of claimed rows, run records first."""
+"""Recording the outcomes of claimed effects. Run records are written first."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class SettlingRows(EffectRows):
-    """The settle, and what is written inside a transaction."""
+    """Settles effects, in batches or inside a transaction."""
 
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
         """See the port."""
@@ -66,47 +66,53 @@ class SettlingRows(EffectRows):
             with translated():
                 written = self._rows.bulk_write(writes, ordered=False)
         except TransientError as error:
-            return self._told_apart(claim, settlements, error)
+            return self._check_settled(claim, settlements, error)
         if written.matched_count == len(settlements):
             return Settled(frozenset(settlements), frozenset())
-        return self._told_apart(claim, settlements, None)
+        return self._check_settled(claim, settlements, None)
 
-    def _told_apart(self, claim: Claim, settlements: Mapping[str, Settlement], error: TransientError | None) -> Settled:
-        """Tell the rows that are settled under this claim from those that it lost (E26)."""
+    def _check_settled(
+        self, claim: Claim, settlements: Mapping[str, Settlement], error: TransientError | None
+    ) -> Settled:
+        """Determine which effects this claim settled and which it lost (E26)."""
         query = {"_id": {"$in": list(settlements)}, "tenant_id": self._tenant, "claim_id": claim.claim_id}
         with translated():
             rows = self._rows.find(query, {"state": 1}).hint(BY_ID).batch_size(len(settlements) + 1)
             states = {row["_id"]: row["state"] for row in rows}
         if any(state == State.CLAIMED.value for state in states.values()):
-            raise error or TransientError("rows that this claim holds were not written")
+            raise error or TransientError("some effects of this claim were not settled")
         owned = {effect_id for effect_id, state in states.items() if state == settlements[effect_id].edge.target.value}
         return Settled(frozenset(owned), frozenset(settlements) - owned)
 
     def _write_runs(self, claim: Claim, settlements: Mapping[str, Settlement]) -> None:
         effects = {effect.effect_id: effect for effect in claim.effects}
-        ran = [(effects[effect_id], one.run) for effect_id, one in settlements.items() if one.run is not None]
-        # No try was spent, so there is hardly a record yet, and an insert costs a seventh of the upsert.
-        fresh = [(effect, run) for effect, run in ran if not effect.attempts]
-        rest = [(effect, run) for effect, run in ran if effect.attempts]
-        if fresh:
-            documents = [run_document(self._tenant, effect, claim, run) for effect, run in fresh]
-            rest += [fresh[rejection.index] for rejection in insert_all(self._runs, documents)]
-        if not rest:
+        ran = [
+            (effects[effect_id], settlement.run)
+            for effect_id, settlement in settlements.items()
+            if settlement.run is not None
+        ]
+        # A first attempt rarely has a run record yet, and an insert costs a seventh of an upsert.
+        inserts = [(effect, run) for effect, run in ran if not effect.attempts]
+        upserts = [(effect, run) for effect, run in ran if effect.attempts]
+        if inserts:
+            documents = [run_document(self._tenant, effect, claim, run) for effect, run in inserts]
+            upserts += [inserts[rejection.index] for rejection in insert_all(self._runs, documents)]
+        if not upserts:
             return
         with translated():
             try:
                 self._runs.bulk_write(
-                    [run_update(self._tenant, effect, claim, run) for effect, run in rest], ordered=False
+                    [run_update(self._tenant, effect, claim, run) for effect, run in upserts], ordered=False
                 )
             except BulkWriteError as error:
-                # A duplicate is a record that a newer claim has written: ours is fenced out.
+                # A duplicate key means that a newer claim wrote the record, so this write is fenced out.
                 if not _only_duplicates(error):
                     raise
 
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
         """See the port."""
         with translated():
-            self._take_in(transaction, lifecycle.MARK_CONSUMED, claim, effect_id, Values())
+            self._transition_in(transaction, lifecycle.MARK_CONSUMED, claim, effect_id, Values())
 
     def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> None:
         """See the port."""
@@ -115,8 +121,8 @@ class SettlingRows(EffectRows):
         try:
             if settlement.run is not None:
                 self._runs.bulk_write([run_update(self._tenant, effect, claim, settlement.run)], session=session)
-            # The done mark is the last write; where it meets no row the transaction must not commit.
-            self._take_in(transaction, settlement.edge, claim, effect_id, _values(settlement))
+            # The state change comes last. If it matches no effect, the transaction must not commit.
+            self._transition_in(transaction, settlement.edge, claim, effect_id, _values(settlement))
         except BulkWriteError as error:
             if is_contention(error) or not _only_duplicates(error):
                 raise as_outbox_error(error) from error
@@ -124,8 +130,10 @@ class SettlingRows(EffectRows):
         except DRIVER_ERRORS as error:
             raise as_outbox_error(error) from error
 
-    def _take_in(self, transaction: Transaction, edge: Edge, claim: Claim, effect_id: str, values: Values) -> None:
-        """Take exactly one row over an edge, in a transaction; ClaimLostError where the claim does not hold it."""
+    def _transition_in(
+        self, transaction: Transaction, edge: Edge, claim: Claim, effect_id: str, values: Values
+    ) -> None:
+        """Apply a transition to one effect in a transaction. Raises ClaimLostError if the claim was lost."""
         written = self._rows.update_one(
             edge_filter(edge, self._tenant, [effect_id], claim.claim_id),
             edge_update(edge, values),
@@ -133,7 +141,7 @@ class SettlingRows(EffectRows):
             session=session_of(transaction),
         )
         if written.matched_count != 1:
-            raise ClaimLostError(f"{effect_id}: the claim does not hold the row any more")
+            raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
 
 
 def _only_duplicates(error: BulkWriteError) -> bool:

@@ -1,4 +1,4 @@
-"""The consumers of one tenant: registrations and what operators do, in front of leases, cursors and dead letters."""
+"""A tenant's consumers: registration, status and operator actions."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
         return self._transact(write)
 
     def look(self, consumer_id: str) -> ConsumerSnapshot:
-        """See the port; the row is read before the head, which so never lies below a cursor that moved meanwhile."""
+        """See the port. Reads the consumer before the head, so an advancing cursor never appears beyond the head."""
         key, prefix = self._key(consumer_id), f"{self._key(consumer_id)}|"
         asked = {"tenant_id": self._tenant, "state": LetterState.REPLAYING.value}
         pipeline: list[dict[str, Any]] = [
@@ -96,7 +96,7 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
             )
 
     def all(self) -> Sequence[Consumer]:
-        """See the port; one that does not decode is there too, and keeps the stream from being pruned."""
+        """See the port. Includes malformed registrations, which block pruning of the stream."""
         with translated():
             found = raw(self._cursors).find({"tenant_id": self._tenant}).sort("consumer_id", 1)
             return [consumer_of(document) for document in found.batch_size(_ROWS_AT_ONCE)]
@@ -131,7 +131,7 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
         return sorted(woken.values())
 
     def require_reconcile(self, consumer_id: str, by: str, why: str) -> None:
-        """See the port; whoever is at it loses its lease, so that what it read before does not count as this."""
+        """See the port. Revokes the lease, so a reconciliation already in progress cannot satisfy this request."""
         update = edge_update(
             delivery.ASK_RECONCILE, must_reconcile=True, stopped_for="", idle_polls=0, next_poll_at=NOW
         )
@@ -168,7 +168,7 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
                 return False
             at = self._written(self._move_in(transaction, delivery.RETIRE, consumer_id, update))
             self._resolve_all(transaction, consumer_id, at, by)
-            # Brought back, it is not paused.
+            # A consumer that is registered again starts unpaused.
             with translated():
                 pauses, key = transaction.database[PAUSES], self._scope(consumer_id).key
                 pauses.delete_one({"_id": key}, hint=BY_ID, session=session_of(transaction))
@@ -179,7 +179,7 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
         return self._transact(write)
 
     def set_paused(self, consumer_ids: Iterable[str] | None, said: OperatorRequest, *, paused: bool) -> Sequence[str]:
-        """See the port; the rows of one call are one transaction."""
+        """See the port. All consumers are updated in one transaction."""
         named = {} if consumer_ids is None else {"consumer_id": {"$in": list(consumer_ids)}}
         other = {"paused_at": None} if paused else {"paused_at": {"$ne": None}}
         query = {"tenant_id": self._tenant, **named, **STANDING, **other}
@@ -212,14 +212,14 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
         return Scope(Paused.CONSUMER, self._tenant, consumer_id)
 
     def lags(self) -> Mapping[str, int]:
-        """See the port; the rows are read before the head."""
+        """See the port. Reads the consumers before the head."""
         rows = self.all()
         with translated():
             head = self._head()
         return {row.consumer_id: lag(row.cursor, head) for row in rows if row.retired_at is None}
 
     def oldest_unacknowledged(self) -> Mapping[str, datetime]:
-        """See the port; where the event after a cursor was pruned, it is the first one that is left."""
+        """See the port. If the event after a cursor was pruned, uses the oldest remaining event."""
         rows = {row.consumer_id: goes_on_after(row.cursor) for row in self.all() if row.retired_at is None}
         with translated():
             head = self._head()
@@ -249,15 +249,15 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
     def _head_of(self, stored: object) -> int:
         head = whole_number(stored)
         if head is None:
-            raise InvariantError(f"the lifecycle counter of tenant {self._tenant} is damaged: it is no whole number")
+            raise InvariantError(f"the lifecycle counter of tenant {self._tenant} is damaged: not an integer")
         return head
 
     def _written(self, at: datetime | None) -> datetime:
         if at is None:
-            raise InvariantError("a row that the transaction had read was not there to be written")
+            raise InvariantError("a consumer document disappeared during the transaction")
         return at
 
 
 def _joined(collection: str, name: str, query: dict[str, Any]) -> dict[str, Any]:
-    """Return the stage that adds what one collection has for a query: one row at most."""
+    """Return a stage that joins at most one document from another collection."""
     return {"$lookup": {"from": collection, "pipeline": [{"$match": query}, {"$limit": 1}], "as": name}}

@@ -1,4 +1,4 @@
-"""Dead letters: deliveries that were given up, each with its own copy of its event (L10, L11)."""
+"""Dead-lettered lifecycle deliveries, each with a copy of its event (L10, L11)."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class LetterRows(ConsumerRows):
         failure_class: str,
         traceback: str = "",
     ) -> bool:
-        """See the port; a letter of the same event, from before its consumer began anew, is opened again."""
+        """See the port. Reopens an existing dead letter for the event, left from before the consumer started over."""
         edge, consumer_id = delivery.PARK, lease.consumer.consumer_id
         update = edge_update(edge, number=entry.sequence)
         letter = {
@@ -76,7 +76,7 @@ class LetterRows(ConsumerRows):
         def write(transaction: Transaction) -> None:
             at = self._move_in(transaction, edge, consumer_id, update, lease=lease, read=read)
             if at is None:
-                raise LeaseLostError(f"{consumer_id}: its lease, or its cursor, is another's now")
+                raise LeaseLostError(f"{consumer_id}: the lease was lost or the cursor has moved")
             with translated():
                 _letters_in(transaction).update_one(
                     {"_id": self._letter_key(consumer_id, entry.event_id)},
@@ -95,7 +95,7 @@ class LetterRows(ConsumerRows):
     def letters(
         self, *, consumer_id: str | None = None, state: LetterState | None = None, after: str = "", limit: int = 100
     ) -> Sequence[DeliveryLetter]:
-        """See the port; what does not decode is left out."""
+        """See the port. Malformed documents are skipped."""
         prefix = f"{self._tenant}|" if consumer_id is None else f"{self._key(consumer_id)}|"
         place = {"$gt": max(prefix, join_key(self._tenant, after)), "$lt": end_of(prefix)}
         query: dict[str, Any] = {"tenant_id": self._tenant, "_id": place}
@@ -130,7 +130,7 @@ class LetterRows(ConsumerRows):
         *,
         upto: datetime | None = None,
     ) -> bool:
-        """See the port; its consumer is due now."""
+        """See the port. Makes the consumer due immediately."""
         code = delivery.ASK_REPLAY.audit
         key = _audit_key(code, consumer_id, event_id, operation)
 
@@ -142,7 +142,7 @@ class LetterRows(ConsumerRows):
             letter = _whole(found, event_id)
             if letter.state is not LetterState.UNRESOLVED or (upto is not None and letter.parked_at > upto):
                 return False
-            # A write of the row too: a retirement at the same time meets it.
+            # Also write the consumer document, so that a concurrent retirement conflicts.
             update = edge_update(delivery.ASK_REPLAY, idle_polls=0, next_poll_at=NOW)
             at = self._move_in(transaction, delivery.ASK_REPLAY, consumer_id, update)
             if at is None:
@@ -155,13 +155,13 @@ class LetterRows(ConsumerRows):
                 **({"operation": operation} if operation else {}),
             }
             if not self._audit(transaction, code, consumer_id, at, detail, by=by, why=why, key=key):
-                raise ContentionError("the replay is asked for by another one meanwhile")
+                raise ContentionError("the replay was requested concurrently")
             return True
 
         return self._transact(write)
 
     def replayed(self, lease: Lease, event_id: str, *, why: str) -> bool:
-        """See the port; a letter that an operator has resolved meanwhile, or a first try of this call, is left so."""
+        """See the port. A dead letter already resolved by an operator or an earlier attempt is unchanged."""
 
         def write(transaction: Transaction) -> None:
             at = self._held_in(transaction, lease)
@@ -170,10 +170,10 @@ class LetterRows(ConsumerRows):
         return self._under_lease(write)
 
     def replayed_in(self, transaction: Transaction, lease: Lease, event_id: str, *, why: str) -> None:
-        """See the port; where the letter is settled already, what the observer wrote now must not commit beside it."""
+        """See the port. If the dead letter is already settled, the observer's writes must not commit."""
         consumer_id, at = lease.consumer.consumer_id, self._held_in(transaction, lease)
         if not self._settle(transaction, consumer_id, event_id, _REPLAYING, _resolved(at, lease, why)):
-            raise LeaseLostError(f"{consumer_id}: the letter {event_id} does not wait for its replay any more")
+            raise LeaseLostError(f"{consumer_id}: dead letter {event_id} is no longer awaiting replay")
 
     def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
         """See the port."""
@@ -221,7 +221,7 @@ class LetterRows(ConsumerRows):
                 **({"operation": operation} if operation else {}),
             }
             if not self._audit(transaction, delivery.AUDIT_RESOLVED, consumer_id, at, detail, by=by, why=why, key=key):
-                raise ContentionError("the letter is resolved by another one meanwhile")
+                raise ContentionError("the dead letter was resolved concurrently")
             return True
 
         return self._transact(write)
@@ -242,7 +242,7 @@ class LetterRows(ConsumerRows):
             return self._letters.delete_many(over, hint=BY_ID).deleted_count
 
     def _resolve_all(self, transaction: Transaction, consumer_id: str, at: datetime, by: str) -> None:
-        """Resolve what a consumer leaves behind that is retired."""
+        """Resolve the remaining dead letters of a retired consumer."""
         query = {"tenant_id": self._tenant, "consumer_id": consumer_id, "state": {"$in": _OPEN}}
         settled = {
             "state": LetterState.RESOLVED.value,
@@ -257,12 +257,12 @@ class LetterRows(ConsumerRows):
             _letters_in(transaction).update_many({**query, **place}, {"$set": settled}, session=session)
 
     def _held_in(self, transaction: Transaction, lease: Lease) -> datetime:
-        """Write the consumer's row, so that this commits only while its lease holds; return the server's time."""
+        """Fence the transaction on the lease by writing the consumer document. Return the server time."""
         consumer_id = lease.consumer.consumer_id
         update = edge_update(delivery.RENEW, heartbeat_at=NOW)
         at = self._move_in(transaction, delivery.RENEW, consumer_id, update, lease=lease)
         if at is None:
-            raise LeaseLostError(f"{consumer_id}: its lease is another's now")
+            raise LeaseLostError(f"{consumer_id}: the lease was lost")
         return at
 
     def _settle(
@@ -275,9 +275,9 @@ class LetterRows(ConsumerRows):
         *,
         upto: datetime | None = None,
     ) -> datetime | None:
-        """Change a letter that is in one of these states; return the server's time, None where it is in none.
+        """Update a dead letter and return the server time.
 
-        None as well where it was parked after `upto`.
+        Return None if it is not in one of the given states or was dead-lettered after `upto`.
         """
         parked_by = {} if upto is None else {"parked_at": {"$not": {"$gt": upto}}}
         with translated():
@@ -312,7 +312,7 @@ class LetterRows(ConsumerRows):
 
 
 def _whole(found: RawBSONDocument, event_id: str) -> DeliveryLetter:
-    """Return a letter; raise where no consumer could observe it again."""
+    """Decode a dead letter. Raises DefinitiveError if it is malformed and cannot be replayed."""
     try:
         return letter_of(decode(found))
     except ValueError as error:
@@ -320,7 +320,7 @@ def _whole(found: RawBSONDocument, event_id: str) -> DeliveryLetter:
 
 
 def _audit_key(code: str, consumer_id: str, event_id: str, operation: str) -> str:
-    """Return the key of the audit row of what one operation does to a letter; "" where nothing is to find it again."""
+    """Return the audit key for an operation on a dead letter, or "" if there is no operation id."""
     return join_key(code, consumer_id, event_id, operation) if operation else ""
 
 
@@ -330,7 +330,7 @@ def _letters_in(transaction: Transaction) -> Collection[dict[str, Any]]:
 
 
 def _resolved(at: datetime, lease: Lease, why: str) -> dict[str, Any]:
-    """Return what a replay that came to an end writes."""
+    """Return the fields to set after a completed replay."""
     return {
         "state": LetterState.RESOLVED.value,
         "settled_at": at,
@@ -340,7 +340,7 @@ def _resolved(at: datetime, lease: Lease, why: str) -> dict[str, Any]:
 
 
 class DeadLetterRows(ConsumerRows):
-    """The dead letters among a tenant's deliveries."""
+    """Lists and counts a tenant's dead-lettered deliveries."""
 
     def dead(self, asked: DeadFilter, *, after: Place | None = None, limit: int = 100) -> Sequence[Mapping[str, Any]]:
         """See the port."""

@@ -1,4 +1,4 @@
-"""The stored forms of lifecycle observation: events, consumers and dead letters, each read on its own."""
+"""Document formats for lifecycle events, consumers and dead letters."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ if TYPE_CHECKING:
     from bson.raw_bson import RawBSONDocument
 
 INVALID_CURSOR = -1
-"""How a cursor is read that is no whole number from 0 on."""
+"""Represents a stored cursor that is not a non-negative integer."""
 
 _NEVER = datetime(1, 1, 1, tzinfo=UTC)
 
 
 class LifecycleEventDocument(StoredDocument):
-    """An event in lifecycle_outbox, and in a dead letter's own copy."""
+    """An event in lifecycle_outbox, or its copy in a dead letter."""
 
     tenant_id: str
     sequence: Whole
@@ -84,7 +84,7 @@ class ConsumerDocument(StoredDocument):
 
 
 class LetterDocument(StoredDocument):
-    """A delivery that was given up, in lifecycle_dead_letters."""
+    """A failed delivery in lifecycle_dead_letters."""
 
     tenant_id: str
     consumer_id: str
@@ -108,7 +108,7 @@ def event_document(event: LifecycleEvent) -> dict[str, Any]:
 
 
 def entry_of(document: RawBSONDocument, sequence: int) -> StreamEntry:
-    """Return an event as the domain has it, or why it cannot be given to an observer."""
+    """Decode an event, or return the reason it cannot be delivered."""
     lenient = decode_leniently(document)
     why = newer = _newer(lenient)
     if not newer:
@@ -126,7 +126,7 @@ def entry_of(document: RawBSONDocument, sequence: int) -> StreamEntry:
 
 
 def _newer(document: Mapping[str, Any]) -> str:
-    """Return what of a document only a newer version knows, "" where this one knows it all."""
+    """Describe why the document requires a newer version, or return "" if it does not."""
     kind, version = document.get("event_type"), document.get("payload_version")
     if isinstance(kind, str) and kind not in EVENT_TYPES:
         return f"a newer version wrote the event type {kind[:80]!r}"
@@ -141,13 +141,13 @@ def _event_of(document: Mapping[str, Any]) -> LifecycleEvent:
     event_id = values.pop("event_id")
     event = LifecycleEvent(**{**values, "prior_status": Standing(stored.prior_status)})
     if stored.event_type not in EVENT_TYPES or event.event_id != event_id:
-        # An observer deduplicates by it, so one that was forged, or written for another event, must not pass.
-        raise ValueError("event_id: not that of its own fields")
+        # Observers deduplicate by event_id, so reject one that is forged or belongs to another event.
+        raise ValueError("event_id: does not match the event's fields")
     return event
 
 
 def consumer_of(document: RawBSONDocument) -> Consumer:
-    """Return a registration. One that does not decode waits for an operator, and keeps the stream from being pruned."""
+    """Decode a registration. A malformed one is stopped and blocks pruning until an operator intervenes."""
     lenient = decode_leniently(document)
     try:
         stored = ConsumerDocument.model_validate(decode(document))
@@ -160,7 +160,7 @@ def consumer_of(document: RawBSONDocument) -> Consumer:
             start=Start.LATEST,
             cursor=INVALID_CURSOR,
             registered_at=_NEVER,
-            # Retired by an operator it is over, whatever else is in it.
+            # Retirement applies even if the rest of the document is malformed.
             retired_at=_NEVER if isinstance(lenient.get("retired_at"), DatetimeMS) else None,
             stopped_for=f"its row does not decode: {why_invalid(error)}",
             damaged=True,
@@ -173,7 +173,7 @@ def _failing(stored: FailingDocument | None) -> Failing | None:
 
 
 def cursor_of(stored: object) -> int | None:
-    """Return a stored cursor: None where there is none, INVALID_CURSOR where it is no whole number from 0 on."""
+    """Decode a cursor: None if it is missing, INVALID_CURSOR if it is not a non-negative integer."""
     if stored is None:
         return None
     if isinstance(stored, bool) or not isinstance(stored, int | float) or stored < 0:
@@ -182,7 +182,7 @@ def cursor_of(stored: object) -> int | None:
 
 
 def letter_of(document: Mapping[str, Any]) -> DeliveryLetter:
-    """Return a dead letter, its event None where that does not decode; raise ValueError where it is none."""
+    """Decode a dead letter, or raise ValueError. If only its event is malformed, the event is None."""
     stored = LetterDocument.model_validate(document)
     values = {**stored.model_dump(), "state": LetterState(stored.state), "event": _copied(stored.event)}
     return DeliveryLetter(**values)

@@ -1,4 +1,4 @@
-"""Which consumers of all tenants are due for a poll: two reads and two writes, however many there are."""
+"""Finds the consumers due for a poll across all tenants, in two reads and two writes."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from outbox_core.domain.limits import Limits
 
 _ROWS = 5_000
-"""How many due rows one tick looks at; those that are due longest come first."""
+"""Maximum number of due consumers read per tick, longest overdue first."""
 
 _STEPS = 1_000
-"""How many idle polls are told apart at most."""
+"""Maximum number of idle backoff steps."""
 
 _WRITE_S, _ONE_S, _MOST_HELD = 2.0, 0.25, 8
-"""How long the rows of a tick are waited for together, then each alone, and how many in vain."""
+"""Timeouts in seconds for the bulk write and each single write, and the limit on single writes that time out."""
 
 _HEAD = {"from": SEQUENCES, "localField": "tenant_id", "foreignField": "_id", "as": "counter"}
 _HAS_FAILED = {"$gt": ["$failing.next_attempt_at", NOW]}
@@ -63,7 +63,7 @@ def due_consumers(
         ids, token = [row["_id"] for row in offered], ObjectId()
         taken = {"next_poll_at": ahead(hold), "idle_polls": 0, "offer": token, "updated_at": NOW}
         if _write(cursors, due, ids, taken) < len(ids):
-            # Another process has taken, paused or retired some of them since they were read, or holds them.
+            # Another process has taken, paused, retired or locked some of them since the read.
             found = cursors.find({"_id": {"$in": ids}, "offer": token}, {"_id": 1}, hint=BY_ID)
             ids = [row["_id"] for row in found.batch_size(len(ids) + 1)]
     kept = frozenset(ids)
@@ -71,10 +71,10 @@ def due_consumers(
 
 
 def _write(cursors: Collection[dict[str, Any]], due: dict[str, Any], ids: Sequence[str], change: dict[str, Any]) -> int:
-    """Write rows that are due, and return how many surely; one that somebody holds is left to a later tick.
+    """Update due consumers and return the number of confirmed writes. Locked ones are left for a later tick.
 
-    A process that was killed in a transaction leaves it open at the server for a minute or more, and a row that it
-    wrote makes each write wait: it must not have all tenants wait with it.
+    A killed process's transaction stays open on the server for a minute or more and blocks writes to its documents.
+    That must not delay other tenants.
     """
     update, held = [{"$set": change}], 0
     try:
@@ -93,7 +93,7 @@ def _write(cursors: Collection[dict[str, Any]], due: dict[str, Any], ids: Sequen
 
 
 def _due(limits: Limits, consumer_ids: Sequence[str]) -> dict[str, Any]:
-    """Return what is due: a time that is missing is one that is over."""
+    """Return the filter for due consumers. A missing time counts as elapsed."""
     over = lease_is_over(limits.longest_consumer_lease + limits.op_timeout)
     return {
         "consumer_id": {"$in": list(consumer_ids)},
@@ -104,7 +104,7 @@ def _due(limits: Limits, consumer_ids: Sequence[str]) -> dict[str, Any]:
 
 def _pipeline(due: dict[str, Any]) -> list[dict[str, Any]]:
     head = {"$ifNull": [{"$first": "$counter.last_sequence"}, 0]}
-    # A cursor that is no number, and one above the head, are to be reconciled.
+    # A cursor that is non-numeric or beyond the head needs reconciliation.
     behind = {"$or": [{"$eq": ["$must_reconcile", True]}, {"$ne": [_CURSOR, head]}]}
     wanted = {"tenant_id": 1, "consumer_id": 1, "behind": behind, "waits": _HAS_FAILED}
     return [
@@ -117,7 +117,7 @@ def _pipeline(due: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _replaying(database: Database[dict[str, Any]], consumer_ids: Sequence[str]) -> set[tuple[str, str]]:
-    """Return the consumers that have letters to observe again; costs what waits, not what exists."""
+    """Return the consumers with dead letters awaiting replay. Scans only those dead letters."""
     query = {"state": LetterState.REPLAYING.value, "consumer_id": {"$in": list(consumer_ids)}}
     wanted = {"_id": 0, "tenant_id": 1, "consumer_id": 1}
     found = database[LETTERS].find(query, wanted, hint="replaying").batch_size(_ROWS)
@@ -125,7 +125,7 @@ def _replaying(database: Database[dict[str, Any]], consumer_ids: Sequence[str]) 
 
 
 def _put_off(limits: Limits) -> dict[str, Any]:
-    """Return the update of what has nothing to do: as an idle poll, or until the next try of what has failed."""
+    """Return the update that postpones a consumer with no work, by the idle delay or until its next retry."""
     delays = _idle_delays(limits)
     polls = {"$convert": {"input": "$idle_polls", "to": "int", "onError": 0, "onNull": 0}}
     step = {"$arrayElemAt": [delays, {"$max": [0, {"$min": [polls, len(delays) - 1]}]}]}
@@ -139,7 +139,7 @@ def _put_off(limits: Limits) -> dict[str, Any]:
 
 
 def _idle_delays(limits: Limits) -> list[int]:
-    """Return in milliseconds what the limits say for 0, 1, 2, ... idle polls, up to where it grows no more."""
+    """Return the delays in milliseconds after 0, 1, 2, ... idle polls, up to the maximum delay."""
     delays: list[int] = []
     for polls in count():
         delay = int(limits.idle_delay(polls).total_seconds() * 1_000)

@@ -1,4 +1,4 @@
-"""Leases and cursors: every write is fenced, and one that moves the cursor demands where it was read (L06, L07)."""
+"""Consumer leases and cursors. All writes are fenced, and cursor updates use compare-and-set (L06, L07)."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ if TYPE_CHECKING:
 
 
 class LeasedRows(ConsumerRows):
-    """What the process that holds the lease does."""
+    """Operations of the lease holder."""
 
     def lease(self, consumer_id: str, owner: str, duration: timedelta) -> Lease | None:
-        """See the port; one write, so that of two processes one has it."""
+        """See the port. A single atomic write ensures that only one process gets the lease."""
         if not owner:
-            raise InvariantError("a lease without an owner would be one that was given back")
+            raise InvariantError("a lease requires an owner; an empty owner marks it as released")
         free = {
             "$or": [
                 {"$eq": ["$lease_owner", literal(owner)]},
@@ -55,7 +55,7 @@ class LeasedRows(ConsumerRows):
             return None
         row = consumer_of(found)
         if row.lease_owner != owner:
-            # The row does not decode: it waits for an operator, and nothing could be written under this lease.
+            # A malformed registration needs an operator. No write could succeed under its lease.
             return None
         return Lease(consumer=row, fence=row.fence, taken_at=written_at(found))
 
@@ -65,7 +65,7 @@ class LeasedRows(ConsumerRows):
         return self._move(delivery.RENEW, lease, edge_update(delivery.RENEW, lease_until=later, heartbeat_at=NOW))
 
     def acknowledge(self, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()) -> bool:
-        """See the port; one write, and a transaction only where there is something to audit."""
+        """See the port. Uses a transaction only if an audit record is needed."""
         if not superseded:
             update = edge_update(delivery.ACK, number=sequence)
             return self._move(delivery.ACK, lease, update, read=read, done=lambda row: row.cursor == sequence)
@@ -83,13 +83,13 @@ class LeasedRows(ConsumerRows):
         consumer_id, update = lease.consumer.consumer_id, edge_update(edge, number=sequence)
         at = self._move_in(transaction, edge, consumer_id, update, lease=lease, read=read)
         if at is None:
-            raise LeaseLostError(f"{consumer_id}: its lease, or its cursor, is another's now")
+            raise LeaseLostError(f"{consumer_id}: the lease was lost or the cursor has moved")
         if superseded:
             detail: dict[str, str | int] = {"event_ids": ",".join(superseded), "count": len(superseded)}
             self._audit(transaction, edge.audit, consumer_id, at, detail)
 
     def fail(self, lease: Lease, *, event_id: str, attempts: int, delay: timedelta, failure_class: str) -> bool:
-        """See the port; a repeat writes the same count again."""
+        """See the port. Idempotent: the attempt count is set, not incremented."""
         failing = {
             "event_id": literal(event_id),
             "attempts": attempts,
@@ -99,16 +99,16 @@ class LeasedRows(ConsumerRows):
         return self._move(delivery.FAIL, lease, edge_update(delivery.FAIL, failing=failing))
 
     def reconciled(self, lease: Lease, *, head: int, why: str) -> bool:
-        """See the port; a repeat finds the audit row of this lease and this head."""
+        """See the port. Idempotent: a retry finds the audit record for this lease and head."""
         edge, consumer_id = delivery.RECONCILE, lease.consumer.consumer_id
-        # The time too: a row that was lost and registered anew counts its fences from the beginning.
+        # Include the time, because fences restart if a registration is lost and recreated.
         key = f"{edge.name}|{consumer_id}|{lease.fence}|{lease.taken_at:%Y%m%dT%H%M%S%f}|{head}"
         update = edge_update(edge, number=head, must_reconcile=False, stopped_for="", idle_polls=0)
 
         def write(transaction: Transaction) -> None:
             at = self._move_in(transaction, edge, consumer_id, update, lease=lease)
             if at is None:
-                raise LeaseLostError(f"{consumer_id}: its lease is another's now")
+                raise LeaseLostError(f"{consumer_id}: the lease was lost")
             if not self._audit(transaction, edge.audit, consumer_id, at, {"head": head}, why=why, key=key):
                 raise _DoneBeforeError
 
@@ -134,4 +134,4 @@ class LeasedRows(ConsumerRows):
 
 
 class _DoneBeforeError(Exception):
-    """A first try of the same call has committed."""
+    """An earlier attempt of this call has already committed."""

@@ -1,4 +1,4 @@
-"""What every part of the consumers shares: their collections, their keys, a fenced write and a short transaction."""
+"""Base class of the consumer store: collections, keys, fenced writes and transactions."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ CURSORS = "lifecycle_consumer_cursors"
 LETTERS = "lifecycle_dead_letters"
 
 BY_ID = [("_id", 1)]
-"""Every write over a known id names this index: the planner could take the tenant's, and read all of its rows."""
+"""Hint for all writes by id. Without it, the planner may scan all of the tenant's documents."""
 
 
 class ConsumerRows:
-    """The consumers of one tenant on lifecycle_consumer_cursors and lifecycle_dead_letters."""
+    """Access to a tenant's documents in lifecycle_consumer_cursors and lifecycle_dead_letters."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class ConsumerRows:
         return None if found is None else consumer_of(found)
 
     def _require_standing(self, consumer_id: str, transaction: Transaction) -> Consumer:
-        """Return the row; raise where there is none, or it is retired."""
+        """Return the consumer, or raise ConsumerNotFoundError or ConsumerRetiredError."""
         found = self._require(consumer_id, transaction)
         if found.retired_at is not None:
             raise ConsumerRetiredError(f"consumer {consumer_id!r} is retired; register it again to bring it back")
@@ -89,7 +89,7 @@ class ConsumerRows:
             raise ConsumerNotFoundError(f"tenant {self._tenant} has no consumer {consumer_id!r}")
         return found
 
-    # One write of a row.
+    # Single-document writes.
 
     def _move(
         self,
@@ -101,7 +101,7 @@ class ConsumerRows:
         done: Callable[[Consumer], bool] = lambda _row: False,
         given_back: bool = False,
     ) -> bool:
-        """Write a row under its lease; where it matched nothing, say whether a first try of this very write did."""
+        """Update a consumer under its lease. If nothing matches, return whether an earlier attempt succeeded."""
         query = edge_filter(edge, self._tenant, self._key(lease.consumer.consumer_id), lease, read)
         with translated():
             if self._cursors.update_one(query, update, hint=BY_ID).matched_count:
@@ -124,7 +124,7 @@ class ConsumerRows:
         lease: Lease | None = None,
         read: int | None = None,
     ) -> datetime | None:
-        """Write a row in a transaction, and return the server's time; None where it matched nothing."""
+        """Update a consumer in a transaction. Return the server time, or None if nothing matches."""
         found = self._change_in(transaction, edge, consumer_id, update, lease=lease, read=read)
         return None if found is None else written_at(found)
 
@@ -151,7 +151,7 @@ class ConsumerRows:
                 session=session_of(transaction),
             )
 
-    def _audit(  # noqa: PLR0913 - the fields of a row
+    def _audit(  # noqa: PLR0913 - one argument per stored field
         self,
         transaction: Transaction,
         edge_code: str,
@@ -163,7 +163,7 @@ class ConsumerRows:
         why: str = "",
         key: str = "",
     ) -> bool:
-        """Write the audit row that commits with a change; False where one is there under its key."""
+        """Write an audit record in the transaction. Return False if its key exists."""
         return write_audit(
             transaction,
             self._tenant,
@@ -177,7 +177,7 @@ class ConsumerRows:
         )
 
     def _under_lease(self, write: Callable[[Transaction], None]) -> bool:
-        """Run a short transaction; False where it raised LeaseLostError, and is undone."""
+        """Run a short transaction. Return False if LeaseLostError aborted it."""
         try:
             self._transact(write)
         except LeaseLostError:
@@ -190,14 +190,14 @@ class ConsumerRows:
 
 
 def written_at(document: RawBSONDocument) -> datetime:
-    """Return the server's time of the write that has just returned this row, however damaged the rest of it is."""
+    """Return the server time of the write that returned this document, even if other fields are malformed."""
     found = decode_leniently(document).get("updated_at")
     if found is None:
-        raise InvariantError("a row was written without its time")
+        raise InvariantError("a document was written without a timestamp")
     at: datetime = found.as_datetime(CODEC)
     return at
 
 
 def end_of(prefix: str) -> str:
-    """Return the first text after all that begin with a prefix."""
+    """Return the exclusive upper bound for strings with this prefix."""
     return prefix[:-1] + chr(ord(prefix[-1]) + 1)

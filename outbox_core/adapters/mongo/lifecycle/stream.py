@@ -1,4 +1,4 @@
-"""The lifecycle stream of one tenant on lifecycle_sequences and lifecycle_outbox."""
+"""A tenant's lifecycle stream, stored in lifecycle_sequences and lifecycle_outbox."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class MongoLifecycleStream:
         self._outbox = database[OUTBOX]
 
     def append(self, change: LifecycleChange, transaction: Transaction) -> LifecycleEvent:
-        """See the port. The counter is written inside the transaction: an abort gives the number back."""
+        """See the port. The counter is incremented inside the transaction, so an abort leaves no gap."""
         event_type(change.event_type)
         session = session_of(transaction)
         counter = self._next(transaction.database[SEQUENCES], session)
@@ -71,7 +71,7 @@ class MongoLifecycleStream:
             raise EventConflictError(duplicates=[event.event_id])
         return event
 
-    def _next(self, sequences: Any, session: ClientSession | None) -> CounterDocument:  # noqa: ANN401 - the port's one named leak
+    def _next(self, sequences: Any, session: ClientSession | None) -> CounterDocument:  # noqa: ANN401 - untyped in the port
         update = {
             "tenant_id": {"$literal": self._tenant},
             "last_sequence": {"$add": [{"$ifNull": ["$last_sequence", 0]}, 1]},
@@ -98,7 +98,7 @@ class MongoLifecycleStream:
             return self._head(None)
 
     def read_after(self, sequence: int, limit: int) -> Page:
-        """See the port. Rows that were read first would lack what committed before the head was read."""
+        """See the port. Reads the head first; otherwise the page could miss events committed below it."""
         with translated(), self._client.start_session(causal_consistency=True) as session:
             head = self._head(session)
             if head <= sequence:
@@ -106,12 +106,12 @@ class MongoLifecycleStream:
             query = {"tenant_id": self._tenant, "sequence": {"$gt": sequence, "$lte": head}}
             found = raw(self._outbox).find(query, session=session).sort("sequence", 1).limit(limit).batch_size(limit)
             documents = list(found)
-        # A document under no whole number is nobody's event: the unique index knows 2, 2.0 and a decimal 2 as one.
+        # Skip non-integer sequence numbers. The unique index treats 2, 2.0 and decimal 2 as equal.
         numbered = [(document, whole_number(decode_leniently(document).get("sequence"))) for document in documents]
         return Page(head, tuple(entry_of(document, number) for document, number in numbered if number is not None))
 
     def floor(self) -> int:
-        """See the port. The head first: a row that commits after it is not above what is answered."""
+        """See the port. Reads the head first, so the result never exceeds an event that commits later."""
         with translated(), self._client.start_session(causal_consistency=True) as session:
             head = self._head(session)
             query = {"tenant_id": self._tenant, "sequence": {"$gt": 0}}
@@ -122,12 +122,11 @@ class MongoLifecycleStream:
     def prune(self, up_to: int, older_than: timedelta, limit: int) -> int:
         """See the port.
 
-        The delete walks the index upwards, which its hint demands: where it ends in the middle, by a kill or a
-        failover, what is left is still a stream without holes above its floor.
+        The hint makes the delete run in ascending order, so a kill or failover leaves no gaps above the floor.
         """
         ripe = {"$subtract": [NOW, int(older_than.total_seconds() * 1_000)]}
         query = {"tenant_id": self._tenant, "sequence": {"$lte": up_to}}
-        # What has no date at all is old: every consumer has passed it.
+        # An event without a date counts as old. Every consumer has already passed it.
         wanted = {"_id": 0, "sequence": 1, "old": {"$lt": ["$occurred_at", ripe]}}
         with translated():
             last = None
@@ -144,5 +143,5 @@ class MongoLifecycleStream:
         found = self._sequences.find_one({"_id": self._tenant}, {"last_sequence": 1}, session=session)
         head = 0 if found is None else whole_number(found.get("last_sequence"))
         if head is None:
-            raise InvariantError(f"the lifecycle counter of tenant {self._tenant} is damaged: it is no whole number")
+            raise InvariantError(f"the lifecycle counter of tenant {self._tenant} is damaged: not an integer")
         return head

@@ -1,4 +1,4 @@
-"""Filters and updates of lifecycle_consumer_cursors, built from an edge: no query restates a rule of the deliveries."""
+"""Filters and updates for lifecycle_consumer_cursors, derived from the edges of the delivery state machine."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STANDING: dict[str, Any] = {"retired_at": None}
 """Matches null and a missing field alike."""
 
 ACTIVE: dict[str, Any] = {"retired_at": None, "paused_at": None}
-"""What a poll may be due for; the index `due` holds these alone."""
+"""Matches consumers that can be polled. The `due` index contains only these."""
 
 RUNNING: dict[str, Any] = {**ACTIVE, "stopped_for": {"$in": ["", None]}}
 
@@ -25,17 +25,17 @@ RUNNING: dict[str, Any] = {**ACTIVE, "stopped_for": {"$in": ["", None]}}
 def edge_filter(
     edge: Edge, tenant_id: str, key: str, lease: Lease | None = None, read: int | None = None
 ) -> dict[str, Any]:
-    """Return the filter that lets a write take this edge only from where it starts."""
+    """Return a filter that matches the consumer only if it can take this edge."""
     query: dict[str, Any] = {"_id": key, "tenant_id": tenant_id}
     if edge.name != "register":
         query |= STANDING
     if edge.fence is Fence.HOLD:
         if lease is None:
             raise InvariantError(f"{edge.name} without a lease")
-        # The owner too: a lease that was given back keeps its fence, and holds nothing any more.
+        # Also check the owner, because a released or revoked lease keeps its fence.
         query |= {"fence": lease.fence, "lease_owner": lease.consumer.lease_owner}
     if edge.cursor is Cursor.EVENT:
-        # A cursor that is no number is reconciled; nothing moves on from it.
+        # An invalid cursor cannot advance. It must be reconciled.
         query["last_acked_sequence"] = read if read is None or read >= 0 else {"$in": []}
     return query
 
@@ -47,9 +47,9 @@ def edge_update(
     failing: dict[str, Any] | None = None,
     **more: Any,  # noqa: ANN401 - aggregation expressions
 ) -> list[dict[str, Any]]:
-    """Return the update pipeline of an edge; `more` are fields that no rule of the domain speaks of.
+    """Return an edge's update pipeline. `more` holds fields outside the state machine.
 
-    It sets fields and nothing else: one that this version does not know survives (O08).
+    Unknown fields are preserved (O08).
     """
     fields: dict[str, Any] = {"updated_at": NOW, **more}
     if edge.fence is Fence.MINT:
@@ -66,24 +66,24 @@ def edge_update(
 
 
 def ahead(duration: timedelta) -> dict[str, Any]:
-    """Return the server's time so much later."""
+    """Return an expression for the server time plus `duration`."""
     return {"$add": [NOW, int(duration.total_seconds() * 1_000)]}
 
 
 def literal(text: str) -> dict[str, Any]:
-    """Return a text from outside as itself: in a pipeline a leading dollar would be a field."""
+    """Wrap a string so that a pipeline does not read a leading $ as a field path."""
     return {"$literal": text}
 
 
 def plus_one(field: str) -> dict[str, Any]:
-    """Add one to a count; one that is no number starts anew."""
+    """Increment a counter, resetting it first if it is not numeric."""
     return {"$add": [{"$cond": [{"$isNumber": f"${field}"}, f"${field}", 0]}, 1]}
 
 
 def lease_is_over(reach: timedelta) -> dict[str, Any]:
-    """Return the condition that nobody holds the row: no lease, one that ended, or one that no lease can be.
+    """Return a condition that matches a missing, expired or invalid lease.
 
-    One that ends further ahead than `reach` was written before the server's clock stepped back.
+    A lease that ends more than `reach` ahead is invalid: it was written before the server clock moved backward.
     """
     until = "$lease_until"
     return {
