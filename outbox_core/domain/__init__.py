@@ -1,1 +1,1 @@
-"""Pure rules: standard library only; no I/O, no clock, no logging."""
+"""Pure domain logic: standard library only, with no I/O, clock or logging."""

@@ -1,4 +1,4 @@
-"""What an audit of a tenant's log proves, and what it finds."""
+"""Findings, repairs and the report of a tenant audit."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ if TYPE_CHECKING:
     from outbox_core.domain.effect import NewEffect
 
 MAX_FINDINGS = 1_000
-"""How many findings a report holds; it counts the rest."""
+"""Maximum findings listed in a report. The rest are only counted."""
 
 UNPROVEN = "unproven"
 
 
 class Fault(StrEnum):
-    """What is wrong with a stretch of a log, or with one row."""
+    """A kind of inconsistency in a range of the log or in one effect."""
 
     COUNTER_BELOW_CURSOR = "counter_below_cursor"
     EVENT_MISSING = "event_missing"
@@ -37,28 +37,28 @@ class Fault(StrEnum):
 
 TO_DO: Mapping[Fault, str] = {
     Fault.COUNTER_BELOW_CURSOR: (
-        "lift last_seq of the tenant's event_sequences to the cursor's number at least, as after a restore of an older "
-        "copy: until then nothing is drained"
+        "raise last_seq in the tenant's event_sequences to at least the cursor's seq (needed after restoring an older "
+        "backup); nothing is drained until then"
     ),
-    Fault.EVENT_MISSING: "restore the events from a backup, or append them again under their own event ids",
+    Fault.EVENT_MISSING: "restore the events from a backup, or append them again with their original event ids",
     Fault.EVENT_ALTERED: "compare board_events with a backup: an event never changes",
     Fault.JOURNAL_MISSING: (
-        "find out who moved the cursor or removed the entry; set the cursor's seq two below the first of these numbers "
-        "(at least 0) to have them drained again: rows that are there stay as they are"
+        "find out who moved the cursor or removed the entry; to drain this range again, set the cursor's seq two below "
+        "its first sequence number (at least 0); existing effects are not changed"
     ),
     Fault.JOURNAL_ALTERED: "compare drain_journal and the cursor's own journal with a backup: an entry never changes",
-    Fault.RULES_MISSING: "restore rule_sets and rule_versions from a backup; what the batch owes is not proven",
-    Fault.ROW_MISSING: "`outbox audit --repair` makes the row again; a launch whose run had finished is not repeated",
-    Fault.ROW_ALTERED: "compare trigger_effects and board_events with a backup: what a row was made from never changes",
-    Fault.ROW_UNOWED: "find out who wrote the row; `outbox subscriptions disable` lets a pending one drop",
-    Fault.ROW_WITHOUT_EVENT: "find out who wrote the row or removed its event; its bot runs on no event that is gone",
+    Fault.RULES_MISSING: "restore rule_sets and rule_versions from a backup; the batch cannot be verified without them",
+    Fault.ROW_MISSING: "`outbox audit --repair` recreates the effect; a finished launch is not repeated",
+    Fault.ROW_ALTERED: "compare trigger_effects and board_events with a backup: an effect's inputs never change",
+    Fault.ROW_UNOWED: "find out who wrote the effect; if it is pending, `outbox subscriptions disable` drops it",
+    Fault.ROW_WITHOUT_EVENT: "find out who wrote the effect or removed its event; its bot cannot run without the event",
 }
-"""What a person does about each."""
+"""The recommended action for each fault."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """One fault: the numbers that it is about, and what of them is known. `owed` is the row that a repair makes."""
+    """One fault and the sequence numbers it affects. `owed` is the effect that a repair would create."""
 
     fault: Fault
     tenant_id: str
@@ -72,46 +72,45 @@ class Finding:
 
     @property
     def to_do(self) -> str:
-        """What a person does about it."""
+        """The recommended action."""
         return TO_DO[self.fault]
 
 
 class Repair(StrEnum):
-    """What became of a row that was missing."""
+    """The result of repairing a missing effect."""
 
     MADE = "made_again"
-    """It stands again, due or paused as its rule is now; the repair is audited."""
+    """Recreated and audited. The effect is due, or paused if its subscription is paused."""
 
     THERE = "there_already"
-    """Somebody else had made it again meanwhile."""
+    """Another process recreated it first."""
 
     KEY_TAKEN = "key_taken"
-    """A row that is none of the tenant's stands under its key; nothing was made."""
+    """Not created: a document that does not belong to the tenant has its key."""
 
     CARD_GONE = "card_gone"
-    """The event's card is gone by now, so nothing is owed to it any more; nothing was made."""
+    """Not created: the event's card no longer exists."""
 
     EVENT_GONE = "event_gone"
-    """The event cannot be read any more; nothing was made."""
+    """Not created: the event can no longer be read."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditReport:
-    """What was proven of the numbers `first_seq` to `last_seq`, all at or below the cursor as it was at `now`.
+    """The audit of `first_seq` to `last_seq`, all at or below the cursor as of `now`.
 
-    `numbers` counts them by what became of each: `matched`, `unmatched`, the reason of a recorded skip, or `unproven`
-    where it is not known which rules they were matched with. `rows` counts rows by why all is well with them:
+    `numbers` counts sequence numbers by result: `matched`, `unmatched`, a recorded skip reason, or `unproven` if the
+    subscriptions they were matched against are unknown. `rows` counts valid effects by category:
 
-    - `standing`: as it was made, whatever became of it since;
-    - `ran`: gone, and its run record says that the bot finished;
-    - `left`: gone, and old enough to have left by its time to live;
-    - `settled`: gone, and the audit says that an operator had discarded it, or had its event matched again;
-    - `raced`: made by a batch of rules that are kept, which did not count;
-    - `rematched`: made when an operator replayed a dead event.
+    - `standing`: exists as created, in any state;
+    - `ran`: removed, and its run record shows that the bot finished;
+    - `left`: removed, and old enough to have expired;
+    - `settled`: removed, and the audit log shows that an operator discarded it or rematched its event;
+    - `raced`: created from a stored subscription set by a batch that did not commit;
+    - `rematched`: created when an operator replayed a dead event.
 
-    `found` counts the findings by fault, `findings` are the first of them, `more` counts the rest. Where a repair was
-    asked for, `repairs` says what became of the first rows that were missing, by effect id, and `mended` counts all
-    that stand again.
+    `found` counts findings by fault, `findings` lists the first ones and `more` counts the rest. After a repair,
+    `repairs` maps the first missing effect ids to their results and `mended` counts all effects that exist again.
     """
 
     tenant_id: str
@@ -128,7 +127,7 @@ class AuditReport:
 
     @property
     def more(self) -> int:
-        """How many findings there are besides those that it holds."""
+        """The number of findings not listed in `findings`."""
         return sum(self.found.values()) - len(self.findings)
 
     @property
@@ -143,5 +142,5 @@ class AuditReport:
 
 
 def may_have_run(owed: NewEffect) -> bool:
-    """Say whether a run record could tell of the row."""
+    """Return whether the effect could have a run record."""
     return owed.kind == LAUNCH

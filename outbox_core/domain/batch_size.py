@@ -1,4 +1,4 @@
-"""How long rows take here, so that a claim takes about as many as its slice can run."""
+"""Track effect durations so that a claim takes about as many effects as its slice can run."""
 
 from __future__ import annotations
 
@@ -9,18 +9,17 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from datetime import timedelta
 
-_ROWS = 64
-"""Over about how many of the last rows an average goes: one that met a busy moment must not make its bot a slow one."""
+_WINDOW = 64
+"""Approximate number of effects per average, so that one outlier does not mark a bot as slow."""
 
-_REMEMBERED = 10_000
-_QUICK = (0.0, 0)
+_MAX_ENTRIES = 10_000
+_NO_SAMPLES = (0.0, 0)
 
 
 class BatchSizer:
-    """Moving averages of seconds per row, by bot and by tenant; one process has one. Safe for threads.
+    """Per-process moving averages of seconds per effect, by bot and by tenant. Thread-safe.
 
-    A bot, and a tenant, that did not run here yet counts as quick. The ids come from outside, so the oldest are
-    forgotten where there are very many.
+    Bots and tenants without samples count as fast. Ids are external input, so the oldest are evicted to bound memory.
     """
 
     def __init__(self) -> None:
@@ -29,30 +28,30 @@ class BatchSizer:
         self._lock = Lock()
 
     def note(self, tenant_id: str, bot_id: str, seconds: float) -> None:
-        """Note how long a row of a bot took, whatever it came to; a projection goes by its kind."""
+        """Record an effect's duration, whatever its outcome. For a projection, pass its kind as `bot_id`."""
         with self._lock:
             _average(self._bots, bot_id, seconds)
             _average(self._tenants, tenant_id, seconds)
 
     def rows(self, tenant_id: str, limit: int, time: timedelta) -> int:
-        """Return how many rows, of whichever bots, to claim for so much time: from 1 to `limit`."""
-        seconds, _ = self._tenants.get(tenant_id, _QUICK)
+        """Return how many effects to claim to fill `time`, from 1 to `limit`."""
+        seconds, _ = self._tenants.get(tenant_id, _NO_SAMPLES)
         return limit if seconds * limit <= time.total_seconds() else max(1, int(time.total_seconds() / seconds))
 
     def fitting(self, bot_ids: Iterable[str], time: timedelta) -> int:
-        """Return how many rows of these bots, in this order, fit into so much time; the first one always does."""
-        count, left = 0, time.total_seconds()
+        """Return how many effects of these bots, in order, fit into `time`. The first always fits."""
+        count, remaining = 0, time.total_seconds()
         for bot_id in bot_ids:
-            left -= self._bots.get(bot_id, _QUICK)[0]
-            if count and left < 0:
+            remaining -= self._bots.get(bot_id, _NO_SAMPLES)[0]
+            if count and remaining < 0:
                 break
             count += 1
         return count
 
 
-def _average(of: dict[str, tuple[float, int]], name: str, seconds: float) -> None:
-    before, rows = of.get(name, _QUICK)
-    if not rows and len(of) >= _REMEMBERED:
-        del of[next(iter(of))]
-    rows = min(rows + 1, _ROWS)
-    of[name] = (before + (seconds - before) / rows, rows)
+def _average(averages: dict[str, tuple[float, int]], name: str, seconds: float) -> None:
+    before, rows = averages.get(name, _NO_SAMPLES)
+    if not rows and len(averages) >= _MAX_ENTRIES:
+        del averages[next(iter(averages))]
+    rows = min(rows + 1, _WINDOW)
+    averages[name] = (before + (seconds - before) / rows, rows)

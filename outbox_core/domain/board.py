@@ -1,4 +1,4 @@
-"""Boards, and cards: units of work, and how a change from outside applies to one."""
+"""Boards, cards, and how external changes apply to a card."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _MAX_LABEL_CHANGES = 300
 
 @dataclass(frozen=True, slots=True)
 class LabelChange:
-    """The source's newest statement about a case-folded label. The empty label stands for all that have no entry."""
+    """The last reported change to a case-folded label. The empty label is the default for labels without an entry."""
 
     label: str
     at: datetime
@@ -24,10 +24,10 @@ class LabelChange:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Card:
-    """A card as it is stored. `version` grows with each write; 0 means not stored yet.
+    """A stored card. `version` increases with each write; 0 means not stored yet.
 
-    `changed_at` is the outside time of the newest change that set its fields. `bot` and `bot_args` are what a promotion
-    has stamped on it. `last_deleted_at` survives a restore.
+    `changed_at` is the external timestamp of the newest change to its fields. A promotion sets `bot` and `bot_args`.
+    `last_deleted_at` survives a restore.
     """
 
     tenant_id: str
@@ -52,13 +52,13 @@ class Card:
 
     @property
     def gone(self) -> bool:
-        """The card is deleted: events about it are skipped, but for those that tell of the deletion."""
+        """Whether the card is deleted. Its events are then skipped, except those that report the deletion."""
         return self.deleted_at is not None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Binding:
-    """Where a board's moves are reflected: `kind` names a projector, `target` tells it where."""
+    """Where a board's moves are projected: `kind` selects the projector, which receives `target`."""
 
     kind: str
     target: str
@@ -66,9 +66,9 @@ class Binding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Board:
-    """A board: its columns in order, which are the states of its cards, and what it is bound to.
+    """A board with its ordered columns (the states of its cards) and optional binding.
 
-    `version` grows with each write; 0 means not stored yet.
+    `version` increases with each write; 0 means not stored yet.
     """
 
     tenant_id: str
@@ -80,11 +80,11 @@ class Board:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CardChange:
-    """What one delivery says of a card; None means that it says nothing of that field.
+    """The card fields reported by one delivery. None means not reported.
 
-    Labels change only by what is added or removed: a stale list must not bring back a label that was taken away.
-    `opening_labels` is the delivery's whole list; it counts only if it creates the card.
-    `from_state` is what the delivery says that the card was before it; it changes nothing of the card.
+    Labels change only by additions and removals, so a stale list cannot restore a removed label. `opening_labels` is
+    the full list, used only if the delivery creates the card. `from_state` is the reported previous state and does not
+    modify the card.
     """
 
     card_id: str
@@ -110,15 +110,15 @@ _FIELDS = ("board", "title", "body", "state", "assignee", "link", "repo", "autho
 
 
 def apply_change(tenant_id: str, card: Card | None, change: CardChange) -> Card:
-    """Return the card after a change; a repeated change returns an equal card.
+    """Return the card with the change applied. Idempotent.
 
-    A change strictly older than the card leaves the card's fields (real deliveries tie to the second). Labels are
-    ordered one by one. An older change still fills a field that is empty. A deleted card stays deleted.
+    A change strictly older than the card only fills empty fields (real deliveries often share a second). Changes to
+    each label are ordered separately. A deleted card stays deleted.
     """
     card = _relabel(card or _first_seen(tenant_id, change), change)
     stale = card.changed_at is not None and change.at < card.changed_at
-    said = {name: value for name in _FIELDS if (value := getattr(change, name)) is not None}
-    fields = {name: value for name, value in said.items() if not (stale and getattr(card, name))}
+    reported = {name: value for name in _FIELDS if (value := getattr(change, name)) is not None}
+    fields = {name: value for name, value in reported.items() if not (stale and getattr(card, name))}
     return replace(
         card,
         **fields,
@@ -163,7 +163,7 @@ def _archived_at(card: Card, change: CardChange) -> datetime | None:
 
 
 def with_labels(labels: Iterable[str], added: Iterable[str], removed: Iterable[str]) -> tuple[str, ...]:
-    """Add and remove labels as they fold; a label keeps the spelling it first had."""
+    """Add and remove labels case-insensitively. A label keeps its first spelling."""
     kept = {label.casefold(): label for label in labels}
     for label in added:
         kept.setdefault(label.casefold(), label)
@@ -173,9 +173,9 @@ def with_labels(labels: Iterable[str], added: Iterable[str], removed: Iterable[s
 
 
 def without_labels(card: Card, spent: Iterable[str]) -> Card | None:
-    """Return the card without labels that fold like `spent`; None where it does not carry all of them.
+    """Return the card without the `spent` labels, or None if it lacks any of them.
 
-    Folding is that of matching, so that a one-shot is the label that its rule matched, in every script.
+    Case is folded as in matching, so the label consumed is always the one that the subscription matched.
     """
     wanted = frozenset(label.casefold() for label in spent)
     carried = frozenset(label.casefold() for label in card.labels)

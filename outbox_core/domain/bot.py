@@ -1,4 +1,4 @@
-"""A bot: the callable that a launch effect runs, and what it is given."""
+"""Bots, the callables that launch effects run, and their arguments."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 class BotTransaction(Protocol):
     """What a transactional bot may do inside its transaction.
 
-    `session` is the store's own session (MongoDB's ClientSession, to be passed to every write) and `database` its
-    database: the one named leak of the store through the ports. Both are None on the in-memory twin.
+    `session` is MongoDB's ClientSession, which must be passed to every write, and `database` is its database. They are
+    the only driver objects that the ports expose. Both are None with the in-memory store.
     """
 
     @property
@@ -29,16 +29,16 @@ class BotTransaction(Protocol):
     def database(self) -> Any: ...  # noqa: D102, ANN401 - see the class
 
     def append(self, **event: Any) -> str:  # noqa: ANN401 - the keywords of Outbox.append
-        """Append an event that becomes visible exactly if the transaction commits; return its event id."""
+        """Append an event that becomes visible if and only if the transaction commits. Return its id."""
         ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """One try of a launch. `effect_id` is its idempotency key; `attempt` counts from 1.
+    """One attempt of a launch. `effect_id` is its idempotency key; `attempt` counts from 1.
 
-    `transaction` is set for a transactional bot alone: its writes through it, the run record and the done mark commit
-    together, so the launch happens exactly once (E37).
+    `transaction` is set only for a transactional bot. Writes through it commit together with the run record and the
+    effect's done state, so the launch happens exactly once (E37).
     """
 
     effect_id: str
@@ -50,9 +50,10 @@ class Run:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bot:
-    """A registered bot. It returns (done); raises RetryLater, a DefinitiveError (park), or anything else.
+    """A registered bot. A `time_limit` of None uses the deployment's default.
 
-    `time_limit` None means the deployment's.
+    The function returns to succeed. RetryLater postpones the effect, DefinitiveError dead-letters it, and any other
+    exception fails the attempt.
     """
 
     bot_id: str
@@ -64,26 +65,26 @@ class Bot:
         require_id(self.bot_id, "bot id")
 
     def limit(self, limits: Limits) -> timedelta:
-        """Return how long one try may take."""
-        most = limits.transactional_time_limit if self.transactional else limits.max_time_limit
-        return min(self.time_limit or limits.effect_time_limit, most)
+        """Return the time limit of one attempt."""
+        ceiling = limits.transactional_time_limit if self.transactional else limits.max_time_limit
+        return min(self.time_limit or limits.effect_time_limit, ceiling)
 
 
 def event_argument(event: Event) -> dict[str, Any]:
-    """Return the event as the argument that `args_var` names: one JSON object."""
-    seen = event.attributes
+    """Return the event as the JSON object passed in `args_var`."""
+    attributes = event.attributes
     return {
         "event_id": event.event_id,
         "seq": event.seq,
-        "source": seen.source,
-        "type": seen.type,
-        "action": seen.action,
-        "subject": seen.subject,
-        "state": seen.snapshot.state,
-        "from_state": seen.snapshot.from_state,
-        "labels": list(seen.snapshot.labels),
-        "repo": seen.snapshot.repo,
-        "author": seen.snapshot.author,
-        "board": seen.snapshot.board,
+        "source": attributes.source,
+        "type": attributes.type,
+        "action": attributes.action,
+        "subject": attributes.subject,
+        "state": attributes.snapshot.state,
+        "from_state": attributes.snapshot.from_state,
+        "labels": list(attributes.snapshot.labels),
+        "repo": attributes.snapshot.repo,
+        "author": attributes.snapshot.author,
+        "board": attributes.snapshot.board,
         "data": copy_json(event.data),
     }

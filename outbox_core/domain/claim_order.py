@@ -1,4 +1,4 @@
-"""Which of the due rows one claim takes."""
+"""Choose which due effects a claim takes."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ if TYPE_CHECKING:
 Row = TypeVar("Row")
 
 _WINDOW = 4
-"""A claim in a crowd looks at this many times the rows that it may take."""
+"""Under contention, a claim reads this multiple of its limit."""
 
 _HEAD = 8
-"""It takes one in this many, at least one, from the head of the line."""
+"""Under contention, one in this many effects (at least one) comes from the head of the queue."""
 
 
 def looked_at(limit: int, *, crowded: bool) -> int:
-    """Return how many due rows a claim of up to `limit` reads: one more tells whether others are due as well."""
+    """Return how many due effects to read for a claim. An extra one shows whether more are due."""
     return _WINDOW * limit if crowded and limit > 1 else limit + 1
 
 
 def taken(line: Sequence[Row], limit: int, claim_id: str, *, crowded: bool) -> Sequence[Row]:
-    """Return up to `limit` of these rows, which stand in due order: the first ones.
+    """Return up to `limit` effects from `line`, which is sorted by due time.
 
-    Where others claim from the same line all would fight for each row of its head, and most would go without. Then
-    it is the oldest eighth of a batch, and a sample of the others. No row waits for ever: those before it leave the
-    line, and it comes to stand in that eighth (E30). The claim's own id is the chance, so a claim can be repeated.
+    Normally these are the first ones. If `crowded`, workers would all compete for the head, so only an eighth of the
+    batch is the oldest and the rest is sampled. No effect starves, because each eventually reaches that eighth (E30).
+    `claim_id` seeds the sample, which makes it repeatable.
     """
     if not crowded or len(line) <= limit:
         return line[:limit]
     head = -(-limit // _HEAD)
-    places = Random(claim_id).sample(range(head, len(line)), limit - head)  # noqa: S311 - no secret hangs on it
-    return [*line[:head], *(line[place] for place in sorted(places))]
+    indexes = Random(claim_id).sample(range(head, len(line)), limit - head)  # noqa: S311 - not used for security
+    return [*line[:head], *(line[index] for index in sorted(indexes))]

@@ -1,4 +1,4 @@
-"""A consumer: a registered, durable reader of one tenant's lifecycle stream, and the deliveries that failed it."""
+"""Consumers (durable readers of a tenant's lifecycle stream), their leases, dead letters and poll results."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ if TYPE_CHECKING:
 
 
 class Start(StrEnum):
-    """Where a consumer without a cursor begins: a new one, and one whose row was lost, are the same (L05, L12)."""
+    """Where a consumer without a cursor starts, whether it is new or its record was lost (L05, L12)."""
 
     BEGINNING = "beginning"
-    """At the first event, where the stream still has it; else by reconciling."""
+    """Start at the first event, or reconcile if it has been pruned."""
 
     LATEST = "latest"
-    """By reconciling, then with what comes after that."""
+    """Reconcile, then observe later events."""
 
 
 class LetterState(StrEnum):
-    """What became of a dead letter."""
+    """The state of a dead-lettered delivery."""
 
     UNRESOLVED = "unresolved"
     REPLAYING = "replaying"
-    """An operator asked for it to be observed again; the consumer does so at its next poll."""
+    """An operator requested a replay, which runs at the consumer's next poll."""
 
     RESOLVED = "resolved"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failing:
-    """The event at which a consumer stands, and its failed tries so far; a new event starts at zero (L09)."""
+    """The failed attempts at a consumer's next event. The count restarts for each event (L09)."""
 
     event_id: str
     attempts: int
@@ -50,9 +50,9 @@ class Failing:
 class Consumer:
     """The stored registration and its cursor.
 
-    `cursor` is the number of the last event that was acknowledged: None until the consumer has begun, and -1 where
-    what is stored is no number. `idle_polls` counts the polls in a row that found nothing; `stopped_for` is why it
-    waits for an operator. `damaged`: the stored row does not decode, and nothing but its ids is what it says.
+    `cursor` is the last acknowledged sequence number: None before the consumer starts, -1 if the stored value is
+    invalid. `idle_polls` counts consecutive empty polls. `stopped_for` is why it waits for an operator. If `damaged`,
+    the record could not be decoded and only its ids are reliable.
     """
 
     tenant_id: str
@@ -76,9 +76,9 @@ class Consumer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerSnapshot:
-    """What a consumer stands before, in one read: its row (None: not registered), the head, and the server's time.
+    """A consumer (None if unregistered), the stream head and the server time, from one read.
 
-    `replays` says that dead letters of it wait to be observed again.
+    `replays` is true if it has dead letters waiting for replay.
     """
 
     consumer: Consumer | None
@@ -89,9 +89,9 @@ class ConsumerSnapshot:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
-    """A consumer's row as the lease took it. Every later write demands `fence`, and that it is not retired (L07, L14).
+    """A consumer as of taking its lease. Later writes require `fence` and a consumer that is not retired (L07, L14).
 
-    `taken_at` is the server's time; the lease ends `CONSUMER_LEASE` after that unless it is renewed.
+    `taken_at` is server time. Unless renewed, the lease expires `CONSUMER_LEASE` later.
     """
 
     consumer: Consumer
@@ -101,7 +101,7 @@ class Lease:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeliveryLetter:
-    """A delivery that was given up, with its own copy of the event; `event` is None where the row did not decode."""
+    """A dead-lettered delivery with a copy of its event. `event` is None if it could not be decoded."""
 
     tenant_id: str
     consumer_id: str
@@ -120,18 +120,18 @@ class DeliveryLetter:
 
 
 class Poll(StrEnum):
-    """What a poll came to."""
+    """The result of a poll."""
 
     IDLE = "idle"
     OBSERVED = "observed"
     RETRYING = "retrying"
-    """The event that it stands before has failed, and its next try is not due."""
+    """The next event failed and its retry is not due yet."""
 
     BUSY = "busy"
     """Another process holds the lease."""
 
     LOST = "lost"
-    """The lease was lost on the way: what came after that changed nothing."""
+    """The lease was lost during the poll, and later writes were rejected."""
 
     UNKNOWN = "unknown"
     """A newer version wrote a type of event that this process does not know."""
@@ -144,10 +144,10 @@ class Poll(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PollReport:
-    """What one poll of a consumer came to, in counts.
+    """The result and counts of one poll.
 
-    `more` says that it ended with events left to observe now. `wait` is when the next poll may find something to do;
-    None where only an event can tell.
+    `more` is true if further events are ready. `wait` is the delay until another poll may find work, or None if that
+    depends on a new event.
     """
 
     tenant_id: str
@@ -174,7 +174,7 @@ _DIGITS = re.compile(r"\d+")
 
 
 def goes_on_after(cursor: int | None) -> int:
-    """Return after which number a consumer goes on: 0 where it has no cursor yet, or one that cannot be."""
+    """Return the sequence number to resume after: 0 if the cursor is missing or invalid."""
     return max(0, cursor or 0)
 
 
@@ -184,38 +184,37 @@ def lag(cursor: int | None, head: int) -> int:
 
 
 def require_consumer_id(text: object, *, host: str, process_id: int) -> str:
-    """Return a consumer id; raise InvalidInputError where it is none, or would not be the same after a restart (L22).
+    """Return the consumer id, or raise InvalidInputError if it is invalid or would change on restart (L22).
 
-    A host's name, a process id and a random id are refused: such a consumer would never find its cursor again, and the
-    one that it leaves behind keeps the stream from being pruned. Between dots, dashes and underscores, hexadecimal of 8
-    characters or more with a digit in it counts as random, and so does any text of 16 with three numbers in it; so do 5
-    digits in a row anywhere. Words that could be hexadecimal pass (`deadbeef-role`), small numbers too (`dashboard-2`):
-    a process id below 100 is a container's, which is the same after a restart.
+    A consumer named after a host, a process id or a random id would lose its cursor, and the abandoned cursor would
+    block pruning. An id looks random if it has 5 consecutive digits, or if a part between dots, dashes and underscores
+    is 8 or more hexadecimal characters including a digit, or 16 or more characters with three groups of digits.
+    `deadbeef-role` and `dashboard-2` pass. Process ids below 100 belong to containers and are stable across restarts.
     """
     consumer_id = require_id(text, "consumer id")
     folded = consumer_id.casefold()
     numbers = _DIGITS.findall(folded)
     why = ""
-    if any(_holds(folded, name) for name in _names_of(host)):
-        why = "holds this host's name"
+    if any(_contains_name(folded, name) for name in _host_names(host)):
+        why = "contains this host's name"
     elif process_id >= _PROCESS_IDS_FROM and str(process_id) in numbers:
-        why = "holds a process id"
+        why = "contains a process id"
     elif any(map(_is_random, _PART.split(folded))) or any(len(number) >= _MANY_DIGITS for number in numbers):
         why = "looks like a random id"
     if why:
         raise InvalidInputError(
-            f"consumer id {consumer_id!r} {why}, so a restart would begin anew; name its role, for example board-cache"
+            f"consumer id {consumer_id!r} {why}, so a restart would lose its cursor; name its role, e.g. board-cache"
         )
     return consumer_id
 
 
-def _names_of(host: str) -> set[str]:
-    """Return the whole name and the machine's own part of it; every machine is called localhost."""
-    whole = host.casefold()
-    return {whole, whole.partition(".")[0]} - {"", "localhost", "localhost.localdomain"}
+def _host_names(host: str) -> set[str]:
+    """Return the full and short host names, excluding localhost."""
+    full_name = host.casefold()
+    return {full_name, full_name.partition(".")[0]} - {"", "localhost", "localhost.localdomain"}
 
 
-def _holds(consumer_id: str, name: str) -> bool:
+def _contains_name(consumer_id: str, name: str) -> bool:
     return re.search(rf"(?:^|[._-]){re.escape(name)}(?:$|[._-])", consumer_id) is not None
 
 

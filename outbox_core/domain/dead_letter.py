@@ -1,7 +1,7 @@
-"""Dead letters: what was given up, and waits for an operator. One notion for effects, events and deliveries.
+"""Dead letters of effects, events and deliveries: their ids, filters and pagination.
 
-An effect's and an event's letter is the failed row itself, a delivery's the letter that its consumer's parking left. An
-operator replays a letter, which gives it a fresh budget and keeps its history, or discards it; each is audited.
+For an effect or event, the dead letter is the failed effect itself; a delivery has a separate record. An operator can
+replay a dead letter, which resets its attempts and keeps its history, or discard it. Both are audited.
 """
 
 from __future__ import annotations
@@ -21,40 +21,40 @@ if TYPE_CHECKING:
 
 DELIVERY = "#delivery"
 REPAIRED = "audit:repaired"
-"""The code of the audit row of a row that an audit's repair made again."""
+"""Audit code for an effect recreated by a repair."""
 
 AUDIT_REPLAYED = "dead-letter:replayed"
 AUDIT_DISCARDED = "dead-letter:discarded"
 AUDIT_REMATCHED = "dead-letter:rematched"
-"""The codes of what operators did to failed rows; a delivery's are its consumer's (`domain.delivery`)."""
+"""Audit codes for operator actions on failed effects. Those for deliveries are in `domain.delivery`."""
 
 SETTLED_BY_OPERATORS = (AUDIT_DISCARDED, AUDIT_REMATCHED)
-"""The codes after which nothing of a row is left to be done."""
+"""Audit codes after which an effect needs no more work."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
-_PLACE = re.compile(r"(-?[0-9]{1,18})@(.*)", re.ASCII | re.DOTALL)
+_CURSOR_PATTERN = re.compile(r"(-?[0-9]{1,18})@(.*)", re.ASCII | re.DOTALL)
 _MAX_BY_CHARS = 200
 _MAX_WHY_CHARS = 300
 MAX_DETAIL_CHARS = 300
 
 
 class LetterKind(StrEnum):
-    """What was given up."""
+    """What was dead-lettered."""
 
     EFFECT = "effect"
-    """A launch or a projection whose tries failed, or that was malformed."""
+    """A launch or projection that failed or was malformed."""
 
     EVENT = "event"
-    """An event that no drain could normalize and match, or that could not be read."""
+    """An event that could not be read, normalized or matched."""
 
     DELIVERY = "delivery"
-    """A lifecycle event that a consumer's observer failed."""
+    """A lifecycle event on which an observer failed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Place:
-    """Where a letter stands in the order of all: when it was parked, then its key in the store."""
+    """A pagination cursor over dead letters: the time of dead-lettering, then the store's key."""
 
     parked_at: datetime
     key: Any
@@ -62,11 +62,11 @@ class Place:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeadLetter:
-    """A letter as a list shows it; `letter_id` names it for good, `replays` counts how often it was replayed.
+    """A summary of a dead letter. `letter_id` is stable; `key` is the store's own key.
 
-    Of an effect `replays` counts those that its history of twenty entries still has. `bot_id` and `sub_id` are an
-    effect's, `consumer_id` is a delivery's; what does not apply, or cannot be read, is empty, or 0. `seq` is the number
-    of the event in its log, or in the lifecycle stream. `key` is the store's own.
+    For an effect, `replays` counts only replays within its last 20 history entries. `bot_id` and `sub_id` apply to
+    effects, `consumer_id` to deliveries. Inapplicable or unreadable fields are empty or 0. `seq` is the event's
+    sequence number in the log or lifecycle stream.
     """
 
     kind: LetterKind
@@ -86,16 +86,16 @@ class DeadLetter:
 
     @property
     def place(self) -> Place:
-        """Where it stands in the order of all."""
+        """The pagination cursor at this dead letter."""
         return Place(parked_at=self.parked_at, key=self.key)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeadFilter:
-    """Which letters: of these kinds (none named: all), and of this bot, subscription, consumer and error class.
+    """A filter on dead letters. Empty fields match everything.
 
-    An empty text is any. `since` is inclusive and `until` exclusive, of the time at which a letter was parked. A bot or
-    a subscription leaves deliveries out, a consumer all but those.
+    `since` (inclusive) and `until` (exclusive) bound the time of dead-lettering. `bot_id` and `sub_id` exclude
+    deliveries; `consumer_id` selects only deliveries.
     """
 
     kinds: frozenset[LetterKind] = field(default_factory=frozenset)
@@ -107,7 +107,7 @@ class DeadFilter:
     until: datetime | None = None
 
     def asks_for(self, kind: LetterKind) -> bool:
-        """Say whether letters of this kind may be among them."""
+        """Return whether the filter can match this kind."""
         if self.kinds and kind not in self.kinds:
             return False
         if kind is LetterKind.DELIVERY:
@@ -115,13 +115,13 @@ class DeadFilter:
         return not self.consumer_id
 
     def covers(self, parked_at: datetime) -> bool:
-        """Say whether what was parked then may be among them."""
+        """Return whether `parked_at` is within the time range."""
         return (self.since is None or self.since <= parked_at) and (self.until is None or parked_at < self.until)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LetterGroup:
-    """What letters are counted by: their kind, their bot, of deliveries their consumer, and their error class."""
+    """The key for counting dead letters. `name` is the bot, or the consumer for deliveries."""
 
     kind: LetterKind
     name: str
@@ -130,7 +130,7 @@ class LetterGroup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OperatorRequest:
-    """Who asks for something, and why: both are audited. `operation` names one command, its repeats included."""
+    """Who requested an action and why, for the audit log. `operation` identifies one command across its retries."""
 
     by: str
     why: str
@@ -138,78 +138,82 @@ class OperatorRequest:
 
 
 def operator_request(by: object, why: object, operation: str) -> OperatorRequest:
-    """Return who asks and why; raise InvalidInputError where either is missing, or is not one line of text."""
+    """Build a request. Raises InvalidInputError unless `by` and `why` are each one non-empty line."""
     return OperatorRequest(
-        by=_line(by, "by", _MAX_BY_CHARS, "who asks"),
-        why=_line(why, "why", _MAX_WHY_CHARS, "the reason"),
+        by=_require_line(by, "by", _MAX_BY_CHARS, "the operator's name"),
+        why=_require_line(why, "why", _MAX_WHY_CHARS, "the reason"),
         operation=require_id(operation, "operation"),
     )
 
 
-def _line(text: object, name: str, most: int, said: str) -> str:
-    if not isinstance(text, str) or not text.strip() or len(text) > most or not text.isprintable():
-        raise InvalidInputError(f"{name}: say {said} in one line of up to {most} characters; it is audited")
+def _require_line(text: object, name: str, max_chars: int, description: str) -> str:
+    if not isinstance(text, str) or not text.strip() or len(text) > max_chars or not text.isprintable():
+        raise InvalidInputError(
+            f"{name}: give {description} in one line of up to {max_chars} characters for the audit log"
+        )
     return text
 
 
 def order_of(parked_at: datetime, key: object) -> tuple[datetime, int, str]:
-    """Return by what letters are ordered: their time, then their key; numbers come before texts, all else after."""
+    """Return the sort key of a dead letter: time, then key. Numbers sort before strings, other types last."""
     number = isinstance(key, int | float) and not isinstance(key, bool)
     return parked_at, 0 if number else 1 if isinstance(key, str) else 2, key if isinstance(key, str) else repr(key)
 
 
 def place_text(place: Place) -> str:
-    """Return a place as text, for a person to hand back.
+    """Serialize a pagination cursor.
 
-    After a number, which only a damaged row has for its key, it is that before all texts; after any other, the next
-    millisecond.
+    Only damaged documents have non-string keys. After a numeric key the cursor points before all string keys; after any
+    other it points to the next millisecond.
     """
     number, rank = (place.parked_at - _EPOCH) // _MS, order_of(place.parked_at, place.key)[1]
     return f"{number}@{place.key}" if isinstance(place.key, str) else f"{number + rank // 2}@"
 
 
 def place_of(text: str) -> Place:
-    """Return the place that a text names; raise InvalidInputError where it names none."""
-    read = _PLACE.fullmatch(text)
+    """Parse a pagination cursor. Raises InvalidInputError if it is invalid."""
+    parsed = _CURSOR_PATTERN.fullmatch(text)
     try:
-        if read is not None and is_text(text):
-            return Place(parked_at=_EPOCH + int(read[1]) * _MS, key=read[2])
+        if parsed is not None and is_text(text):
+            return Place(parked_at=_EPOCH + int(parsed[1]) * _MS, key=parsed[2])
     except OverflowError:
         pass
-    raise InvalidInputError(f"after: {text[:100]!r} is no place in a list of dead letters; take next_after of a page")
+    raise InvalidInputError(
+        f"after: {text[:100]!r} is not a valid pagination cursor; use next_after from the previous page"
+    )
 
 
 def delivery_letter_id(tenant_id: str, consumer_id: str, event_id: str) -> str:
-    """Return the id of a delivery's letter; an effect's and an event's is the key of its row."""
+    """Return the dead letter id of a delivery. Effects and events use their effect id."""
     return join_key(tenant_id, DELIVERY, consumer_id, event_id)
 
 
 def delivery_of(letter_id: str) -> tuple[str, str] | None:
-    """Return the consumer and the event that a delivery's letter names, None where it is another kind's."""
+    """Return the consumer and event ids in a delivery's dead letter id, or None for other kinds."""
     parts = split_key(letter_id)
     return (parts[2], join_key(*parts[3:])) if len(parts) > 3 and parts[1] == DELIVERY else None  # noqa: PLR2004
 
 
 def tenant_of(letter_id: str) -> str:
-    """Return the tenant that a letter's id names; raise InvalidInputError where it is no letter's id."""
+    """Return the tenant in a dead letter id. Raises InvalidInputError if the id is invalid."""
     parts = split_key(letter_id)
-    if len(parts) < 3 or not is_text(letter_id):  # noqa: PLR2004 - tenant, and at least two parts more
+    if len(parts) < 3 or not is_text(letter_id):  # noqa: PLR2004 - the tenant and at least two more parts
         raise InvalidInputError(
-            f"{letter_id[:200]!r} is no id of a dead letter; `outbox dead list` prints them, quote them for the shell"
+            f"{letter_id[:200]!r} is not a dead letter id; copy one from `outbox dead list` and quote it for the shell"
         )
     return require_id(parts[0], "tenant")
 
 
 def kind_of_row(row: Mapping[str, Any]) -> LetterKind:
-    """Return which kind of letter a failed row is."""
+    """Return the dead letter kind of a failed effect."""
     return LetterKind.EVENT if row.get("kind") == DEAD_EVENT else LetterKind.EFFECT
 
 
 def settled_detail(row: Mapping[str, Any]) -> dict[str, str | int]:
-    """Return what the audit row of a settled letter tells of its row: enough to know it when it is gone."""
+    """Return the audit details that identify a settled effect after it has expired."""
     counts = {name: row.get(name) for name in ("seq", "attempts")}
-    texts = {name: row.get(name) for name in ("event_id", "kind", "error_class")}
+    strings = {name: row.get(name) for name in ("event_id", "kind", "error_class")}
     return {
         **{name: value for name, value in counts.items() if isinstance(value, int) and not isinstance(value, bool)},
-        **{name: value[:MAX_DETAIL_CHARS] for name, value in texts.items() if isinstance(value, str) and value},
+        **{name: value[:MAX_DETAIL_CHARS] for name, value in strings.items() if isinstance(value, str) and value},
     }

@@ -1,7 +1,6 @@
-"""The state machine of a consumer's deliveries: one edge a line, and the schedule of retries.
+"""The state machine and retry schedule of a consumer's deliveries.
 
-A consumer stands before the event after its cursor. Stores build the filter and the update of every write of the
-cursor's row from an edge, as they do for effects.
+As with effects, stores derive the filter and update of every consumer write from an edge.
 """
 
 from __future__ import annotations
@@ -17,13 +16,10 @@ RETRIES = (
     timedelta(minutes=5),
     timedelta(minutes=15),
 )
-"""After which time a failed delivery is tried again; the last holds for all later tries.
-
-Source: docs/decisions/0002, retry and poison handling.
-"""
+"""Delays between delivery attempts. The last applies to all later attempts. See docs/decisions/0002."""
 
 MAX_ATTEMPTS = 10
-"""Failed tries of one event before it is parked (L10)."""
+"""Failed attempts before an event is dead-lettered (L10)."""
 
 MAX_FAILURE_CLASS_CHARS = 100
 
@@ -38,11 +34,11 @@ AUDIT_RECONCILE_ASKED = "lifecycle-observation:reconcile-asked"
 AUDIT_SKIPPED = "lifecycle-observation:consumer-skipped"
 
 MAX_WHY_CHARS = 300
-"""What is kept of an operator's reason, and of why a consumer stopped."""
+"""Maximum stored length of an operator's reason or a consumer's stop reason."""
 
 
 class Cursor(StrEnum):
-    """What becomes of the cursor."""
+    """How an edge changes the cursor."""
 
     KEEP = "kept"
     EVENT = "the event"
@@ -50,7 +46,7 @@ class Cursor(StrEnum):
 
 
 class Fence(StrEnum):
-    """How a write relates to the fence: it mints the next one, must hold it, or asks for none."""
+    """Whether an edge increments the fence, requires it or ignores it."""
 
     NONE = "-"
     MINT = "+1"
@@ -58,7 +54,7 @@ class Fence(StrEnum):
 
 
 class Failing(StrEnum):
-    """What becomes of the failed tries of the event that the consumer stands before."""
+    """How an edge changes the count of failed attempts at the next event."""
 
     KEEP = "kept"
     COUNT = "+1"
@@ -67,11 +63,11 @@ class Failing(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Edge:
-    """One write of a consumer's row.
+    """One write to a consumer's record.
 
-    Every one but `register` demands that it is not retired; one that moves the cursor to an event demands that it
-    stands where it was read (L07). `audit` is the code of the audit row that commits with it. `voids` gives the lease
-    back: whatever of it comes late is refused, although the fence stays.
+    All edges except `register` require that the consumer is not retired. Moving the cursor to an event requires that it
+    is unchanged since it was read (L07). `audit` is the code of the audit record committed with the write. `voids`
+    releases the lease, so late writes under it are rejected even if the fence is unchanged.
     """
 
     name: str
@@ -121,10 +117,10 @@ EDGES = (
 
 
 def retry_delay(attempts: int) -> timedelta:
-    """Return after which time an event is tried again that has failed `attempts` times, from 1."""
+    """Return the delay after `attempts` failures, counted from 1."""
     return RETRIES[min(attempts, len(RETRIES)) - 1]
 
 
 def failure_class(error: BaseException) -> str:
-    """Return what is kept of an observer's failure: the name of its class, bounded, and never its text (L10)."""
+    """Return the truncated class name of an observer's exception. Its message is never stored (L10)."""
     return type(error).__name__[:MAX_FAILURE_CLASS_CHARS]

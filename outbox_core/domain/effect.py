@@ -1,7 +1,7 @@
-"""An effect: one durable row, and what can become of it.
+"""Effects, claims and outcomes.
 
-`Effect` is a claimed row as a worker sees it, `Claim` the proof that it holds some, and an `Outcome` what its turn
-came to. `settlement` decides, from outcome to edge; the store writes it in one place.
+A worker holds each `Effect` under a `Claim`, and running it produces an `Outcome`. `settlement` maps the outcome to the
+state transition that the store writes.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ MALFORMED_ROW = "MalformedRow"
 
 
 class DropReason(StrEnum):
-    """Why a row is done without its bot having run (E35)."""
+    """Why an effect is done although its bot did not run (E35)."""
 
     SUBSCRIPTION_NOT_FOUND = "subscription_not_found"
     SUBSCRIPTION_DISABLED = "subscription_disabled"
@@ -47,7 +47,7 @@ class DropReason(StrEnum):
 
 
 def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str) -> str | None:
-    """Return the key that the fields of a launch or a projection yield, None for any other kind."""
+    """Return the effect id of a launch or projection, or None for other kinds."""
     match kind:
         case "launch":
             return launch_key(tenant_id, event_id, sub_id)
@@ -59,7 +59,7 @@ def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str) -> str | None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InitialLease:
-    """Under which claim, by whom, and for how long from the time of its stamp a row is held from its birth."""
+    """The claim of an effect that is created already claimed. `lease` starts at its creation time."""
 
     claim_id: str
     worker: str
@@ -68,11 +68,11 @@ class InitialLease:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewEffect:
-    """A row to be materialized.
+    """An effect to be materialized.
 
-    A launch has a sub_id and a bot, a projection neither; a dead event has an error and is born failed. One with a
-    `hold` is born claimed by whoever materializes it, if it is new; one that is `paused` waits for its resumption.
-    `again` says that the row may have been there before, and have run: the first claim of it asks for a finished run.
+    A launch has a `sub_id` and a `bot_id`; a projection has neither. A dead event has an error and is created failed.
+    With `hold` a new effect is created claimed, and with `paused` it waits to be resumed. `again` means that it may
+    have existed and run before, so its first claim checks for a finished run.
     """
 
     tenant_id: str
@@ -90,7 +90,7 @@ class NewEffect:
     paused: bool = False
     again: bool = False
     effect_id: str = field(init=False)
-    """The row key; two drains of one event collapse on it."""
+    """A deterministic key, so draining an event twice creates one effect."""
 
     def __post_init__(self) -> None:
         key = key_of(self.kind, self.tenant_id, self.event_id, self.sub_id)
@@ -98,7 +98,7 @@ class NewEffect:
 
     @property
     def birth(self) -> Edge:
-        """The edge that creates the row."""
+        """The edge that creates the effect."""
         if self.kind == DEAD_EVENT:
             return lifecycle.BORN_DEAD
         if self.paused:
@@ -106,7 +106,7 @@ class NewEffect:
         return lifecycle.MATERIALIZE if self.hold is None else lifecycle.BORN_CLAIMED
 
     def held_by(self, hold: InitialLease) -> NewEffect:
-        """Return the row to be born claimed; written out, since `replace` costs several times as much a row."""
+        """Return a copy to be created claimed. Avoids `replace`, which is several times slower."""
         return NewEffect(
             tenant_id=self.tenant_id,
             seq=self.seq,
@@ -124,7 +124,7 @@ class NewEffect:
         )
 
     def claimed(self, now: datetime) -> Effect:
-        """Return the row as its holder sees it, stamped with `now`; a dead event is nobody's."""
+        """Return the claimed effect, created at `now`. Raises InvariantError for a dead event."""
         if self.attributes is None:
             raise InvariantError(f"{self.effect_id} is a dead event")
         return Effect(
@@ -148,10 +148,10 @@ class NewEffect:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Effect:
-    """A claimed row. `owner` is the tenant that its key names; `attempts` counts spent tries, `claims` every claim.
+    """A claimed effect. `owner` is the tenant named in its key.
 
-    `attempts` already holds what a reclaim added; `waiting_since` is when its bot first asked to be retried later;
-    `consume_marked` says that its labels were consumed for it.
+    `attempts` counts used attempts, including one added by a reclaim; `claims` counts all claims. `waiting_since` is
+    when its bot first raised RetryLater. `consume_marked` is true once its labels have been consumed.
     """
 
     effect_id: str
@@ -174,11 +174,10 @@ class Effect:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Claim:
-    """Rows taken under one fresh `claim_id`; every later write filters on it.
+    """Effects claimed under one new `claim_id`, on which every later write filters.
 
-    `claimed_at` is the server's time at the claim. `lease_ends` is the worker's own idea of the lease's end, on its
-    monotonic clock, from the moment the claim was sent. `more` says that other rows were due as well; `lost` counts
-    those that were chosen and that other claims took meanwhile.
+    `claimed_at` is server time. `lease_ends` is the worker's estimate on its monotonic clock, measured from when it
+    sent the claim. `more` is true if other effects were due. `lost` counts candidates that other claims took first.
     """
 
     claim_id: str
@@ -198,7 +197,7 @@ class Claim:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunRecord:
-    """What a launch came to, one per effect: `error` is None where the bot finished, `result` is JSON."""
+    """The record of a launch, one per effect. `error` is None on success; `result` is JSON."""
 
     bot_id: str
     args: Mapping[str, Any]
@@ -210,23 +209,23 @@ class RunRecord:
 
 @dataclass(frozen=True, slots=True)
 class Delivered:
-    """What was owed has happened; `run` is None where there is none, or an earlier claim's record already says so."""
+    """The effect succeeded. `run` is None if there was no run or an earlier claim already recorded it."""
 
     run: RunRecord | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Dropped:
-    """The current rule does not owe this any more."""
+    """The current subscription no longer requires the effect."""
 
     reason: DropReason
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The try failed. `definitive` parks at once, else the row is retried within its budget.
+    """The attempt failed. The effect is retried while attempts remain, or dead-lettered at once if `definitive`.
 
-    `error_class` is what dead letters are told apart by: the name of the exception's type, or of what was wrong.
+    `error_class` groups dead letters: the exception's class name, or a name for the problem.
     """
 
     error: str
@@ -238,7 +237,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Postponed:
-    """The bot asked to be retried after `delay`, or its transaction met another one; no attempt is spent."""
+    """The bot asked for a retry after `delay`, or its transaction conflicted. Uses no attempt."""
 
     delay: timedelta
     error: str
@@ -246,26 +245,26 @@ class Postponed:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """The row names another tenant."""
+    """The effect names another tenant."""
 
     error: str
 
 
 @dataclass(frozen=True, slots=True)
 class Hung:
-    """The budget went to claims that never came back; parked without being run."""
+    """Expired claims used up all attempts. The effect is dead-lettered without running."""
 
 
 @dataclass(frozen=True, slots=True)
 class PassedOver:
-    """This worker knows the row's kind, mode or bot not."""
+    """This worker does not know the effect's kind, mode or bot."""
 
     error: str
 
 
 @dataclass(frozen=True, slots=True)
 class Paused:
-    """The row's rule, or its bot, is paused."""
+    """The effect's subscription or bot is paused."""
 
 
 Outcome = Delivered | Dropped | Failed | Postponed | Refused | Hung | PassedOver | Paused
@@ -273,7 +272,7 @@ Outcome = Delivered | Dropped | Failed | Postponed | Refused | Hung | PassedOver
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settlement:
-    """What is written for one outcome: the edge, and the values that it takes."""
+    """The edge and values to write for one outcome."""
 
     edge: Edge
     outcome: str = ""
@@ -284,12 +283,12 @@ class Settlement:
     run: RunRecord | None = None
 
 
-def settlement(  # noqa: PLR0911 - one line an outcome
+def settlement(  # noqa: PLR0911 - one return per outcome
     effect: Effect, outcome: Outcome, now: datetime, limits: Limits, jitter: float
 ) -> Settlement:
     """Decide which edge an outcome takes.
 
-    `now` is the server's time as the worker knows it, `jitter` a number from 0.8 to 1.2 for the backoff.
+    `now` is the worker's estimate of server time. `jitter` scales the backoff, from 0.8 to 1.2.
     """
     match outcome:
         case Delivered(run):
@@ -299,7 +298,7 @@ def settlement(  # noqa: PLR0911 - one line an outcome
         case Refused(error):
             return Settlement(edge=lifecycle.REFUSE, error=bounded(error), error_class="CrossTenant")
         case Hung():
-            error = f"claimed {effect.claims} times without coming back; the budget of attempts is spent"
+            error = f"claimed {effect.claims} times without finishing; no attempts remain"
             return Settlement(edge=lifecycle.PARK_HUNG, error=error, error_class="NeverCameBack")
         case Paused():
             return Settlement(edge=lifecycle.PAUSE)
@@ -309,7 +308,7 @@ def settlement(  # noqa: PLR0911 - one line an outcome
         case Postponed(delay, error):
             return _postpone(effect, delay, error, now, limits)
         case Failed(error, definitive, run, error_class, traceback):
-            told = Settlement(
+            failure = Settlement(
                 edge=lifecycle.FAIL,
                 error=bounded(error),
                 error_class=classed(error_class),
@@ -317,37 +316,36 @@ def settlement(  # noqa: PLR0911 - one line an outcome
                 run=run,
             )
             if definitive or effect.attempts + 1 >= limits.max_effect_attempts:
-                return told
+                return failure
             delay = min(limits.backoff_base * 2**effect.attempts, limits.backoff_cap) * jitter
-            return replace(told, edge=lifecycle.RETRY, delay=delay)
+            return replace(failure, edge=lifecycle.RETRY, delay=delay)
         case _:
             assert_never(outcome)
 
 
 def _postpone(effect: Effect, delay: timedelta, error: str, now: datetime, limits: Limits) -> Settlement:
-    last_moment = (effect.waiting_since or now) + limits.retry_later_max
-    if now >= last_moment:
+    deadline = (effect.waiting_since or now) + limits.retry_later_max
+    if now >= deadline:
         text = f"asked to be retried later for more than {limits.retry_later_max}: {error}"
         return Settlement(edge=lifecycle.FAIL, error=bounded(text), error_class="RetryLater")
-    delay = min(delay, last_moment - now)
+    delay = min(delay, deadline - now)
     return Settlement(edge=lifecycle.RETRY_LATER, error=bounded(error), error_class="RetryLater", delay=delay)
 
 
 def _pass_over_delay(effect: Effect, now: datetime) -> timedelta:
-    """As long as the row has waited, within 15 s and 10 min."""
+    """Return the effect's age, clamped between 15 seconds and 10 minutes."""
     return max(timedelta(seconds=15), min(now - effect.created_at, timedelta(minutes=10)))
 
 
 def bounded(text: str) -> str:
-    """Cut an error text to its bound (E33), without secrets (O07), as text that every store can hold.
+    """Redact (O07) and truncate (E33) an error message for storage.
 
-    A lone surrogate is spelt out: an error that names a file can hold one, and an outcome that cannot be written would
-    hold up its whole batch.
+    Lone surrogates, which file names can contain, are escaped: an unwritable outcome would block its whole batch.
     """
     text = redact(text.encode("utf-8", "backslashreplace").decode("utf-8"))
     return text if len(text) <= MAX_ERROR_CHARS else text[: MAX_ERROR_CHARS - 1] + "…"
 
 
 def classed(text: str) -> str:
-    """Cut an error's class to its bound, as text that every store can hold and that fits on one line."""
+    """Return an error class as one truncated, storable line."""
     return " ".join(bounded(text).split())[:MAX_ERROR_CLASS_CHARS]

@@ -1,7 +1,7 @@
-"""The state machine of an effect: one edge a line, and nothing else decides.
+"""The state machine of an effect.
 
-Stores build the filter and the update of every write from an edge, so no query restates a rule. The diagram in the
-README is rendered from `EDGES`.
+Stores derive the filter and update of every write from an edge, so transitions are defined only here. The diagram in
+docs/reference/data.md is rendered from `EDGES`.
 """
 
 from __future__ import annotations
@@ -11,9 +11,10 @@ from enum import StrEnum
 
 
 class State(StrEnum):
-    """`not_before` is when a live row is due: a pending row's retry time, a claimed row's lease end.
+    """The state of an effect.
 
-    A paused row waits, outside of all that is looked through for work, until its rule or its bot is resumed.
+    A live effect is due at `not_before`: the retry time if pending, the lease expiry if claimed. A paused effect is
+    excluded from scans for work until its subscription or bot is resumed.
     """
 
     PENDING = "pending"
@@ -27,7 +28,7 @@ LIVE = (State.PENDING, State.CLAIMED)
 
 
 class Guard(StrEnum):
-    """What must hold besides the source state."""
+    """An edge's precondition, in addition to the source state."""
 
     NONE = "-"
     DUE = "due"
@@ -36,7 +37,7 @@ class Guard(StrEnum):
 
 
 class Fence(StrEnum):
-    """How a write relates to `claim_id`: it mints a fresh one, must hold it, or there is none to hold."""
+    """Whether an edge creates a `claim_id`, requires the current one or uses none."""
 
     NONE = "-"
     MINT = "mints"
@@ -44,7 +45,7 @@ class Fence(StrEnum):
 
 
 class Attempts(StrEnum):
-    """What becomes of the count of spent tries."""
+    """How an edge changes the attempt count."""
 
     KEEP = "kept"
     SPEND = "+1"
@@ -52,7 +53,7 @@ class Attempts(StrEnum):
 
 
 class NotBefore(StrEnum):
-    """What becomes of the due time."""
+    """How an edge changes the due time."""
 
     KEEP = "kept"
     NOW = "now"
@@ -62,7 +63,7 @@ class NotBefore(StrEnum):
 
 
 class Flag(StrEnum):
-    """What becomes of runs_alone, consume_marked, done_at or waiting_since."""
+    """How an edge changes runs_alone, consume_marked, done_at or waiting_since."""
 
     KEEP = "kept"
     SET = "set"
@@ -71,10 +72,10 @@ class Flag(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Edge:
-    """One way from a state to the next.
+    """A state transition.
 
-    `due_at` set takes the old not_before; `waiting` is waiting_since, where set keeps the first time it was set.
-    `remembered` edges leave an entry in the row's history: what was tried, by whom, and what it came to.
+    Setting `due_at` copies the old not_before. Setting `waiting` writes waiting_since only if it is unset. `remembered`
+    edges record the action, actor and result in the effect's history.
     """
 
     name: str
@@ -151,7 +152,7 @@ EDGES = (
 
 
 def diagram() -> str:
-    """Return the state machine as a Mermaid state diagram; the README holds this text."""
+    """Return the Mermaid state diagram shown in docs/reference/data.md."""
     lines = ["stateDiagram-v2"]
     for edge in EDGES:
         for source in edge.sources or ("[*]",):

@@ -1,6 +1,6 @@
-"""What can go wrong, and whether trying again can help.
+"""Exceptions, classified by whether a retry can help.
 
-Unknown means transient: an error is definitive only where the store, or the caller's own input, has answered.
+An error is definitive only if the store's response or the caller's input proves it. Unknown errors are transient.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ if TYPE_CHECKING:
 
 
 class OutboxError(Exception):
-    """Every error of this package; its text is one line for a person."""
+    """Base class for this package's errors. The message is one human-readable line."""
 
 
 class TransientError(OutboxError):
-    """The store could not answer, or not clearly; the same call may succeed later."""
+    """The store gave no response or an ambiguous one. The same call may succeed later."""
 
 
 class UnreachableError(TransientError):
-    """No server of the store answered at its address."""
+    """No database server could be reached."""
 
 
 class AccessDeniedError(TransientError):
@@ -29,27 +29,27 @@ class AccessDeniedError(TransientError):
 
 
 class ContentionError(TransientError):
-    """A transaction met another one and was undone; its body may run again at once."""
+    """The transaction conflicted with another and was aborted. It can be retried immediately."""
 
 
 class UnclearCommitError(TransientError):
-    """A commit was sent and its answer was lost: it may have happened, and may not."""
+    """The response to a commit was lost, so the transaction may or may not have committed."""
 
 
 class ClaimLostError(OutboxError):
-    """A transaction was undone because its claim no longer holds its row."""
+    """The transaction was aborted because its claim no longer holds the effect."""
 
 
 class DefinitiveError(OutboxError):
-    """The answer is known and will not change by itself. A bot that raises it parks its row at once."""
+    """Retrying will not help. If a bot raises this, its effect is dead-lettered immediately."""
 
 
 class ConfigurationError(DefinitiveError):
-    """A setting, or a relation between settings, is wrong."""
+    """A setting or combination of settings is invalid."""
 
 
 class InvalidInputError(DefinitiveError):
-    """Something given from outside does not have the form it must have; nothing was written."""
+    """The input is invalid; nothing was written."""
 
 
 class EventTooLargeError(InvalidInputError):
@@ -61,7 +61,7 @@ class CardNotFoundError(DefinitiveError):
 
 
 class BoardNotFoundError(DefinitiveError):
-    """The tenant has no such board, or the board no such column."""
+    """The board or column does not exist."""
 
 
 class SubscriptionNotFoundError(DefinitiveError):
@@ -69,7 +69,7 @@ class SubscriptionNotFoundError(DefinitiveError):
 
 
 class EventNotFoundError(DefinitiveError):
-    """The tenant's log has no such event, or has not given out such a number."""
+    """The tenant's log has no such event id or sequence number."""
 
 
 class EffectNotFoundError(DefinitiveError):
@@ -77,11 +77,11 @@ class EffectNotFoundError(DefinitiveError):
 
 
 class ConsumerNotFoundError(DefinitiveError):
-    """The tenant has no such consumer: it is not registered."""
+    """The consumer is not registered for the tenant."""
 
 
 class ConsumerRetiredError(DefinitiveError):
-    """The consumer was retired; only registering it again brings it back, and it then reconciles first."""
+    """The consumer is retired. If it is registered again, it reconciles first."""
 
 
 class LetterNotFoundError(DefinitiveError):
@@ -89,65 +89,64 @@ class LetterNotFoundError(DefinitiveError):
 
 
 class ObserverActedError(DefinitiveError):
-    """An observer tried to do what only the writer of a change does: delete, restore, audit or notify."""
+    """An observer tried to delete, restore, audit or notify. Only the writer of a change may do so."""
 
 
 class UnreadableEventError(OutboxError):
-    """A stored event cannot be given to an observer: that is a failed try, and parks like any other (L10)."""
+    """A stored event cannot be passed to an observer. This counts as an ordinary failed attempt (L10)."""
 
 
 class LeaseLostError(OutboxError):
-    """A transaction was undone because the consumer's lease, or its cursor, is another's now."""
+    """The transaction was aborted because another process took the consumer's lease or moved its cursor."""
 
 
 class UnstorableRowError(DefinitiveError):
-    """A row cannot be written in the store's format."""
+    """An effect cannot be encoded in the store's format."""
 
 
 class RowsRefusedError(DefinitiveError):
-    """The store refused some rows for good.
+    """The store permanently rejected some effects.
 
-    `reasons` maps the refused effect ids to the store's reason; `inserted` are those that are stored, and new.
+    `reasons` maps rejected effect ids to the store's reason. `inserted` holds the ids that were newly stored.
     """
 
     def __init__(self, reasons: dict[str, str], inserted: frozenset[str] = frozenset()) -> None:
-        super().__init__(f"{len(reasons)} rows were refused: {next(iter(reasons.values()), '')}")
+        super().__init__(f"{len(reasons)} effects were rejected: {next(iter(reasons.values()), '')}")
         self.reasons = reasons
         self.inserted = inserted
 
 
 class EventConflictError(OutboxError):
-    """An insert met another one under the same number or the same event id.
+    """An insert conflicted on a sequence number or event id. Any enclosing transaction is aborted.
 
-    `duplicates` holds the event ids that the log already has, `taken` the sequence numbers that somebody else fills.
-    In a transaction, the transaction is undone.
+    `duplicates` holds the event ids already in the log, and `taken` the sequence numbers already in use.
     """
 
     def __init__(self, *, duplicates: Iterable[str] = (), taken: Iterable[int] = ()) -> None:
         self.duplicates = frozenset(duplicates)
         self.taken = frozenset(taken)
-        super().__init__(f"{len(self.duplicates)} event ids exist, {len(self.taken)} numbers are taken")
+        super().__init__(f"{len(self.duplicates)} event ids exist, {len(self.taken)} sequence numbers are taken")
 
 
 class InvariantError(OutboxError):
-    """The program broke one of its own rules."""
+    """An internal invariant was violated."""
 
 
 class BotOverstayedError(BaseException):
-    """Raised inside a bot that runs for longer than its limit; the try is spent.
+    """Raised inside a bot that exceeds its time limit. The attempt counts as failed.
 
-    It is no Exception, so that a bot's own `except Exception` lets it pass; a bot must not catch it.
+    It derives from BaseException so that `except Exception` does not catch it. A bot must let it propagate.
     """
 
     def __init__(self, limit: timedelta) -> None:
-        super().__init__(f"overstayed its limit of {limit.total_seconds():g}s")
+        super().__init__(f"timed out after {limit.total_seconds():g}s")
         self.limit = limit
 
 
-class RetryLater(Exception):  # noqa: N818 - what a bot says, not what went wrong
-    """Raised by a bot: run me again after `delay`, this costs no attempt.
+class RetryLater(Exception):  # noqa: N818 - a request, not an error
+    """Raise this in a bot to run again after `delay` without using an attempt.
 
-    It holds for at most RETRY_LATER_MAX (24 h) after the bot first asked; then the row fails.
+    The effect fails if the bot still raises it RETRY_LATER_MAX (24 h) after the first time.
     """
 
     def __init__(self, delay: timedelta, reason: str = "") -> None:

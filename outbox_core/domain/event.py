@@ -1,4 +1,4 @@
-"""An event: an immutable fact in a tenant's log, and what a rule may ask of it."""
+"""Events, the immutable entries of a tenant's log, and the attributes that subscriptions match."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ CLOUDEVENTS = "cloudevents"
 
 WATCHDOG, STATE_RENAME, STATE_DELETE = "watchdog", "state_rename", "state_delete"
 MACHINE_REASONS = frozenset({WATCHDOG, STATE_RENAME, STATE_DELETE, "field_rename"})
-"""Reasons that say a machine's hand caused the change; such an event launches nothing (E18)."""
+"""Reasons that mark a change as automatic. Such events launch nothing (E18)."""
 
 DELETION_ACTIONS = frozenset({"deleted", "transferred"})
-"""Actions of a board event that tell of the card's own end; they outlive the card (E11)."""
+"""Board actions that report a card's deletion. These events are processed although the card is gone (E11)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
-    """The attributes that rules match, as they were when the event happened (E17), and the board of its card."""
+    """The subject's attributes and board at the time of the event (E17)."""
 
     state: str = ""
     from_state: str = ""
@@ -39,7 +39,7 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attributes:
-    """All that a rule may ask of an event; an effect row carries a copy for the check at execution."""
+    """The event fields that subscriptions match. Each effect stores a copy to recheck at execution."""
 
     source: str
     type: str
@@ -50,68 +50,68 @@ class Attributes:
     run_id: str = ""
 
     def document(self) -> dict[str, Any]:
-        """Return all of it as JSON; written out, since a general copy of a row's attributes costs ten times as much."""
-        seen = self.snapshot
+        """Return the attributes as JSON. Fields are listed explicitly because a generic copy is ten times slower."""
+        snapshot = self.snapshot
         return {
             "source": self.source,
             "type": self.type,
             "action": self.action,
             "subject": self.subject,
             "snapshot": {
-                "state": seen.state,
-                "from_state": seen.from_state,
-                "labels": list(seen.labels),
-                "repo": seen.repo,
-                "author": seen.author,
-                "board": seen.board,
+                "state": snapshot.state,
+                "from_state": snapshot.from_state,
+                "labels": list(snapshot.labels),
+                "repo": snapshot.repo,
+                "author": snapshot.author,
+                "board": snapshot.board,
             },
             "reason": self.reason,
             "run_id": self.run_id,
         }
 
     def require_storable(self, what: str) -> None:
-        """Raise InvalidInputError where it is not valid Unicode, EventTooLargeError where it is over its bound as JSON.
+        """Raise InvalidInputError for invalid Unicode, or EventTooLargeError if the JSON exceeds its size limit.
 
-        Only what may be over is measured: a character takes six bytes at most, a quoted text three more, the names 200.
+        Serialization is skipped if an upper bound fits: 6 bytes per character, 3 per string and 200 for the keys.
         """
-        seen = self.snapshot
-        texts = (self.source, self.type, self.action, self.subject, self.reason, self.run_id)
-        more = (seen.state, seen.from_state, seen.repo, seen.author, seen.board, *seen.labels)
-        text = "\0".join((*texts, *more))
-        if 6 * len(text) + 3 * len(seen.labels) + 233 > MAX_RULE_ATTRIBUTES_BYTES or not _is_unicode(text):
+        snapshot = self.snapshot
+        strings = (self.source, self.type, self.action, self.subject, self.reason, self.run_id)
+        more = (snapshot.state, snapshot.from_state, snapshot.repo, snapshot.author, snapshot.board, *snapshot.labels)
+        text = "\0".join((*strings, *more))
+        if 6 * len(text) + 3 * len(snapshot.labels) + 233 > MAX_RULE_ATTRIBUTES_BYTES or not _is_unicode(text):
             require_json(self.document(), what, MAX_RULE_ATTRIBUTES_BYTES)
 
     @property
     def observational(self) -> bool:
-        """The event reports on a launched run: it launches nothing (E19)."""
+        """Whether the event reports on a run, and so launches nothing (E19)."""
         return bool(self.run_id)
 
     @property
     def machine_caused(self) -> bool:
-        """A machine's hand caused the change: it launches nothing (E18)."""
+        """Whether the change was automatic, and so launches nothing (E18)."""
         return self.reason in MACHINE_REASONS
 
     @property
     def concerns_card(self) -> bool:
-        """The subject is a card of the tenant's board; elsewhere it is free text."""
+        """Whether the subject is a card id rather than free text."""
         return self.source == BOARD and bool(self.subject)
 
     @property
     def tells_of_move(self) -> bool:
-        """The event's card went from one state to another: a bound board is owed its projection, whoever moved it."""
+        """Whether the card changed state. On a bound board this requires a projection, whoever moved it."""
         return self.concerns_card and bool(self.snapshot.board) and bool(self.snapshot.from_state)
 
     @property
     def tells_of_deletion(self) -> bool:
-        """The event reports the end of its own card, which is therefore gone when it is read."""
+        """Whether the event reports the deletion of its own card."""
         return self.source == BOARD and self.action in DELETION_ACTIONS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewEvent:
-    """An event on its way into a log; `event_id` is minted once, before the first try to store it (E46).
+    """An event to append. `event_id` is generated once, before the first attempt to store it (E46).
 
-    `data` is a JSON object for the bot, `trace` a carrier of trace context, `occurred_at` aware UTC or None.
+    `data` is a JSON object for the bot, `trace` carries trace context, and `occurred_at` is aware UTC or None.
     """
 
     event_id: str
@@ -134,30 +134,30 @@ class NewEvent:
 
 
 def _require_types(event: NewEvent) -> None:
-    """A type that is only noticed in the store would make a document that no drain can read."""
+    """Reject wrong types before they are stored in a document that no drain can read."""
     attributes, snapshot = event.attributes, event.attributes.snapshot
     if _is_well_typed(event):
         return
-    texts = {
+    strings = {
         **{name: getattr(attributes, name) for name in ("source", "type", "action", "subject", "reason", "run_id")},
         **{name: getattr(snapshot, name) for name in ("state", "from_state", "repo", "author")},
         **{f"labels[{index}]": label for index, label in enumerate(snapshot.labels)},
     }
-    forms: list[tuple[str, object, type, str]] = [
-        *((name, value, str, "text") for name, value in texts.items()),
+    checks: list[tuple[str, object, type, str]] = [
+        *((name, value, str, "a string") for name, value in strings.items()),
         ("data", event.data, Mapping, "a mapping"),
         ("trace", event.trace, Mapping, "a mapping"),
     ]
     if event.occurred_at is not None:
-        forms.append(("occurred_at", event.occurred_at, datetime, "a datetime"))
-    for name, value, form, said in forms:
-        if not isinstance(value, form):
-            raise InvalidInputError(f"{name} must be {said}, not a {type(value).__name__}")
+        checks.append(("occurred_at", event.occurred_at, datetime, "a datetime"))
+    for name, value, expected, description in checks:
+        if not isinstance(value, expected):
+            raise InvalidInputError(f"{name} must be {description}, not a {type(value).__name__}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """An event as its log holds it; `recorded_at` is the server's time at its numbering."""
+    """A stored event. `recorded_at` is the server time at which its sequence number was allocated."""
 
     tenant_id: str
     seq: int
@@ -175,14 +175,14 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Tombstone:
-    """A number that will never hold an event: it was filled after the grace, or by an abort."""
+    """A sequence number that will never hold an event, filled after an abort or the grace period."""
 
     seq: int
 
 
 @dataclass(frozen=True, slots=True)
 class Undecodable:
-    """A stored document under a number that cannot be read as an event (E08)."""
+    """A log document that cannot be decoded as an event (E08)."""
 
     seq: int
     document_id: str
@@ -193,17 +193,17 @@ LogEntry = Event | Tombstone | Undecodable
 
 
 def tombstone_id(seq: int) -> str:
-    """Return the event id of a tombstone: one of its own, so that two never collide."""
+    """Return the unique event id of a tombstone."""
     return f"#void.{seq}"
 
 
 def _is_well_typed(event: NewEvent) -> bool:
-    """Say whether there is nothing to name; most of the time there is not."""
+    """Check the common case quickly, without preparing error messages."""
     attributes, snapshot = event.attributes, event.attributes.snapshot
-    texts = (attributes.source, attributes.type, attributes.action, attributes.subject, attributes.reason)
+    strings = (attributes.source, attributes.type, attributes.action, attributes.subject, attributes.reason)
     more = (attributes.run_id, snapshot.state, snapshot.from_state, snapshot.repo, snapshot.author, *snapshot.labels)
     return (
-        all(type(text) is str for text in texts + more)
+        all(type(text) is str for text in strings + more)
         and isinstance(event.data, dict)
         and isinstance(event.trace, dict)
         and (event.occurred_at is None or isinstance(event.occurred_at, datetime))

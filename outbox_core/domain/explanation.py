@@ -1,6 +1,6 @@
-"""What became of an event, and why: the shapes of an explanation, and its words for rules that did not match.
+"""Result types of `explain`, and descriptions of why a subscription did not match.
 
-Each `text`, and the `verdict` of a whole, is one line for a person. A rule's `vars` are told by their names alone.
+Each `text` and each top-level `verdict` is one human-readable line. Only the names of `vars` are shown.
 """
 
 from __future__ import annotations
@@ -21,41 +21,41 @@ if TYPE_CHECKING:
 
 
 class Stands(StrEnum):
-    """Where a number of a log stands."""
+    """The drain status of a sequence number."""
 
     DRAINED = "drained"
-    """Below the cursor: its rows are made, or there is a reason for none."""
+    """The cursor has passed it, and any effects have been created."""
 
     WAITING = "waiting"
-    """Above the cursor: it waits for a drain, or for what is before it."""
+    """Ahead of the cursor, waiting for a drain or for an earlier sequence number."""
 
     MISSING = "missing"
-    """It was given out, and nothing is stored under it."""
+    """Allocated, but no event is stored."""
 
 
 class Verdict(StrEnum):
-    """What came of one rule and one event."""
+    """The result of matching one subscription against one event."""
 
     MATCHED = "matched"
     TERM = "term"
-    """A term of the rule did not hold; `term` names the first such."""
+    """A term did not match; `term` names the first one."""
 
     HORIZON = "horizon"
-    """The event was in the log already when the rule was made or enabled."""
+    """The event was already in the log when the subscription was created or enabled."""
 
     LATER = "made_later"
-    """The rule was made after the event was drained."""
+    """The subscription was created after the event was drained."""
 
     DISABLED = "disabled"
-    """The rule was not enabled, or could not be read, when the event was drained."""
+    """The subscription was disabled or unreadable when the event was drained."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RuleVerdict:
-    """What came of one rule.
+    """The match result for one subscription.
 
-    `version` is that of the rule that was asked, "" where it is not known; `since` says what is different about the
-    rule by now, each in a few words. `row` says what is known of its row where that is not there.
+    `version` is the version evaluated, or "" if unknown. `since` lists later changes to the subscription. `row`
+    describes its effect if that is missing.
     """
 
     sub_id: str
@@ -70,10 +70,10 @@ class RuleVerdict:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drained:
-    """The batch that passed the event. `rules_known` says whether the rules of then are kept, and were asked.
+    """The batch that drained the event. `rules_known` is true if its subscriptions were stored and evaluated.
 
-    `skip` is the recorded reason for which it owes no launch, whatever the rules say; `times` counts the batches that
-    passed it: more than one where a cursor was set back.
+    `skip` is the recorded reason why the event launches nothing, regardless of subscriptions. `times` counts the
+    batches that drained it, which exceeds one if the cursor was rewound.
     """
 
     entry_id: str
@@ -85,9 +85,9 @@ class Drained:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Try:
-    """One claim of a row: who held it from when, until when, and what it came to; `ended` is an edge, or `in hand`.
+    """One claim of an effect. `ended` is an edge name, or `in hand` while it is still claimed.
 
-    An older claim, whose beginning is not kept, has no `claimed_at`.
+    `claimed_at` is None for older claims, whose start is not stored.
     """
 
     worker: str
@@ -102,7 +102,7 @@ class Try:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Asked:
-    """What an operator did to a row."""
+    """An operator's action on an effect."""
 
     what: str
     at: datetime | None
@@ -113,7 +113,7 @@ class Asked:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ran:
-    """A run record: what the bot was given by name, when it ran, and what it came to."""
+    """A run record: argument names, timing and result."""
 
     bot_id: str
     worker: str
@@ -127,7 +127,7 @@ class Ran:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowStory:
-    """A row: what it is, what it waits for, and each try, the oldest first. Of more than twenty tries the last stay."""
+    """An effect's status and its last 20 attempts, oldest first."""
 
     effect_id: str
     kind: str
@@ -148,7 +148,7 @@ class RowStory:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeftRow:
-    """A row that is not there: its run record tells of it, or the batch that owed it; `text` says what is known."""
+    """A missing effect, known only from its run record or its batch."""
 
     effect_id: str
     kind: str
@@ -159,7 +159,7 @@ class LeftRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventTold:
-    """The event as its log holds it; None for what cannot be read. `data` is there only if it was asked for."""
+    """A stored event. Unreadable fields are None, and `data` is included only on request."""
 
     attributes: Attributes | None
     recorded_at: datetime | None = None
@@ -169,7 +169,7 @@ class EventTold:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventExplanation:
-    """One number of a log: where it stands, which rules were asked, its rows, and those that are not there any more."""
+    """The drain status, match results and effects (existing and removed) of one sequence number."""
 
     tenant_id: str
     seq: int
@@ -186,9 +186,9 @@ class EventExplanation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CardExplanation:
-    """A card as it is now, None where it is not there, and a page of its events, the newest first.
+    """The current card (None if missing) and a page of its events, newest first.
 
-    `next_before` is the number below which the next page begins, None after the last.
+    The next page starts below the sequence number `next_before`, which is None on the last page.
     """
 
     tenant_id: str
@@ -201,7 +201,7 @@ class CardExplanation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reason:
-    """Why so many events did not launch, with the newest of them as an example."""
+    """Why a group of events launched nothing, with the newest as an example."""
 
     name: str
     count: int
@@ -212,9 +212,9 @@ class Reason:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SubscriptionExplanation:
-    """A rule as it is now, None where it is removed, and what came of it and the last events below the cursor.
+    """The current subscription (None if removed) and its results for the most recently drained events.
 
-    `rows` counts the rows of those that matched: by state, done ones by outcome, `gone` for those that have left.
+    `rows` counts the effects of matching events by state, done effects by outcome, and removed ones as `gone`.
     """
 
     tenant_id: str
@@ -230,16 +230,16 @@ class SubscriptionExplanation:
 
     @property
     def looked_at(self) -> int:
-        """How many numbers were looked at."""
+        """How many sequence numbers were examined."""
         return self.matched + sum(reason.count for reason in self.reasons)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EffectExplanation:
-    """A row, backwards: its tries, the rule that it was made by, its event and that one's card, where it has one.
+    """An effect with its attempts, subscription, event and card, if any.
 
-    `row` is None where it has left; `run` may have stayed, and so has `asked`: what operators did to it by the audit,
-    the oldest first.
+    `row` is None if the effect was removed; `run` may outlive it. `asked` lists operator actions from the audit log,
+    oldest first.
     """
 
     tenant_id: str
@@ -254,59 +254,59 @@ class EffectExplanation:
 
 
 SKIPS = {
-    "void": "there is no event: the number was given out, and its writer never came back",
+    "void": "there is no event: the sequence number was allocated but never used",
     "undecodable": "its stored document cannot be read; it is a dead letter",
     "poison": "no drain could match it; it is a dead letter",
     "card_gone": "its card was gone when it was drained",
     "observational": "it reports on a run, so it launches nothing",
-    "machine_caused": "a machine's hand caused it, so it launches nothing",
+    "machine_caused": "it reports an automatic change, so it launches nothing",
 }
-"""The recorded reasons, in words."""
+"""Descriptions of the recorded skip reasons."""
 
 
 def skip_text(reason: str) -> str:
-    """Return a recorded reason in words."""
+    """Describe a recorded skip reason."""
     return SKIPS.get(reason, f"it was skipped: {reason}")
 
 
 def judged(rule: Subscription, attributes: Attributes, seq: int, *, then: bool) -> RuleVerdict:
-    """Say whether a rule that was enabled matches an event, and else on which term it does not."""
+    """Match an enabled subscription against an event, reporting the first term that fails."""
     term = mismatch(rule, attributes)
-    # What no rule could launch is said first, as a drain decides it.
+    # As in the drain, reasons that apply to every subscription take precedence.
     if term not in {Term.OBSERVATIONAL, Term.MACHINE} and rule.horizon.covers(seq):
-        verdict, text = Verdict.HORIZON, "was made, or enabled, when the event was in the log already"
+        verdict, text = Verdict.HORIZON, "was created or enabled after the event was appended"
     elif term is not None:
         verdict, text = Verdict.TERM, term_text(rule, attributes, term)
     else:
         verdict, text = Verdict.MATCHED, "matched" if then else "matches"
-    named = "" if term is None or verdict is Verdict.HORIZON else term.value
+    term_name = "" if term is None or verdict is Verdict.HORIZON else term.value
     return RuleVerdict(
-        sub_id=rule.sub_id, bot_id=rule.bot_id, verdict=verdict, text=text, term=named, version=rule.version
+        sub_id=rule.sub_id, bot_id=rule.bot_id, verdict=verdict, text=text, term=term_name, version=rule.version
     )
 
 
 def term_text(rule: Subscription, attributes: Attributes, term: Term) -> str:
-    """Return what a rule demands by one term, and what the event had."""
-    seen, match = attributes.snapshot, rule.match
-    demands: Mapping[Term, tuple[Sequence[str], Sequence[str] | str]] = {
-        Term.REPO: ([rule.repo], seen.repo),
+    """Describe what a term requires and what the event had."""
+    snapshot, match = attributes.snapshot, rule.match
+    comparisons: Mapping[Term, tuple[Sequence[str], Sequence[str] | str]] = {
+        Term.REPO: ([rule.repo], snapshot.repo),
         Term.SOURCE: (match.sources, attributes.source),
         Term.TYPE: (match.types, attributes.type),
         Term.ACTION: (match.actions, attributes.action),
-        Term.REPOS: (match.repos, seen.repo),
-        Term.AUTHOR: (match.authors, seen.author),
-        Term.STATE: (match.subject_states, seen.state),
-        Term.LABELS: (match.labels, seen.labels),
+        Term.REPOS: (match.repos, snapshot.repo),
+        Term.AUTHOR: (match.authors, snapshot.author),
+        Term.STATE: (match.subject_states, snapshot.state),
+        Term.LABELS: (match.labels, snapshot.labels),
     }
     if term is Term.OBSERVATIONAL:
-        return f"launches nothing for an event that reports on a run; this one does, on {attributes.run_id!r}"
+        return f"launches nothing for an event that reports on a run (run_id {attributes.run_id!r})"
     if term is Term.MACHINE:
-        return f"launches nothing for what a machine's hand caused; this was {attributes.reason}"
-    wanted, had = demands[term]
+        return f"launches nothing for an automatic change ({attributes.reason})"
+    expected, actual = comparisons[term]
     return (
-        f"needs {term.value} {listed(wanted)}, the event had {had!r}"
-        if isinstance(had, str)
-        else (f"needs {term.value} {listed(wanted)}, the event had {listed(had)}")
+        f"needs {term.value} {listed(expected)}, the event had {actual!r}"
+        if isinstance(actual, str)
+        else (f"needs {term.value} {listed(expected)}, the event had {listed(actual)}")
     )
 
 
@@ -314,7 +314,7 @@ HIDDEN = "***"
 
 
 def names_alone(values: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the same names, each with HIDDEN: what a bot is given may be a secret."""
+    """Replace every value with HIDDEN, because bot arguments may be secrets."""
     return dict.fromkeys(values, HIDDEN)
 
 
@@ -322,16 +322,16 @@ _SHOWN = 8
 
 
 def listed(values: Sequence[str]) -> str:
-    """Return values as a short list."""
+    """Format values as an abbreviated list."""
     more = f", and {len(values) - _SHOWN} more" if len(values) > _SHOWN else ""
     return "[" + ", ".join(values[:_SHOWN]) + more + "]"
 
 
-_NEARNESS = {term: place for place, term in enumerate(Term)}
+_NEARNESS = {term: index for index, term in enumerate(Term)}
 
 
 def nearness(verdict: RuleVerdict) -> int:
-    """Return how far a rule came before it failed, to name the nearest one: the later the term, the nearer."""
+    """Rank how close a subscription came to matching. Failing on a later term ranks higher."""
     if verdict.verdict is Verdict.HORIZON:
         return len(_NEARNESS)
     return _NEARNESS[Term(verdict.term)] if verdict.term else -1

@@ -1,4 +1,4 @@
-"""What one webhook delivery of a forge says, in the domain's words."""
+"""Parsed webhook deliveries from a forge."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ignored:
-    """A delivery of a `kind` that becomes no event; `reason` is one of a few fixed texts, fit for counting."""
+    """A delivery that produces no event. `reason` is one of a few fixed strings, suitable for counting."""
 
     event_id: str
     kind: str
@@ -25,12 +25,11 @@ class Ignored:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Delivery:
-    """A delivery that becomes an event, and changes a card where `change` is set.
+    """A delivery that produces an event, and changes a card if `change` is set.
 
-    `event_id` is minted from the forge's own delivery id, so a redelivery is the same event (E46). `subject` is the id
-    of the card it concerns. Where the delivery does not know that id, `card_link` is the card's link instead, and
-    `subject` is used only where no card has that link. `actor` is who acted. `seen` is what the delivery itself says of
-    its subject: it serves where no card is stored.
+    `event_id` derives from the forge's delivery id, so a redelivery is the same event (E46). `subject` is the card id.
+    If the delivery lacks that id, the card is found by `card_link`, with `subject` as the fallback. `seen` is the
+    subject as the delivery describes it, used if no card is stored.
     """
 
     event_id: str
@@ -46,5 +45,5 @@ class Delivery:
 
     @property
     def source(self) -> str:
-        """The event's source: `board` where the delivery touches its card, `forge` where it only speaks of it."""
+        """The event's source: `board` if the delivery changes its card, otherwise `forge`."""
         return FORGE if self.change is None else BOARD

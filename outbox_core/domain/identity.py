@@ -1,7 +1,7 @@
-"""The ids that keys are made of, and how keys are joined.
+"""Validate ids and join them into keys.
 
-Ids match `[A-Za-z0-9._-]{1,64}`; the parts of a key are joined by a bar, which no id can hold. A part that begins with
-`#` is the system's own.
+Ids match `[A-Za-z0-9._-]{1,64}`. Key parts are joined by `|`, which no id can contain. Parts that start with `#` are
+reserved.
 """
 
 from __future__ import annotations
@@ -57,12 +57,12 @@ def require_event_id(text: object) -> None:
 
 
 def is_id(text: object) -> bool:
-    """Say whether `text` can be a part of a key as it is."""
+    """Return whether `text` is a valid id."""
     return isinstance(text, str) and _ID.fullmatch(text) is not None
 
 
 def is_text(word: str) -> bool:
-    """Say whether a word from outside is UTF-8: of other bytes Python makes characters that nothing encodes."""
+    """Return whether `word` encodes as UTF-8. Python decodes invalid input bytes to surrogates, which do not."""
     try:
         word.encode()
     except UnicodeEncodeError:
@@ -71,7 +71,7 @@ def is_text(word: str) -> bool:
 
 
 def require_id(text: object, what: str) -> str:
-    """Return `text` where it is an id; raise InvalidInputError that names `what` otherwise."""
+    """Return `text` if it is a valid id; otherwise raise InvalidInputError naming `what`."""
     if not isinstance(text, str) or not is_id(text):
         msg = f"{what}: {str(text)[:80]!r} is not an id; use up to {MAX_ID_CHARS} of A-Z a-z 0-9 . _ -"
         raise InvalidInputError(msg)
@@ -79,13 +79,13 @@ def require_id(text: object, what: str) -> str:
 
 
 def require_own(tenant_id: str, named: str, what: str) -> None:
-    """Raise InvariantError where something that names one tenant was given to the handle of another (L21)."""
+    """Raise InvariantError if one tenant's object was passed to another tenant's store (L21)."""
     if named != tenant_id:
         raise InvariantError(f"{what} of {named} was given to the handle of {tenant_id}")
 
 
 def fitting_id(outside: str) -> str:
-    """Return an outside id as it is where it fits, its SHA-256 in hexadecimal otherwise."""
+    """Return an external id unchanged if it is valid, otherwise its SHA-256 hex digest."""
     return outside if is_id(outside) else hashlib.sha256(outside.encode("utf-8", "surrogatepass")).hexdigest()
 
 
@@ -95,20 +95,20 @@ def join_key(*parts: str) -> str:
 
 
 def split_key(key: str) -> tuple[str, ...]:
-    """Take a key apart again."""
+    """Split a key into its parts."""
     return tuple(key.split(_JOIN))
 
 
 def launch_key(tenant_id: str, event_id: str, sub_id: str) -> str:
-    """Return the row key of a launch: never the number, which a restored database gives again."""
+    """Return the effect id of a launch. It omits the sequence number, which a restored database can reuse."""
     return join_key(tenant_id, event_id, sub_id)
 
 
 def projection_key(tenant_id: str, event_id: str) -> str:
-    """Return the row key of a projection; no subscription's id can be its last part (E22)."""
+    """Return the effect id of a projection. Its last part cannot collide with a subscription id (E22)."""
     return join_key(tenant_id, event_id, _PROJECTION)
 
 
 def dead_event_key(tenant_id: str, document_id: str) -> str:
-    """Return the row key of a dead event, by the id of the stored document."""
+    """Return the effect id of a dead event, based on its document id."""
     return join_key(tenant_id, DEAD_EVENT, document_id)

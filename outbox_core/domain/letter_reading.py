@@ -1,4 +1,4 @@
-"""Dead letters as they are read of what is stored, however damaged: a letter that cannot be shown cannot be settled."""
+"""Decode dead letters leniently, so that operators can list and settle damaged ones."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ if TYPE_CHECKING:
 
 
 NEVER = datetime(1, 1, 1, tzinfo=UTC)
-"""When a letter was parked whose time cannot be read."""
+"""Placeholder for an unreadable `parked_at`."""
 
 
 def letter_of_row(tenant_id: str, row: Mapping[str, Any]) -> DeadLetter:
-    """Return the letter that a failed row is; its `updated_at` must be a time."""
+    """Return the dead letter for a failed effect, whose `updated_at` must be a datetime."""
     key, history = row.get("_id"), row.get("history")
     entries = history if isinstance(history, list) else []
     return DeadLetter(
@@ -39,7 +39,7 @@ def letter_of_row(tenant_id: str, row: Mapping[str, Any]) -> DeadLetter:
 
 
 def letter_of_delivery(tenant_id: str, letter: Mapping[str, Any]) -> DeadLetter:
-    """Return the letter of a delivery as it is stored; its `parked_at` must be a time."""
+    """Return the dead letter for a stored delivery, whose `parked_at` must be a datetime."""
     consumer_id, event_id = _text(letter, "consumer_id"), _text(letter, "event_id")
     return DeadLetter(
         kind=LetterKind.DELIVERY,
@@ -58,7 +58,7 @@ def letter_of_delivery(tenant_id: str, letter: Mapping[str, Any]) -> DeadLetter:
 
 
 def damaged_delivery(tenant_id: str, consumer_id: str, event_id: str, letter: Mapping[str, Any]) -> DeliveryLetter:
-    """Return what can be read of a delivery's letter that does not decode; a time that is none is the first of all."""
+    """Return the readable fields of a damaged dead-lettered delivery. An invalid `parked_at` becomes NEVER."""
     parked_at, settled_at, state = (letter.get(name) for name in ("parked_at", "settled_at", "state"))
     return DeliveryLetter(
         tenant_id=tenant_id,

@@ -1,7 +1,7 @@
-"""The lifecycle stream's events: which types there are, and what each carries.
+"""Types and payloads of lifecycle events.
 
-The registry is closed (L19): an event type joins by a line in `EVENT_TYPES`, which is a decision about every consumer,
-and by nothing else. Payloads carry fixed keys and no prose (L03). Source: docs/decisions/0002.
+The set of types is closed (L19): adding one to `EVENT_TYPES` affects every consumer. Payloads have fixed keys and no
+free text (L03). See docs/decisions/0002.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ CARD_RESTORED = "task:restored"
 
 
 class Standing(StrEnum):
-    """What a card was before the change; a deletion takes an archived card as well."""
+    """A card's status before the change. Archived cards can be deleted too."""
 
     ACTIVE = "active"
     ARCHIVED = "archived"
@@ -31,10 +31,10 @@ class Standing(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventType:
-    """One line of the registry: how its event ids begin, and whether a later change can make an event stale.
+    """An event type: its id prefix, and whether a restore supersedes its events.
 
-    Both types are identified by the card and its `deleted_at`, which no two deletions of a card share, and which is
-    undone at most once.
+    Events of both types are identified by the card and `deleted_at`. Each deletion of a card has a distinct
+    `deleted_at` and is restored at most once.
     """
 
     name: str
@@ -43,8 +43,8 @@ class EventType:
 
 
 EVENT_TYPES = {
-    one.name: one
-    for one in (
+    entry.name: entry
+    for entry in (
         EventType(name=CARD_DELETED, id_prefix="task-deleted", superseded_by_restore=True),
         EventType(name=CARD_RESTORED, id_prefix="task-restored", superseded_by_restore=False),
     )
@@ -53,10 +53,10 @@ EVENT_TYPES = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LifecycleChange:
-    """What happened to a card, before the stream has given it a number.
+    """A change to a card that has no sequence number yet.
 
-    `deleted_at` is the deletion's identity, for a restore that of the deletion which it undoes, in whole milliseconds.
-    `prior_column` and `prior_status` are the card's before the change. `writer_process_id` is the process that made it.
+    `deleted_at`, in whole milliseconds, identifies the deletion (for a restore, the one it reverses). `prior_column`
+    and `prior_status` describe the card before the change. `writer_process_id` is the process that made it.
     """
 
     event_type: str
@@ -76,7 +76,7 @@ class LifecycleChange:
 class LifecycleEvent(LifecycleChange):
     """An event of the stream; `occurred_at` is the server's time.
 
-    A tenant's sequence numbers are in the order of the commits, from 1, without holes (L04).
+    A tenant's sequence numbers start at 1 and follow commit order without gaps (L04).
     """
 
     tenant_id: str
@@ -87,9 +87,9 @@ class LifecycleEvent(LifecycleChange):
 
 @dataclass(frozen=True, slots=True)
 class UnreadableEvent:
-    """A stored row that this version cannot give to an observer.
+    """A stored event that this version cannot pass to an observer.
 
-    `unknown` says that a newer version wrote a type which this one does not know: that is no failure of the event.
+    `unknown` means that a newer version wrote an unrecognized type, which does not count as a failure.
     """
 
     sequence: int
@@ -102,21 +102,21 @@ StreamEntry = LifecycleEvent | UnreadableEvent
 
 
 def event_type(name: str) -> EventType:
-    """Return the registry's line; raise InvalidInputError where there is none."""
+    """Look up an event type. Raises InvalidInputError if it is unknown."""
     found = EVENT_TYPES.get(name)
     if found is None:
-        raise InvalidInputError(f"{name!r} is no lifecycle event type; there are {', '.join(EVENT_TYPES)}")
+        raise InvalidInputError(f"unknown lifecycle event type {name!r}; valid types: {', '.join(EVENT_TYPES)}")
     return found
 
 
 def instant_text(instant: datetime) -> str:
-    """Return an instant in UTC as it stands in event ids: 2026-11-30T15:00:00.000Z."""
+    """Format a UTC time for event ids: 2026-11-30T15:00:00.000Z."""
     return f"{instant:%Y-%m-%dT%H:%M:%S}.{instant.microsecond // 1_000:03d}Z"
 
 
 def superseded(event: LifecycleEvent, deleted_at: datetime | None) -> bool:
-    """Say whether an event is not to be acted on any more, by its card's `deleted_at` as it is now (L18).
+    """Return whether an event is obsolete, given its card's current `deleted_at` (L18).
 
-    A deletion is given to an observer only while the card is deleted by that very deletion.
+    A deletion is delivered only while that same deletion is in effect.
     """
     return event_type(event.event_type).superseded_by_restore and deleted_at != event.deleted_at

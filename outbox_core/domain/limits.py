@@ -1,4 +1,4 @@
-"""Every limit by its name, and the relations between them that must hold."""
+"""Fixed and configurable limits, and the constraints between them."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ FAILOVER = timedelta(seconds=12)
 """How long a replica set may take to elect a new primary (its election time-out and the catch-up)."""
 
 DONE_TTL = timedelta(days=7)
-"""How long a done row stays. A constant of the schema: its TTL index carries it."""
+"""Retention of done effects. It is fixed by the schema's TTL index."""
 
 RUN_TTL = timedelta(days=90)
-"""How long a run record stays: longer than its row, since it tells a finished launch from one that never ran."""
+"""Retention of run records. They outlive effects to distinguish a finished launch from one that never ran."""
 
 ALARM_TTL = timedelta(days=7)
-"""How long a condition that raised an alarm stays to be seen after it was last met."""
+"""Retention of an alarm condition after it last occurred."""
 
 TICK_SHARE = 0.8
-"""A tick is taken again after this share of its interval, so that one which comes a little early is not lost."""
+"""A tick is due again after this fraction of its interval, so a slightly early one is not lost."""
 
 MAX_MARKS = 8
 MARKS_PER_GRACE = 6
@@ -36,30 +36,30 @@ MAX_JSON_DEPTH = 64
 MAX_RESULT_BYTES = 64 * 1024
 MAX_VARS_BYTES = 64 * 1024
 MAX_RULE_BYTES = 1024 * 1024
-"""A rule with all its terms; a drain reads every rule of its tenant."""
+"""Maximum size of a subscription. A drain reads all subscriptions of its tenant."""
 
 TRANSACTIONAL_MARGIN = timedelta(seconds=15)
-"""What a transactional run's lease reaches beyond its time limit: its commit must land inside it."""
+"""How far a transactional run's lease extends past its time limit, to leave time for the commit."""
 
 CLAIM_WRITE_TIME = timedelta(seconds=2)
-"""How long the server may work on the write of a claim."""
+"""Server-side time limit for writing a claim."""
 
 CLAIM_ARRIVAL = timedelta(seconds=3)
-"""A claim's write is void when it starts later than this after its candidates were read."""
+"""A claim's write has no effect if it starts more than this long after its candidates were read."""
 
 MAX_CLAIM_BATCH = 200
 MAX_COMMAND_ROWS = 1_000
 MAX_EVENT_BATCH = 1_000
-"""A batch's entry in the journal is found by its last number: how far that can be from any other of its numbers."""
+"""Also bounds journal lookups, because entries are indexed by their last sequence number."""
 
 EVENT_BYTES_CEILING = 2 * 1024 * 1024
-"""The stored form of the densest JSON is under seven times its text, and a document is at most 16 MB."""
+"""Stored JSON takes less than seven times its text size, and a document is limited to 16 MB."""
 
 MAX_COLUMN_CARDS = 1_000
-"""How many cards a column may hold when it is renamed or removed: they all move along in one transaction."""
+"""Maximum cards in a column being renamed or removed, because they all move in one transaction."""
 
 FILL_TIME = timedelta(milliseconds=500)
-"""How long filling holes may wait behind an open transaction."""
+"""How long filling gaps may wait for an open transaction."""
 
 
 _UNITS = (("d", timedelta(days=1)), ("h", timedelta(hours=1)), ("m", timedelta(minutes=1)), ("s", timedelta(seconds=1)))
@@ -77,8 +77,7 @@ def duration_text(duration: timedelta) -> str:
 class Limits:
     """The limits of one deployment; each is the setting OUTBOX_<NAME>.
 
-    Construction raises ConfigurationError, naming both sides, where a relation does not hold.
-    Source: hardening round 1 of the effect outbox decision, and docs/decisions/0001.
+    Raises ConfigurationError, naming the settings involved, if a constraint is violated. See docs/decisions/0001.
     """
 
     op_timeout: timedelta = timedelta(seconds=10)
@@ -126,34 +125,34 @@ class Limits:
         zero = timedelta(0)
         durations = {name: v for name in self.__slots__ if isinstance(v := getattr(self, name), timedelta)}
         counts = {name: v for name in self.__slots__ if isinstance(v := getattr(self, name), int)}
-        said = {name: duration_text(value) for name, value in durations.items()}
+        shown = {name: duration_text(value) for name, value in durations.items()}
         return [
             *((f"{name.upper()} must be above 0", value > zero) for name, value in durations.items()),
             *((f"{name.upper()} must be at least 1", value >= 1) for name, value in counts.items()),
             (
-                f"OP_TIMEOUT ({said['op_timeout']}) must be shorter than GAP_GRACE ({said['gap_grace']})",
+                f"OP_TIMEOUT ({shown['op_timeout']}) must be shorter than GAP_GRACE ({shown['gap_grace']})",
                 self.op_timeout < self.gap_grace,
             ),
             (
                 (
-                    f"EFFECT_LEASE ({said['effect_lease']}) must exceed {duration_text(FAILOVER)} "
-                    f"plus OP_TIMEOUT ({said['op_timeout']})"
+                    f"EFFECT_LEASE ({shown['effect_lease']}) must exceed {duration_text(FAILOVER)} "
+                    f"plus OP_TIMEOUT ({shown['op_timeout']})"
                 ),
                 self.effect_lease > FAILOVER + self.op_timeout,
             ),
             (
                 (
-                    f"SLICE_TIME ({said['slice_time']}) must be shorter than a third of "
-                    f"EFFECT_LEASE ({said['effect_lease']})"
+                    f"SLICE_TIME ({shown['slice_time']}) must be shorter than a third of "
+                    f"EFFECT_LEASE ({shown['effect_lease']})"
                 ),
                 self.slice_time < self.effect_lease / 3,
             ),
             (
-                f"SLICE_TIME ({said['slice_time']}) must be shorter than SLOT_HOLD ({said['slot_hold']})",
+                f"SLICE_TIME ({shown['slice_time']}) must be shorter than SLOT_HOLD ({shown['slot_hold']})",
                 self.slice_time < self.slot_hold,
             ),
             (
-                f"TICK_EXPIRY ({said['tick_expiry']}) must be longer than DRAIN_TICK and SWEEP_TICK",
+                f"TICK_EXPIRY ({shown['tick_expiry']}) must be longer than DRAIN_TICK and SWEEP_TICK",
                 self.tick_expiry > max(self.drain_tick, self.sweep_tick),
             ),
             (
@@ -174,71 +173,71 @@ class Limits:
             ),
             (
                 (
-                    f"TRANSACTIONAL_TIME_LIMIT ({said['transactional_time_limit']}) must be at most 45s: "
-                    "servers end at 60s"
+                    f"TRANSACTIONAL_TIME_LIMIT ({shown['transactional_time_limit']}) must be at most 45s: "
+                    "MongoDB aborts transactions after 60s"
                 ),
                 self.transactional_time_limit <= timedelta(seconds=45),
             ),
             (
                 (
-                    f"EFFECT_TIME_LIMIT ({said['effect_time_limit']}) must be at most "
-                    f"MAX_TIME_LIMIT ({said['max_time_limit']})"
+                    f"EFFECT_TIME_LIMIT ({shown['effect_time_limit']}) must be at most "
+                    f"MAX_TIME_LIMIT ({shown['max_time_limit']})"
                 ),
                 self.effect_time_limit <= self.max_time_limit,
             ),
             (
-                f"KILL_GRACE ({said['kill_grace']}) must be longer than OP_TIMEOUT ({said['op_timeout']})",
+                f"KILL_GRACE ({shown['kill_grace']}) must be longer than OP_TIMEOUT ({shown['op_timeout']})",
                 self.kill_grace > self.op_timeout,
             ),
             (
-                f"BACKOFF_BASE ({said['backoff_base']}) must be at most BACKOFF_CAP ({said['backoff_cap']})",
+                f"BACKOFF_BASE ({shown['backoff_base']}) must be at most BACKOFF_CAP ({shown['backoff_cap']})",
                 self.backoff_base <= self.backoff_cap,
             ),
             (
-                f"MAX_TIME_LIMIT ({said['max_time_limit']}) must be at most 1h",
+                f"MAX_TIME_LIMIT ({shown['max_time_limit']}) must be at most 1h",
                 self.max_time_limit <= timedelta(hours=1),
             ),
             (
-                f"CONSUMER_LEASE ({said['consumer_lease']}) must be longer than OP_TIMEOUT ({said['op_timeout']})",
+                f"CONSUMER_LEASE ({shown['consumer_lease']}) must be longer than OP_TIMEOUT ({shown['op_timeout']})",
                 self.consumer_lease > self.op_timeout,
             ),
             (
                 (
-                    f"CONSUMER_POLL ({said['consumer_poll']}) must be at most "
-                    f"CONSUMER_IDLE_CAP ({said['consumer_idle_cap']})"
+                    f"CONSUMER_POLL ({shown['consumer_poll']}) must be at most "
+                    f"CONSUMER_IDLE_CAP ({shown['consumer_idle_cap']})"
                 ),
                 self.consumer_poll <= self.consumer_idle_cap,
             ),
         ]
 
     def queue_hold(self, others: int) -> timedelta:
-        """How long an offer holds its slot while its message queues behind so many others.
+        """Return how long a dispatch holds its slot while its message is queued behind `others`.
 
-        Until one process has got through them all, and through as much of other queues: a message whose slot is over
-        when its turn comes is void, and where the queue is longer than that, those at its end would be void each time.
+        Allows time for one process to handle them all, and as much again for other queues. A message whose slot has
+        expired is ignored, so a shorter hold would starve the end of a long queue.
         """
         return max(self.slot_hold, min(2 * others * self.slice_time, self.tick_expiry))
 
     @property
     def longest_hold(self) -> timedelta:
-        """The longest that any slot is held at once."""
+        """The maximum duration of a single slot hold."""
         return max(self.slot_hold, self.tick_expiry)
 
     def idle_delay(self, idle_polls: int) -> timedelta:
-        """How long a consumer waits after so many polls in a row that found nothing, before jitter (L15)."""
+        """Return a consumer's delay, before jitter, after this many consecutive empty polls (L15)."""
         return min(self.consumer_poll + idle_polls * self.consumer_idle_step, self.consumer_idle_cap)
 
     @property
     def longest_consumer_lease(self) -> timedelta:
-        """The longest that a consumer's lease reaches ahead: none is renewed while a transactional observer works."""
+        """The maximum consumer lease. Leases are not renewed while a transactional observer runs."""
         return max(self.consumer_lease, self.transactional_time_limit + TRANSACTIONAL_MARGIN)
 
     @property
     def mark_interval(self) -> timedelta:
-        """How often a drain that waits notes down how far the numbers have come."""
+        """How often a waiting drain records the highest allocated sequence number."""
         return self.gap_grace / MARKS_PER_GRACE
 
     @property
     def renew_interval(self) -> timedelta:
-        """How often a lease in hand is renewed."""
+        """How often an effect's lease is renewed."""
         return self.effect_lease / 3

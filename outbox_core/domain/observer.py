@@ -1,4 +1,4 @@
-"""An observer: the callable that a consumer gives its events to, and what it is given."""
+"""Observers, the callables that receive a consumer's events, and their arguments."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observation:
-    """One delivery of an event: it has happened, and whoever is told of it may not do it again (L08).
+    """One delivery of an event. The change has already happened, and the observer must not repeat it (L08).
 
-    `event.event_id` and `event.deleted_at` are what to deduplicate by: a plain observer may be told twice (L06). `own`
-    says that this very process wrote it. `attempt` counts from 1. `replayed` says that an operator asked for it after
-    it had been given up. `transaction` is set for a transactional observer alone: its writes there commit with the
-    cursor, so it sees the event exactly once.
+    A plain observer may receive an event twice (L06); deduplicate by `event.event_id` and `event.deleted_at`. `own` is
+    true if this process wrote the event. `attempt` counts from 1. `replayed` marks the replay of a dead letter.
+    `transaction` is set only for a transactional observer: writes through it commit with the cursor, so they happen
+    exactly once.
     """
 
     event: LifecycleEvent
@@ -51,7 +51,7 @@ class Observation:
 
     @property
     def deleted_at(self) -> datetime:
-        """The deletion's identity, beside the card."""
+        """The deletion time, which together with the card identifies the deletion."""
         return self.event.deleted_at
 
     @property
@@ -62,10 +62,10 @@ class Observation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reconciliation:
-    """What an observer rebuilds its state from where the stream cannot tell it all that was missed (L12).
+    """The data from which an observer rebuilds its state if the stream cannot supply missed events (L12).
 
-    `cards` yields every live card of the tenant, archived ones included, by id; what is cached and is not among them is
-    gone. Events that commit meanwhile are delivered afterwards. `why` says what was missed.
+    `cards` yields all of the tenant's live cards in id order, including archived ones; any other cached card has been
+    deleted. Events committed meanwhile are delivered afterwards. `why` describes what was missed.
     """
 
     tenant: str
@@ -76,11 +76,11 @@ class Reconciliation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observer:
-    """A registered observer, under the id of its consumer. It returns nothing; whatever it raises is a failed try.
+    """A consumer's registered observer. It returns nothing, and any exception fails the attempt.
 
-    `transactional`: it writes through `observation.transaction` alone, and sees each event exactly once. `idempotent`:
-    it may be told an event again, so that a batch is acknowledged at once. `reconcile` None means that a consumer which
-    must reconcile stops and waits for an operator. `time_limit` None means the deployment's.
+    A `transactional` observer writes only through `observation.transaction` and processes each event exactly once. An
+    `idempotent` one tolerates redelivery, so events are acknowledged in batches. Without `reconcile`, a consumer that
+    must reconcile stops and waits for an operator. A `time_limit` of None uses the deployment's default.
     """
 
     consumer_id: str
@@ -96,8 +96,8 @@ class Observer:
 
     def limit(self, limits: Limits) -> timedelta:
         """Return how long one call may take."""
-        most = limits.transactional_time_limit if self.transactional else limits.max_time_limit
-        return min(self.time_limit or limits.effect_time_limit, most)
+        ceiling = limits.transactional_time_limit if self.transactional else limits.max_time_limit
+        return min(self.time_limit or limits.effect_time_limit, ceiling)
 
 
 _observing: ContextVar[str] = ContextVar("outbox_observing", default="")
@@ -105,7 +105,7 @@ _observing: ContextVar[str] = ContextVar("outbox_observing", default="")
 
 @contextmanager
 def observing(consumer_id: str) -> Iterator[None]:
-    """Mark the block as an observer's: what the writer owns raises inside of it."""
+    """Mark the block as observer code, in which writer-only operations raise."""
     token = _observing.set(consumer_id)
     try:
         yield
@@ -114,9 +114,11 @@ def observing(consumer_id: str) -> Iterator[None]:
 
 
 def forbid_in_observer(what: str) -> None:
-    """Raise ObserverActedError inside an observer: deleting, restoring, auditing and notifying are the writer's (L08).
+    """Raise ObserverActedError inside an observer: only the writer may delete, restore, audit or notify (L08).
 
-    It holds for the observer's own thread and what is called there, and not for threads that it starts.
+    The check covers the observer's thread, but not threads that it starts.
     """
     if consumer_id := _observing.get():
-        raise ObserverActedError(f"observer {consumer_id!r} may not {what}: whoever made the change has done that")
+        raise ObserverActedError(
+            f"observer {consumer_id!r} may not {what}: only the process that made the change does that"
+        )

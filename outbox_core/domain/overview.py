@@ -1,4 +1,4 @@
-"""What a whole deployment looks like at one moment, in numbers: read from the store at once, for whoever watches."""
+"""A snapshot of deployment-wide metrics, and helpers to aggregate them."""
 
 from __future__ import annotations
 
@@ -13,26 +13,28 @@ if TYPE_CHECKING:
 _K = TypeVar("_K")
 
 REST = "_other"
-"""Stands for all that is not among the first few: no id begins with an underscore alone, so it meets no tenant."""
+"""The label that aggregates everything outside the top entries."""
 
 _HIGHEST = 2**63 - 1
 
 ALARM_STANDS = timedelta(minutes=15)
-"""How long a condition stands after it was last met."""
+"""How long an alarm stays active after its condition last occurred."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Overview:
-    """`now` is the server's time. What is by tenant names the first few alone, the rest under `REST`.
+    """Metrics at server time `now`. Per-tenant values list the top tenants, with the others under `REST`.
 
-    `rows` counts those that are not done, by state and tenant. `oldest_due` says for how long the longest due row has
-    been due. `undrained` counts the numbers that no cursor has passed, `oldest_undrained` is the age of the first event
-    among them. `ticks_overdue` says for how long each tick could have been taken, and was not. `dead` counts dead
-    letters by kind and `dead_by_class` by error class. `lags` counts what a consumer has not acknowledged, by tenant
-    and consumer, `waiting` is the age of the event that it stands before: each names its own first few. What is paused
-    is counted, and grows old in none of the ages but its own. `alarms` counts the conditions that stand, `conditions`
-    are the first few of each alarm. `counts` are those of the workers by name and label. What a deployment has more of
-    than is read at once is left out.
+    - `rows`: effects that are not done, by state and tenant.
+    - `oldest_due`: how long the oldest due effect has been due.
+    - `undrained`, `oldest_undrained`: sequence numbers ahead of the cursor, and the age of the first such event.
+    - `ticks_overdue`: how long each tick has been due.
+    - `dead`, `dead_by_class`: dead letters by kind and by error class.
+    - `lags`, `waiting`: unacknowledged events and the next one's age, by tenant and consumer, ranked separately.
+    - `alarms`, `conditions`: the number of active conditions, and the first few of each alarm.
+    - `counts`: worker counters by name and label.
+
+    Paused work is counted, but affects no age except `oldest_pause`. Data beyond the read limits is omitted.
     """
 
     now: datetime
@@ -58,7 +60,7 @@ class Overview:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Raised:
-    """A condition that raised an alarm: which, of what, and a line that says it."""
+    """An alarm condition, with its subject and a one-line description."""
 
     alarm: str
     subject: str
@@ -67,13 +69,13 @@ class Raised:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standing(Raised):
-    """A condition that stands, and since when; None where that is damaged."""
+    """An active alarm condition. `since` is None if the stored value is invalid."""
 
     since: datetime | None
 
 
 def standing_of(alarm: str, stored: Mapping[str, Any]) -> Standing:
-    """Return a stored condition."""
+    """Decode a stored alarm condition."""
     since = stored.get("since")
     return Standing(
         alarm=alarm,
@@ -84,33 +86,33 @@ def standing_of(alarm: str, stored: Mapping[str, Any]) -> Standing:
 
 
 def is_number(value: object) -> TypeGuard[float]:
-    """Say whether a stored value is a number that can be added to others: NaN and the infinities are none."""
+    """Return whether a stored value is a finite number."""
     return isinstance(value, int | float) and not isinstance(value, bool) and isfinite(value)
 
 
 def whole_of(value: object) -> int:
-    """Return a stored sequence number; 0 where it is none."""
+    """Return a stored sequence number, or 0 if it is invalid."""
     return int(value) if is_number(value) and abs(value) <= _HIGHEST else 0
 
 
 def first_of(counts: Iterable[tuple[_K, int]], top: int, rest: _K) -> dict[_K, int]:
-    """Return the `top` largest counts, and the sum of the others under `rest` where there are any."""
-    ordered = sorted(counts, key=lambda one: (-one[1], str(one[0])))
+    """Return the `top` largest counts, with any remainder summed under `rest`."""
+    ordered = sorted(counts, key=lambda item: (-item[1], str(item[0])))
     first = dict(ordered[:top])
-    left = sum(count for _, count in ordered[top:])
-    return first | ({rest: left} if left else {})
+    remainder = sum(count for _, count in ordered[top:])
+    return first | ({rest: remainder} if remainder else {})
 
 
 def longest_of(ages: Mapping[_K, timedelta], top: int) -> dict[_K, timedelta]:
     """Return the `top` longest ages, the longest first."""
-    return dict(sorted(ages.items(), key=lambda one: (-one[1], str(one[0])))[:top])
+    return dict(sorted(ages.items(), key=lambda item: (-item[1], str(item[0])))[:top])
 
 
 def latest_ticks(overdue: Iterable[tuple[str, timedelta]]) -> dict[str, timedelta]:
-    """Return for how long each tick is overdue, by what stands before the point in its name.
+    """Return how overdue each tick is, grouped by the part of its name before the dot.
 
-    The consumers' tick is one for each set of observers that processes know. A set that no process knows any more is
-    never ticked again, so the one that was last taken speaks for all.
+    Each set of observers has its own consumer tick. A set that is no longer deployed never ticks again, so the most
+    recent tick represents the group.
     """
     found: dict[str, timedelta] = {}
     for name, age in overdue:

@@ -1,7 +1,7 @@
-"""A pause: what an operator holds still. Nothing of it is lost, and it goes on where it stood when it is resumed.
+"""Pauses and their scopes. Paused work is kept, and continues when resumed.
 
-Events are appended whatever is paused. A paused tenant is neither drained nor worked. A paused subscription, or bot,
-has its rows made, and they wait. A consumer stays in its place.
+Events can always be appended. A paused tenant is not drained and runs no effects. Effects of a paused subscription or
+bot are created and wait. A paused consumer keeps its cursor.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ class Paused(StrEnum):
 
 AUDIT_PAUSED = "pause:paused"
 AUDIT_RESUMED = "pause:resumed"
-"""The codes of the audit rows of a pause and of its end."""
+"""Audit codes for pausing and resuming."""
 
 NOT_TOLD = "(not recorded)"
-"""Who paused a consumer, and why, where a version did so that did not ask."""
+"""Placeholder for the operator and reason of a consumer pause that did not record them."""
 
 ALL_TENANTS = "*"
-"""Whose audit rows those of a bot are that is paused for all tenants; no tenant's id can be this."""
+"""The audit tenant for a bot paused across all tenants. It is not a valid tenant id."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """A tenant (`name` is ""), a subscription or a consumer of a tenant, or a bot: of one tenant, or of all for ""."""
+    """The target of a pause. `name` is "" for a tenant; `tenant_id` is "" for a bot across all tenants."""
 
     kind: Paused
     tenant_id: str = ""
@@ -54,14 +54,13 @@ class Scope:
         if self.kind is not Paused.TENANT:
             require_id(self.name, f"{self.kind.value} id")
         elif self.name:
-            raise InvalidInputError("a tenant's pause names nothing but the tenant")
+            raise InvalidInputError("a tenant pause takes no name; pass only the tenant")
 
     def __str__(self) -> str:
-        """Return it as people say it."""
         if self.kind is Paused.TENANT:
             return f"tenant {self.tenant_id}"
-        whose = f"of tenant {self.tenant_id}" if self.tenant_id else "for all tenants"
-        return f"{self.kind.value} {self.name} {whose}"
+        tenants = f"of tenant {self.tenant_id}" if self.tenant_id else "for all tenants"
+        return f"{self.kind.value} {self.name} {tenants}"
 
     @property
     def key(self) -> str:
@@ -70,31 +69,31 @@ class Scope:
 
     @property
     def subject(self) -> str:
-        """What an audit row names."""
+        """The subject of its audit records."""
         return self.name or self.tenant_id
 
     @property
     def auditor(self) -> str:
-        """Whose audit rows tell of it."""
+        """The tenant under which it is audited."""
         return self.tenant_id or ALL_TENANTS
 
     def audit_key(self, code: str, operation: str) -> str:
-        """Return what names one command's audit row among those of the same code."""
+        """Return the key of one operation's audit record."""
         return join_key(code, self.kind.value, self.subject, operation)
 
     def detail(self, operation: str) -> dict[str, str | int]:
-        """Return what an audit row says besides."""
+        """Return the details for an audit record."""
         return {"kind": self.kind.value, "operation": operation}
 
 
 def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
-    """Return a bot of one tenant, or of all for None; an empty id, as of a variable that is not set, is refused."""
+    """Return a bot's scope for one tenant, or all if None. An empty id, as from an unset variable, is rejected."""
     return Scope(Paused.BOT, "" if tenant_id is None else require_id(as_id(tenant_id), "tenant"), bot_id)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:
-    """A pause that stands: since when, who asked for it and why."""
+    """An active pause, with its start time, operator and reason."""
 
     scope: Scope
     at: datetime
@@ -104,7 +103,7 @@ class Pause:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lifted:
-    """A pause of rules that was lifted at `at`: rows may still come to wait for it, unless it is `over`."""
+    """A subscription or bot pause lifted at `at`. Until it is `over`, workers may still pause effects for it."""
 
     scope: Scope
     at: datetime
@@ -118,13 +117,13 @@ RULE_MARKS = (MARKS[Paused.SUBSCRIPTION], *BOT_MARKS)
 
 
 def mark_of(scope: Scope) -> str:
-    """Return the field that says so where work is taken up; each scope has its own, so that none lifts another's."""
+    """Return the field that marks this pause. Each scope has its own, so resuming one leaves the others."""
     everywhere = scope.kind is Paused.BOT and not scope.tenant_id
     return EVERYWHERE_MARK if everywhere else MARKS[scope.kind]
 
 
 def scopes_of_rule(tenant_id: str, sub_id: str, bot_id: str) -> tuple[Scope, ...]:
-    """Return all by which a rule may be paused."""
+    """Return every scope that can pause a subscription."""
     return (
         Scope(Paused.SUBSCRIPTION, tenant_id, sub_id),
         Scope(Paused.BOT, tenant_id, bot_id),
@@ -133,5 +132,5 @@ def scopes_of_rule(tenant_id: str, sub_id: str, bot_id: str) -> tuple[Scope, ...
 
 
 def holds(pauses: Iterable[Scope], sub_id: str, bot_id: str) -> bool:
-    """Say whether one of a tenant's pauses, of subscriptions and bots, holds a row; its rule itself may be gone."""
-    return any(one.name == (sub_id if one.kind is Paused.SUBSCRIPTION else bot_id) for one in pauses)
+    """Return whether any of a tenant's subscription or bot pauses covers an effect, even of a removed subscription."""
+    return any(scope.name == (sub_id if scope.kind is Paused.SUBSCRIPTION else bot_id) for scope in pauses)

@@ -1,4 +1,4 @@
-"""Events that fail every time: counted by drain ticks, parked when the count is full (E15)."""
+"""Count the drain ticks on which an event fails, so that it can be dead-lettered at the limit (E15)."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Poison:
-    """How often each failing number was met; `counted_at` is the server's time of the last count."""
+    """Failure counts by sequence number. `counted_at` is the server time of the last increment."""
 
     counts: Mapping[int, int] = field(default_factory=dict)
     counted_at: datetime | None = None
 
     def counted(self, failing: Iterable[int], now: datetime, interval: timedelta) -> Poison:
-        """Return the counts after one more tick, or the same where the last one is less than `interval` ago.
+        """Increment the counts, unless the last increment was less than `interval` ago.
 
-        Neither hints nor racing drains hasten a count: the store's revision lets one of them write it. A last count
-        that lies ahead of `now` counts as over.
+        Hints and concurrent drains cannot speed this up, because the cursor's revision admits one writer. A
+        `counted_at` in the future is treated as expired.
         """
         seqs = set(failing)
         if not seqs:
@@ -31,6 +31,6 @@ class Poison:
         return Poison({seq: self.counts.get(seq, 0) + 1 for seq in sorted(seqs)}, now)
 
     def above(self, seq: int) -> Poison:
-        """Return the counts of the numbers above `seq` alone: what the cursor has passed is no longer counted."""
+        """Return only the counts above `seq`, dropping those that the cursor has passed."""
         kept = {failing: count for failing, count in self.counts.items() if failing > seq}
         return self if len(kept) == len(self.counts) else Poison(kept, self.counted_at)

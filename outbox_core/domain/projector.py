@@ -1,4 +1,4 @@
-"""A projector: the callable that reflects the moves of a bound board, and what it is given."""
+"""Projectors, the callables that mirror the moves of a bound board, and their argument."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Projection:
-    """One try of a projection: the event of a move, and where the board is bound to.
+    """One attempt of a projection: the move event and the board's target.
 
     `effect_id` is its idempotency key; `attempt` counts from 1. Moves of one card may arrive out of order: compare
     `event.seq` with the last one seen.
@@ -31,7 +31,7 @@ class Projection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Projector:
-    """A registered projector; it says by raising what a bot says, and returns nothing."""
+    """A registered projector. It returns nothing, and its exceptions are handled like a bot's."""
 
     kind: str
     function: Callable[[Projection], Any]

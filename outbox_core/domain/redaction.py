@@ -1,4 +1,4 @@
-"""Taking secrets out of texts that will be stored, printed or logged."""
+"""Remove secrets from strings before they are stored, printed or logged."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ if TYPE_CHECKING:
 
 REDACTED = "***"
 SHORTEST_SECRET = 8
-"""A shorter one is not looked for by itself: it would be found in words that give nothing away."""
+"""Shorter secrets are not searched for, because they would match harmless words."""
 
-# The user and the password of an address. A text within JSON ends at a quote; a backslash may escape a letter.
+# The user and password in a URL. A JSON string ends at a quote; a backslash may escape a character.
 _CREDENTIALS = re.compile(r"(?<=://)[^\s/?#\"']+@", re.ASCII)
 _SIGNING_SECRET = re.compile(r"whsec_[A-Za-z0-9+/=]{8,}", re.ASCII)
 
 
 class _Known:
-    """The secrets of this process, each in the forms in which it may stand in a text."""
+    """This process's secrets, and a pattern that matches their plain and escaped forms."""
 
     def __init__(self) -> None:
         self.texts: frozenset[str] = frozenset()
@@ -30,38 +30,38 @@ _known = _Known()
 
 
 def register_secrets(texts: Iterable[str]) -> None:
-    """Have these concealed from now on, in this process and its children; a repeat changes nothing."""
+    """Redact these strings from now on, in this process and its children. Idempotent."""
     fresh = {text for text in texts if len(text) >= SHORTEST_SECRET} - _known.texts
     if fresh:
         _known.texts |= fresh
-        # The longest first: one may be a part of another.
+        # Longest first, because one secret may contain another.
         parts = sorted(_known.texts, key=len, reverse=True)
-        _known.pattern = re.compile("|".join(map(_however_escaped, parts)))
+        _known.pattern = re.compile("|".join(map(_secret_pattern, parts)))
 
 
-def _however_escaped(secret: str) -> str:
-    """Return the pattern of a secret in a text that JSON or `repr` may have escaped, and once more around that.
+def _secret_pattern(secret: str) -> str:
+    """Return a pattern that matches a secret even after repeated JSON or `repr` escaping.
 
-    Each escaping doubles the backslashes, so a run of them stands for one of any length. It is taken whole (`++`): to
-    try each division of a long one would take minutes.
+    Each escaping doubles backslashes, so a run of them matches any length. The match is possessive (`++`) because
+    backtracking through a long run would take minutes.
     """
-    return "".join(map(_escaped, re.sub(r"\\+", r"\\", secret)))
+    return "".join(map(_char_pattern, re.sub(r"\\+", r"\\", secret)))
 
 
-def _escaped(char: str) -> str:
+def _char_pattern(char: str) -> str:
     if char == "\\":
         return r"\\++"
     if char in "\"'":
         return r"\\*+" + char
     if char.isascii() and char.isprintable():
         return re.escape(char)
-    of_bytes = repr(char.encode("utf-8", "backslashreplace"))[2:-1]
-    forms = (form.replace("\\", r"\\*+") for form in (json.dumps(char)[1:-1], ascii(char)[1:-1], of_bytes))
+    bytes_repr = repr(char.encode("utf-8", "backslashreplace"))[2:-1]
+    forms = (form.replace("\\", r"\\*+") for form in (json.dumps(char)[1:-1], ascii(char)[1:-1], bytes_repr))
     return f"(?:{'|'.join([re.escape(char), *forms])})"
 
 
 def redact(text: str) -> str:
-    """Return the text without the credentials of addresses, signing secrets, and what `register_secrets` was told."""
+    """Return `text` without URL credentials, signing secrets or registered secrets."""
     if _known.pattern is not None:
         text = _known.pattern.sub(REDACTED, text)
     if "://" in text:

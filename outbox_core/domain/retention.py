@@ -1,4 +1,4 @@
-"""Which rows of the lifecycle stream may go, and why one is kept."""
+"""Decide how far a lifecycle stream can be pruned."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Floor:
-    """How far a tenant's stream may be pruned: every number up to `acknowledged`, where it is old enough.
+    """The pruning limit: events up to `acknowledged` can be removed once they are old enough.
 
-    `held_by` names the consumers that keep what stands above it, and `why` says so in one line.
+    `held_by` names the consumers that need later events, and `why` explains this in one line.
     """
 
     acknowledged: int
@@ -24,19 +24,19 @@ class Floor:
 
 
 def floor_of(consumers: Iterable[Consumer], head: int) -> Floor:
-    """Return how far consumers let a stream go (L13).
+    """Return the pruning limit that these consumers allow (L13).
 
-    A consumer that has not begun, or whose cursor cannot be, keeps everything; a retired one keeps nothing, a paused
-    one what it has not seen. Where none is registered, age alone decides.
+    A consumer with a missing or invalid cursor retains everything, a retired one nothing, and a paused one its unseen
+    events. Without consumers, only age applies.
     """
-    waiting = [one for one in consumers if one.retired_at is None]
-    lacking = tuple(sorted(one.consumer_id for one in waiting if not _valid(one.cursor, head)))
-    if lacking:
-        return Floor(acknowledged=0, held_by=lacking, why=f"{', '.join(lacking)} has no cursor yet")
-    reached = min((one.cursor for one in waiting if one.cursor is not None), default=head)
-    holding = tuple(sorted(one.consumer_id for one in waiting if one.cursor == reached < head))
+    active = [consumer for consumer in consumers if consumer.retired_at is None]
+    without_cursor = tuple(sorted(consumer.consumer_id for consumer in active if not _valid(consumer.cursor, head)))
+    if without_cursor:
+        return Floor(acknowledged=0, held_by=without_cursor, why=f"{', '.join(without_cursor)} has no cursor yet")
+    reached = min((consumer.cursor for consumer in active if consumer.cursor is not None), default=head)
+    holding = tuple(sorted(consumer.consumer_id for consumer in active if consumer.cursor == reached < head))
     behind = f"{', '.join(holding)} has acknowledged {reached} of {head}"
-    why = behind if holding else "no consumer waits for it, only its age keeps it"
+    why = behind if holding else "no consumer needs these events; they are kept for the retention period"
     return Floor(acknowledged=reached, held_by=holding, why=why)
 
 

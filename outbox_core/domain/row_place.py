@@ -1,4 +1,4 @@
-"""A place in a list of rows: from where the next page goes on. It is text, for a person to hand back."""
+"""Pagination cursors for lists of effects."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from datetime import UTC, datetime, timedelta
 from outbox_core.domain.errors import InvalidInputError
 
 BY_EVENT = "events"
-"""The list of all rows by the numbers of their events; the others are called by the state of their rows."""
+"""The listing of all effects by event sequence number. Other listings are named after a state."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
-_FORM = re.compile(r"([a-z]+)@(-?[0-9]{1,18})\.([0-9]{1,9})(?:@([A-Za-z0-9._-]{1,64}))?", re.ASCII)
+_CURSOR_PATTERN = re.compile(r"([a-z]+)@(-?[0-9]{1,18})\.([0-9]{1,9})(?:@([A-Za-z0-9._-]{1,64}))?", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class RowPlace:
-    """A list goes on at `number`, past the first `skip` rows there; one that is ordered by rule first, in `sub_id`.
+    """A position `skip` effects past `number`, within `sub_id` if the listing is sorted by subscription first.
 
-    `number` is an event's, or the milliseconds of a time since 1970.
+    `number` is a sequence number or a Unix time in milliseconds.
     """
 
     order: str
@@ -30,35 +30,39 @@ class RowPlace:
 
     @property
     def at(self) -> datetime:
-        """Its time; raise InvalidInputError where it is none."""
+        """`number` as a datetime. Raises InvalidInputError if it is out of range."""
         try:
             return _EPOCH + self.number * _MS
         except OverflowError:
-            raise InvalidInputError(f"after: {place_text(self)!r} is no place in a list of rows") from None
+            raise InvalidInputError(f"after: {place_text(self)!r} is not a valid pagination cursor") from None
 
 
 def place_text(place: RowPlace) -> str:
-    """Return the place as text without a character that a shell minds."""
+    """Serialize a pagination cursor as a shell-safe string."""
     return f"{place.order}@{place.number}.{place.skip}" + (f"@{place.sub_id}" if place.sub_id else "")
 
 
 def place_of(text: str, order: str, sub_id: str | None = None) -> RowPlace | None:
-    """Return the place that a text names in this list, None for its beginning; raise InvalidInputError for another.
+    """Parse a pagination cursor, or return None for an empty string.
 
-    Where the list is that of one rule, a place that names a rule must name this one.
+    Raises InvalidInputError if it is malformed or belongs to another listing or subscription.
     """
     if not text:
         return None
-    read = _FORM.fullmatch(text)
-    if read is None:
-        raise InvalidInputError(f"after: {text[:100]!r} is no place in a list of rows; take next_after of a page")
-    if read[1] != order:
+    parsed = _CURSOR_PATTERN.fullmatch(text)
+    if parsed is None:
         raise InvalidInputError(
-            f"after: {text!r} is a place in the list {read[1]!r}, not in {order!r}; ask as for the page before"
+            f"after: {text[:100]!r} is not a valid pagination cursor; use next_after from the previous page"
         )
-    if sub_id is not None and read[4] not in {None, sub_id}:
-        raise InvalidInputError(f"after: {text!r} is a place among the rows of {read[4]}; ask as for the page before")
-    return RowPlace(order, int(read[2]), int(read[3]), read[4] or "")
+    if parsed[1] != order:
+        raise InvalidInputError(
+            f"after: {text!r} is a cursor for the list {parsed[1]!r}, not {order!r}; use the same filters as before"
+        )
+    if sub_id is not None and parsed[4] not in {None, sub_id}:
+        raise InvalidInputError(
+            f"after: {text!r} is a cursor for subscription {parsed[4]}; use the same filters as before"
+        )
+    return RowPlace(order, int(parsed[2]), int(parsed[3]), parsed[4] or "")
 
 
 def in_ms(moment: datetime) -> int:

@@ -1,8 +1,8 @@
-"""Numbers of a log: the contiguous prefix, holes, and how old a hole is.
+"""Sequence numbers: the contiguous prefix of a log, its gaps and their age.
 
-A hole's age counts from when a drain could first see it, never from a time inside an event (E05). What makes it
-visible is a mark: "at this time the numbers had come as far as last_seq". A missing number is over age as soon as a
-mark at or above it is a grace old, so a dead block of any size costs one grace.
+A gap's age counts from when a drain could first see it, never from an event's timestamp (E05). Drains record marks of
+the highest allocated sequence number. A gap expires once a mark at or above it is older than the grace period, so an
+abandoned block of any size costs one grace period.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """At `at` (server's clock) every number up to `last_seq` had been given out."""
+    """At server time `at`, all sequence numbers up to `last_seq` had been allocated."""
 
     last_seq: int
     at: datetime
@@ -27,18 +27,18 @@ class Mark:
 
 @dataclass(frozen=True, slots=True)
 class Horizon:
-    """What a log held at one moment: its highest inserted number, and the numbers below it that were missing."""
+    """A log's contents at one moment: the highest inserted sequence number and the gaps below it."""
 
     highest: int
     holes: tuple[tuple[int, int], ...] = ()
 
     def covers(self, seq: int) -> bool:
-        """Say whether `seq` was in the log at that moment."""
+        """Return whether `seq` was in the log at that moment."""
         return seq <= self.highest and not any(first <= seq <= last for first, last in self.holes)
 
 
 def contiguous_length(after: int, seqs: Sequence[int]) -> int:
-    """Count how many of the ascending `seqs` follow `after` without a hole."""
+    """Count how many of the ascending `seqs` follow `after` without a gap."""
     count = 0
     for count, seq in enumerate(seqs):
         if seq != after + 1 + count:
@@ -48,31 +48,31 @@ def contiguous_length(after: int, seqs: Sequence[int]) -> int:
 
 def missing_between(after: int, seqs: Iterable[int], upto: int) -> list[tuple[int, int]]:
     """Return the ranges (first, last) of numbers in (after, upto] that are not among the ascending `seqs`."""
-    holes: list[tuple[int, int]] = []
+    gaps: list[tuple[int, int]] = []
     expected = after + 1
     for seq in seqs:
         if seq > upto:
             break
         if seq > expected:
-            holes.append((expected, seq - 1))
+            gaps.append((expected, seq - 1))
         expected = seq + 1
     if expected <= upto:
-        holes.append((expected, upto))
-    return holes
+        gaps.append((expected, upto))
+    return gaps
 
 
 def over_age(marks: Iterable[Mark], now: datetime, grace: timedelta) -> int:
-    """Return the highest number that a missing one may have to be over age; 0 where none is."""
+    """Return the sequence number up to which gaps have outlasted `grace`, or 0."""
     return max((mark.last_seq for mark in marks if now - mark.at >= grace), default=0)
 
 
 def with_mark(
     marks: Sequence[Mark], new: Mark, cursor_seq: int, interval: timedelta, grace: timedelta
 ) -> tuple[Mark, ...]:
-    """Return the marks with `new` added where one is due, and without those that say nothing any more.
+    """Return the marks with `new` added if one is due, and obsolete ones removed.
 
-    A mark at or below the cursor says nothing, nor does one that an over-age mark reaches beyond. A mark that lies
-    ahead of the server's clock (which may step back at a failover) counts as over: it goes.
+    A mark is obsolete if it is at or below the cursor, covered by an expired mark, or in the future (the server clock
+    can step back in a failover).
     """
     live = [m for m in marks if m.last_seq > cursor_seq and m.at <= new.at]
     reached = over_age(live, new.at, grace)

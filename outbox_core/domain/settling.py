@@ -1,4 +1,4 @@
-"""What an operator makes of dead letters in one go, and what that came to."""
+"""Options and results for replaying or discarding dead letters in bulk."""
 
 from __future__ import annotations
 
@@ -14,29 +14,29 @@ if TYPE_CHECKING:
 
 DEFAULT_RATE = 50
 MAX_RATE = 100_000
-"""Letters in a second. What is replayed is run at the workers' own pace: a slow rate spares what has just recovered."""
+"""Dead letters per second. Workers run replays at full speed, so a low rate protects a recovering service."""
 
 MOST_FAILURES_TOLD = 1_000
 
 
 class Settling(StrEnum):
-    """What becomes of a letter."""
+    """The action to take on a dead letter."""
 
     REPLAY = "replay"
-    """An effect is due again with a fresh budget, a dead event is matched again, a delivery is observed again."""
+    """Make an effect due with its attempts reset, rematch a dead event, or repeat a delivery."""
 
     DISCARD = "discard"
-    """It is settled without that."""
+    """Settle the dead letter without running it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SettleReport:
-    """What one replay or discard came to.
+    """The result of one replay or discard operation.
 
-    `settled` letters were replayed or discarded, `taken` ones had somebody else settled meanwhile, and `failed` ones
-    are dead letters still: `failures` says of the first thousand why, by letter id. `rows` were made new for events
-    that were matched again. Letters parked at `until` or later were left alone. `ended` is False where the process was
-    stopped on the way: the same again goes on.
+    `settled` counts dead letters replayed or discarded, `taken` those that another operation settled first, and
+    `failed` those that remain. `failures` gives the first 1,000 reasons by id. `rows` counts effects created for
+    rematched events. Dead letters from `until` onwards were skipped. `ended` is False if the process was interrupted;
+    repeat the call to continue.
     """
 
     settled: int = 0
@@ -49,25 +49,26 @@ class SettleReport:
 
     @property
     def seen(self) -> int:
-        """How many letters were gone through."""
+        """The number of dead letters processed."""
         return self.settled + self.taken + self.failed
 
     def __add__(self, other: SettleReport) -> SettleReport:
-        """Return what both came to."""
-        told = dict([*self.failures.items(), *other.failures.items()][:MOST_FAILURES_TOLD])
+        failures = dict([*self.failures.items(), *other.failures.items()][:MOST_FAILURES_TOLD])
         return SettleReport(
             settled=self.settled + other.settled,
             taken=self.taken + other.taken,
             failed=self.failed + other.failed,
             rows=self.rows + other.rows,
-            failures=told,
+            failures=failures,
             until=self.until or other.until,
             ended=self.ended and other.ended,
         )
 
 
 def require_rate(rate: object) -> int:
-    """Return a rate in letters a second; raise InvalidInputError for what is none."""
+    """Return a rate in dead letters per second. Raises InvalidInputError if it is invalid."""
     if isinstance(rate, bool) or not isinstance(rate, int) or not 1 <= rate <= MAX_RATE:
-        raise InvalidInputError(f"rate: {rate!r:.40} must be a whole number of letters a second, from 1 to {MAX_RATE}")
+        raise InvalidInputError(
+            f"rate: {rate!r:.40} must be a whole number of dead letters per second, from 1 to {MAX_RATE}"
+        )
     return rate

@@ -1,6 +1,6 @@
-"""A subscription: which events it matches, and which bot it launches how.
+"""Subscriptions: validation, versioning and matching against events.
 
-One `mismatch` serves the drain and the check at execution. It is pure and total.
+The drain and the recheck at execution share `mismatch`, which is pure and never raises.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ EDITABLE = ("bot_id", "match", "repo", "mode", "consume_labels", "vars", "args_v
 
 
 class Term(StrEnum):
-    """A dimension of a rule; `mismatch` names the first that failed."""
+    """A match dimension. `mismatch` returns the first that fails."""
 
     REPO = "repo"
     SOURCE = "sources"
@@ -51,7 +51,7 @@ class Term(StrEnum):
 class Match:
     """OR within a dimension, AND across, empty means any; `labels` must all be present (E20).
 
-    Actions, repos, authors and labels are compared with their case folded; sources, types and states as they are.
+    Actions, repos, authors and labels are case-insensitive. Sources, types and states are case-sensitive.
     """
 
     sources: tuple[str, ...] = ()
@@ -65,17 +65,17 @@ class Match:
     def __post_init__(self) -> None:
         for name in self.__slots__:
             terms = getattr(self, name)
-            _require_texts(terms, f"match: {name}")
+            _require_strings(terms, f"match: {name}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Subscription:
-    """A rule of one tenant. `repo` "" means every repo and none; `horizon` keeps history from firing (E07).
+    """A tenant's subscription. An empty `repo` matches any repo or none; `horizon` excludes earlier events (E07).
 
-    `vars` are fixed arguments of the bot, `args_var` names the argument that receives the event. `origin` and
-    `created_by` say who made the rule. While it, or its bot, is `paused` its rows are made, and wait. `version` is a
-    digest of all that it says but when it was made. Mode `direct` launches the bot, mode `board` stamps it on the card.
-    A launch with `consume_labels` takes those labels off the card first, once per arming (E36).
+    `vars` are the bot's fixed arguments, and `args_var` names the argument that receives the event. `origin` and
+    `created_by` identify the creator. While the subscription or its bot is `paused`, effects are created and wait.
+    `version` is a digest of all fields except `created_at`. Mode `direct` launches the bot; mode `board` assigns it to
+    the card. A launch first removes `consume_labels` from the card, once each time they are added (E36).
     """
 
     tenant_id: str
@@ -99,7 +99,7 @@ class Subscription:
         require_id(self.tenant_id, "tenant")
         require_id(self.sub_id, "subscription id")
         require_id(self.bot_id, "bot id")
-        _require_forms(self)
+        _require_types(self)
         for name in (*self.vars, *([self.args_var] if self.args_var else ())):
             if not name.isidentifier():
                 msg = f"vars: {name!r} cannot be the name of an argument"
@@ -112,111 +112,113 @@ class Subscription:
         object.__setattr__(self, "version", _version_of(self))
 
 
-_TOLD = (
+_VERSIONED_FIELDS = (
     *("tenant_id", "sub_id", "bot_id", "repo", "mode", "consume_labels", "vars", "args_var"),
     *("enabled", "origin", "created_by", "paused"),
 )
 
 
-def _require_texts(given: object, what: str) -> None:
-    """One text would be taken for its letters, and a rule that cannot be read again would match nothing."""
-    if not isinstance(given, tuple | list) or not all(isinstance(one, str) for one in given):
-        raise InvalidInputError(f"{what} takes a list of texts, not {given!r:.80}")
+def _require_strings(given: object, what: str) -> None:
+    """Require a list of strings. A bare string would be split into characters, and other types would not decode."""
+    if not isinstance(given, tuple | list) or not all(isinstance(item, str) for item in given):
+        raise InvalidInputError(f"{what} takes a list of strings, not {given!r:.80}")
 
 
-def _require_forms(rule: Subscription) -> None:
-    """What has another form is only noticed where the rule is read again, and would then match nothing."""
-    forms: dict[str, tuple[type, str]] = {
-        **dict.fromkeys(("repo", "mode", "args_var", "origin", "created_by"), (str, "text")),
+def _require_types(subscription: Subscription) -> None:
+    """Reject wrong types before they are stored in a subscription that cannot be decoded and matches nothing."""
+    checks: dict[str, tuple[type, str]] = {
+        **dict.fromkeys(("repo", "mode", "args_var", "origin", "created_by"), (str, "a string")),
         "match": (Match, "a Match"),
         "vars": (Mapping, "a mapping"),
         "enabled": (bool, "true or false"),
     }
-    for field_name, (form, said) in forms.items():
-        if not isinstance(value := getattr(rule, field_name), form):
-            raise InvalidInputError(f"{field_name} must be {said}, not a {type(value).__name__}")
-    _require_texts(rule.consume_labels, "consume_labels")
-    names: Iterable[object] = rule.vars
+    for field_name, (expected, description) in checks.items():
+        if not isinstance(value := getattr(subscription, field_name), expected):
+            raise InvalidInputError(f"{field_name} must be {description}, not a {type(value).__name__}")
+    _require_strings(subscription.consume_labels, "consume_labels")
+    names: Iterable[object] = subscription.vars
     for name in names:
         if not isinstance(name, str):
             raise InvalidInputError(f"vars: {name!r:.80} cannot be the name of an argument")
 
 
 def differences(known: Subscription, given: Subscription) -> list[str]:
-    """Return what two rules do differently, each in a few words; empty where they are one rule.
+    """Describe how two subscriptions differ in behaviour. The list is empty if they are equivalent.
 
-    Whether a rule is enabled, and who made it, is not what it does. Of `vars` the names alone are told.
+    The enabled flag and the creator are ignored. For `vars`, only names are reported.
     """
-    told = [
-        f"{name} is {there!r}, not {here!r}"
+    parts = [
+        f"{name} is {old!r}, not {new!r}"
         for name in ("bot_id", "repo", "mode", "args_var")
-        if (there := getattr(known, name)) != (here := getattr(given, name))
+        if (old := getattr(known, name)) != (new := getattr(given, name))
     ]
-    terms = {name: [getattr(rule.match, name) for rule in (known, given)] for name in Match.__slots__}
+    terms = {name: [getattr(subscription.match, name) for subscription in (known, given)] for name in Match.__slots__}
     terms["consume_labels"] = [known.consume_labels, given.consume_labels]
     for name, both in terms.items():
-        there, here = (sorted(set(values)) for values in both)
-        if there != here:
-            told.append(f"{name} are {there}, not {here}")
+        old, new = (sorted(set(values)) for values in both)
+        if old != new:
+            parts.append(f"{name} are {old}, not {new}")
     absent = object()
     names = sorted({*known.vars, *given.vars})
-    other = [n for n in names if _listed(known.vars.get(n, absent)) != _listed(given.vars.get(n, absent))]
-    return [*told, *(f"vars differ in {name}" for name in other)]
+    changed = [n for n in names if _comparable(known.vars.get(n, absent)) != _comparable(given.vars.get(n, absent))]
+    return [*parts, *(f"vars differ in {name}" for name in changed)]
 
 
-def _listed(value: Any) -> Any:  # noqa: ANN401 - a value of a JSON object
-    """Return the value as it is read back: what was given as a tuple is a list then, and 1, 1.0 and True differ."""
+def _comparable(value: Any) -> Any:  # noqa: ANN401 - a value of a JSON object
+    """Normalize a value for comparison as stored: tuples become lists, and 1, 1.0 and True differ."""
     if isinstance(value, dict):
-        return {name: _listed(inner) for name, inner in value.items()}
+        return {name: _comparable(inner) for name, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [_listed(inner) for inner in value]
+        return [_comparable(inner) for inner in value]
     return (type(value), value)
 
 
-def _require_consumable(rule: Subscription) -> None:
-    """One-shots are labels that the rule demands, of a card, for a launch."""
-    for label in rule.consume_labels:
-        if label.casefold() not in _folded(rule.match.labels):
-            raise InvalidInputError(f"consume_labels: {label!r} is not among the labels that the rule matches; add it")
-    if rule.mode != DIRECT:
-        raise InvalidInputError(
-            f"consume_labels needs mode {DIRECT}: a stamp launches nothing that could spend a label"
-        )
-    if rule.match.sources != (BOARD,):
-        raise InvalidInputError(f"consume_labels needs sources [{BOARD}]: elsewhere there is no card to take them off")
+def _require_consumable(subscription: Subscription) -> None:
+    """Require that `consume_labels` are matched labels, in direct mode, on board events."""
+    for label in subscription.consume_labels:
+        if label.casefold() not in _folded(subscription.match.labels):
+            raise InvalidInputError(
+                f"consume_labels: {label!r} is not among the labels that the subscription matches; add it"
+            )
+    if subscription.mode != DIRECT:
+        raise InvalidInputError(f"consume_labels needs mode {DIRECT}: only a launch can consume a label")
+    if subscription.match.sources != (BOARD,):
+        raise InvalidInputError(f"consume_labels needs sources [{BOARD}]: events from other sources have no card")
 
 
 def name_of_set(rules: Iterable[Subscription]) -> str:
-    """Return the name of a set of rules as they were read, "" for the empty one."""
-    versions = sorted(rule.version for rule in rules)
+    """Return the digest that names a set of subscriptions, or "" for the empty set."""
+    versions = sorted(subscription.version for subscription in rules)
     digest = hashlib.blake2b("".join(versions).encode("ascii"), digest_size=VERSION_BYTES)
     return digest.hexdigest() if versions else ""
 
 
-def _version_of(rule: Subscription) -> str:
-    told = [getattr(rule, name) for name in _TOLD]
-    terms = [getattr(rule.match, name) for name in Match.__slots__]
+def _version_of(subscription: Subscription) -> str:
+    parts = [getattr(subscription, name) for name in _VERSIONED_FIELDS]
+    terms = [getattr(subscription.match, name) for name in Match.__slots__]
     try:
-        text = json.dumps([told, terms, rule.horizon.highest, rule.horizon.holes], sort_keys=True, default=str)
+        text = json.dumps(
+            [parts, terms, subscription.horizon.highest, subscription.horizon.holes], sort_keys=True, default=str
+        )
     except (ValueError, TypeError, RecursionError) as error:
         raise InvalidInputError(f"vars: not JSON: {error}") from None
     return hashlib.blake2b(text.encode(), digest_size=VERSION_BYTES).hexdigest()
 
 
-def mismatch(  # noqa: PLR0911 - a term after the other
+def mismatch(  # noqa: PLR0911 - one return per term
     subscription: Subscription, attributes: Attributes
 ) -> Term | None:
-    """Return the first term on which the rule does not match the event, None where it matches.
+    """Return the first term that fails to match the event, or None if all match.
 
-    A tenant-wide rule (repo "") matches an event with and without a repo. An observational or a machine-caused event
-    launches nothing, whatever the rule says. The horizon is not asked here: it is the drain's question alone.
+    A tenant-wide subscription (repo "") matches events with or without a repo. Observational and machine-caused events
+    never match. Only the drain checks the horizon.
     """
-    match, seen = subscription.match, attributes.snapshot
+    match, snapshot = subscription.match, attributes.snapshot
     if attributes.observational:
         return Term.OBSERVATIONAL
     if attributes.machine_caused:
         return Term.MACHINE
-    if subscription.repo and subscription.repo.casefold() != seen.repo.casefold():
+    if subscription.repo and subscription.repo.casefold() != snapshot.repo.casefold():
         return Term.REPO
     if match.sources and attributes.source not in match.sources:
         return Term.SOURCE
@@ -224,13 +226,13 @@ def mismatch(  # noqa: PLR0911 - a term after the other
         return Term.TYPE
     if match.actions and attributes.action.casefold() not in _folded(match.actions):
         return Term.ACTION
-    if match.repos and seen.repo.casefold() not in _folded(match.repos):
+    if match.repos and snapshot.repo.casefold() not in _folded(match.repos):
         return Term.REPOS
-    if match.authors and seen.author.casefold() not in _folded(match.authors):
+    if match.authors and snapshot.author.casefold() not in _folded(match.authors):
         return Term.AUTHOR
-    if match.subject_states and seen.state not in match.subject_states:
+    if match.subject_states and snapshot.state not in match.subject_states:
         return Term.STATE
-    if match.labels and not _folded(match.labels) <= _folded(seen.labels):
+    if match.labels and not _folded(match.labels) <= _folded(snapshot.labels):
         return Term.LABELS
     return None
 

@@ -1,17 +1,17 @@
-"""Saying a thing once in a while, however often it is found."""
+"""Rate-limit repeated log messages."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 from threading import Lock
 
-_REMEMBERED = 1_000
+_MAX_ENTRIES = 1_000
 
 
 class LogThrottle:
-    """Remembers what was said when; one process has one. Safe for threads.
+    """Track when this process last logged each message. Thread-safe.
 
-    It remembers the last thousand things: what comes from outside must not fill the memory.
+    Keys are external input, so only the last 1,000 are kept.
     """
 
     def __init__(self, period: timedelta = timedelta(hours=1)) -> None:
@@ -20,13 +20,13 @@ class LogThrottle:
         self._lock = Lock()
 
     def is_time(self, what: str, now_s: float) -> bool:
-        """Say whether this was not said within the period before `now_s`; it counts as said then."""
+        """Return whether `what` is due to be logged at `now_s`, and if so record it as logged."""
         with self._lock:
-            said_at = self._said_at.get(what)
-            if said_at is not None and now_s < said_at + self._period_s:
+            logged_at = self._said_at.get(what)
+            if logged_at is not None and now_s < logged_at + self._period_s:
                 return False
             self._said_at.pop(what, None)
-            if len(self._said_at) >= _REMEMBERED:
+            if len(self._said_at) >= _MAX_ENTRIES:
                 del self._said_at[next(iter(self._said_at))]
             self._said_at[what] = now_s
             return True

@@ -1,1 +1,1 @@
-"""What the application asks of the world; each docstring is the contract."""
+"""Interfaces that adapters implement. Their docstrings are the contract."""

@@ -1,4 +1,4 @@
-"""The writer's audit: one row for each deletion and each restore, in its transaction."""
+"""A tenant's audit log. Each deletion and restore is recorded in the transaction that makes it."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ class AuditRow:
 
 
 class AuditLog(Protocol):
-    """run_audit: rows are written once and never changed. Every call may raise TransientError."""
+    """Immutable records in run_audit. Every call may raise TransientError."""
 
     def record(self, event: LifecycleEvent, by: str, why: str, transaction: Transaction) -> None:
-        """Write the audit row of a change, whose code is the event's type; undone with the transaction.
+        """Record a change in the transaction, with the event type as its code.
 
-        A second row of one event is refused with ContentionError: the change is another's.
+        Raises ContentionError if another writer has already recorded the event.
         """
         ...
 
     def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRow]:
-        """Return rows, the newest first."""
+        """Return audit records, newest first."""
         ...
 
     def subjects(self, codes: Iterable[str], among: Iterable[str]) -> frozenset[str]:
-        """Return those of these subjects that have a row of one of these codes."""
+        """Return the subjects in `among` that have a record with one of `codes`."""
         ...

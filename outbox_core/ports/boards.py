@@ -15,13 +15,13 @@ class Boards(Protocol):
     """Every call may raise TransientError."""
 
     def get(self, board_id: str, transaction: Transaction | None = None) -> Board:
-        """Return the board; raise BoardNotFoundError where there is none."""
+        """Return the board, or raise BoardNotFoundError."""
         ...
 
     def put(self, board: Board, transaction: Transaction) -> Board:
-        """Store the board over the version that it carries, and return it with the next one.
+        """Store the board and return it with the next version.
 
-        Raises ContentionError where another write came first.
+        Raises ContentionError if the stored version differs from `board.version`.
         """
         ...
 
@@ -30,8 +30,8 @@ class Boards(Protocol):
         ...
 
     def bindings(self, board_ids: Iterable[str]) -> Mapping[str, Binding | str]:
-        """Return what each of these boards is bound to, or why that cannot be read, in one read.
+        """Return each board's binding or decoding error, in one read.
 
-        Unbound and unknown boards are left out. A damaged board costs itself alone.
+        Unbound and unknown boards are omitted. A damaged board does not affect the others.
         """
         ...

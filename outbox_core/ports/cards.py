@@ -16,39 +16,39 @@ class Cards(Protocol):
     """Every call may raise TransientError."""
 
     def standing(self, card_ids: Iterable[str]) -> frozenset[str]:
-        """Return those that exist and are not deleted, in one read of what a majority holds."""
+        """Return the ids of cards that exist and are not deleted, in one majority read."""
         ...
 
     def deletions(self, card_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, datetime]:
-        """Return `deleted_at` of those that are deleted, in one read: what a majority holds, or a transaction sees."""
+        """Return `deleted_at` for each deleted card, in one majority read or within the transaction."""
         ...
 
     def live(self, *, after: str = "", limit: int = 1_000) -> Sequence[Card]:
-        """Return cards that are not deleted, archived ones included, by id, from above `after`."""
+        """Return cards that are not deleted, including archived ones, in id order after `after`."""
         ...
 
     def get(self, card_id: str, transaction: Transaction | None = None) -> Card:
-        """Return the card, a deleted one too; raise CardNotFoundError where there is none."""
+        """Return the card, even if deleted, or raise CardNotFoundError."""
         ...
 
     def linked(self, link: str) -> Card | None:
-        """Return the card with this external link, a deleted one too, as a majority holds it; None where there is none.
+        """Return the last changed card with this external link, even if deleted, or None. Uses a majority read.
 
-        Of several, the one that changed last. A forge names a pull request by two ids, and by one link.
+        A forge gives a pull request two ids but only one link.
         """
         ...
 
     def in_column(self, board_id: str, column: str, transaction: Transaction, limit: int) -> Sequence[Card]:
-        """Return up to `limit` cards of a board that stand in a column, archived ones included, deleted ones not."""
+        """Return up to `limit` cards in a column, including archived but not deleted ones."""
         ...
 
     def listed(self, board_id: str, *, after: str = "", limit: int = 100) -> Sequence[Card]:
-        """Return cards of a board that are neither deleted nor archived, by id, from above `after`."""
+        """Return a board's cards that are neither deleted nor archived, in id order after `after`."""
         ...
 
     def put(self, card: Card, transaction: Transaction) -> Card:
-        """Store the card over the version that it carries, and return it with the next one.
+        """Store the card and return it with the next version.
 
-        Raises ContentionError where another write came first.
+        Raises ContentionError if the stored version differs from `card.version`.
         """
         ...

@@ -15,57 +15,57 @@ if TYPE_CHECKING:
 
 
 class Consumers(Protocol):
-    """One consistency boundary: a consumer's row, its dead letters, and the audit rows that commit with them.
+    """One consistency boundary: a consumer's record, dead letters and audit records.
 
-    Every call may raise TransientError; the call may then have happened. Times are the server's. A write under a lease
-    filters on tenant, consumer, fence, and not retired; one that moves the cursor also on where it was read. It says
-    False where that matched nothing, except where a repeat finds its own work done: then True.
+    Any call may raise TransientError and still have taken effect. Times are server times. A write under a lease filters
+    on tenant, consumer, fence and not retired, and on the previous cursor if it moves the cursor. It returns False if
+    nothing matched, except that a retry of a successful write returns True.
     """
 
     def register(self, consumer_id: str, start: Start, by: str) -> Consumer:
-        """Store a registration, audited, and return the row.
+        """Register and return a consumer. Audited.
 
-        One that is there and not retired is left as it is, its start too. A retired one comes back without a cursor and
-        must reconcile first (L14).
+        An existing consumer is unchanged, including its start. A retired one is reactivated without a cursor and must
+        reconcile first (L14).
         """
         ...
 
     def look(self, consumer_id: str) -> ConsumerSnapshot:
-        """Return the row, the head and the server's time, in one read of what a majority holds."""
+        """Return the consumer, stream head and server time in one majority read."""
         ...
 
     def all(self) -> Sequence[Consumer]:
-        """Return every row that decodes, by id, retired ones too."""
+        """Return all decodable consumers in id order, including retired ones."""
         ...
 
     def lease(self, consumer_id: str, owner: str, duration: timedelta) -> Lease | None:
-        """Take the row under the next fence; None where another holds it, or it is unknown, retired or paused (L07).
+        """Take the lease with the next fence. Return None if leased by another, unknown, retired or paused (L07).
 
-        A lease that ends further ahead than any may, and OP_TIMEOUT, counts as over. A lease of the same owner is
-        taken anew: one process polls a consumer once at a time.
+        A lease that ends beyond the maximum duration plus OP_TIMEOUT counts as expired. An owner can retake its own
+        lease, because a process never polls one consumer concurrently.
         """
         ...
 
     def renew(self, lease: Lease, duration: timedelta) -> bool:
-        """Let the lease end `duration` from now, where that is later, and note the heartbeat."""
+        """Extend the lease to at least `duration` from now and record the heartbeat."""
         ...
 
     def acknowledge(self, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()) -> bool:
-        """Move the cursor from what was `read` to an event's number, and forget its failed tries (L06).
+        """Move the cursor from `read` to `sequence` and clear the failed attempts (L06).
 
-        `superseded` are the ids, of the events up to there, that were not to be acted on any more (L18): they are
-        audited, one row for all, in the same transaction.
+        `superseded` lists the ids of events skipped as obsolete (L18). They share one audit record, written in the same
+        transaction.
         """
         ...
 
     def acknowledge_in(
         self, transaction: Transaction, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()
     ) -> None:
-        """As `acknowledge`, inside the observer's own transaction; raises LeaseLostError, which undoes it."""
+        """Like `acknowledge`, in the observer's transaction. Raises LeaseLostError, which aborts it."""
         ...
 
     def fail(self, lease: Lease, *, event_id: str, attempts: int, delay: timedelta, failure_class: str) -> bool:
-        """Note the failed tries of the event that the consumer stands before, and when the next may be (L09)."""
+        """Record the failed attempts at the next event and schedule its retry (L09)."""
         ...
 
     def park(
@@ -82,79 +82,82 @@ class Consumers(Protocol):
         ...
 
     def reconciled(self, lease: Lease, *, head: int, why: str) -> bool:
-        """Set the cursor to the head that was read before, audited; nothing has to be reconciled any more (L12).
+        """Finish reconciling: set the cursor to the `head` read beforehand (L12). Audited.
 
-        The cursor may be anything, above `head` too; of what was read it only demands the fence.
+        Only the fence is checked. The old cursor may have any value, even above `head`.
         """
         ...
 
     def begin(self, lease: Lease) -> bool:
-        """Give a consumer without a cursor, which starts at the beginning, the cursor 0."""
+        """Set the cursor to 0 for a consumer that has none and starts at the beginning."""
         ...
 
     def stop(self, lease: Lease, why: str) -> bool:
-        """Note that the consumer waits for an operator, and why; `reconcile` and `skip` end that."""
+        """Stop the consumer, with a reason, until an operator requests `reconcile` or `skip`."""
         ...
 
     def rest(self, lease: Lease, *, idle: bool, delay: timedelta) -> bool:
-        """Give the lease back, and set the next poll `delay` ahead; `idle` counts one idle poll more, else none (L15).
+        """Release the lease and schedule a poll after `delay`. Increment idle polls if `idle`, else reset them (L15).
 
-        The fence stays, so that whatever of this lease comes late is refused.
+        The fence is unchanged, and late writes under this lease are rejected.
         """
         ...
 
     def wake(self, consumer_ids: Iterable[str]) -> Sequence[str]:
-        """Let those of these be due now that are behind the head, or have no cursor, and wait in idleness; return them.
+        """Make these consumers due now if they are idle and lag or have no cursor. Return the ids woken.
 
-        One that failed waits on for its next try, and one that is leased, paused, stopped or retired is left alone.
+        Consumers that await a retry or are leased, paused, stopped or retired are unchanged.
         """
         ...
 
     def require_reconcile(self, consumer_id: str, by: str, why: str) -> None:
-        """Have the consumer reconcile at its next poll, audited; raises ConsumerNotFoundError, ConsumerRetiredError."""
+        """Make the consumer reconcile at its next poll. Audited.
+
+        Raises ConsumerNotFoundError or ConsumerRetiredError.
+        """
         ...
 
     def skip(self, consumer_id: str, by: str, why: str) -> int:
-        """Set the cursor to the head without reconciling, audited: an operator answers for what was missed.
+        """Move the cursor to the head without reconciling, and return the head. Audited.
 
-        Returns the head. Whoever holds the lease loses it. Raises as `require_reconcile`.
+        The operator is responsible for missed events. Revokes any lease. Raises like `require_reconcile`.
         """
         ...
 
     def retire(self, consumer_id: str, by: str, why: str) -> bool:
-        """Retire the consumer, audited; say whether it was not (L14). It keeps no row of the stream any more.
+        """Retire the consumer, so that it no longer blocks pruning (L14). Audited.
 
-        Its unresolved dead letters are resolved. Whoever holds the lease loses it. Raises ConsumerNotFoundError.
+        Resolves its dead letters and revokes any lease. Returns False if already retired. Raises ConsumerNotFoundError.
         """
         ...
 
     def set_paused(self, consumer_ids: Iterable[str] | None, said: OperatorRequest, *, paused: bool) -> Sequence[str]:
-        """Pause or resume these consumers, None for all, audited; return those that this operation changed (O09).
+        """Pause or resume these consumers (None for all) and return the ids this operation changed (O09). Audited.
 
-        A retired one is neither. Each pause is listed by `Pauses.all`.
+        Retired consumers are skipped. `Pauses.all` lists each pause.
         """
         ...
 
     def letters(
         self, *, consumer_id: str | None = None, state: LetterState | None = None, after: str = "", limit: int = 100
     ) -> Sequence[DeliveryLetter]:
-        """Return dead letters in the order of consumer and event id, from above `after` (`letter_key`)."""
+        """Return dead letters sorted by consumer and event id. `after` is a `letter_key`."""
         ...
 
     def letter(self, consumer_id: str, event_id: str) -> DeliveryLetter:
-        """Return one; raise LetterNotFoundError."""
+        """Return a dead letter, or raise LetterNotFoundError."""
         ...
 
     def dead(self, asked: DeadFilter, *, after: Place | None = None, limit: int = 100) -> Sequence[Mapping[str, Any]]:
-        """Return unresolved letters, as they are stored, by the time at which they were parked and their keys.
+        """Return raw unresolved dead letters after `after`, sorted by `parked_at` and key.
 
-        From above `after`. One without such a time is left out; whatever else is wrong with one stops no page. Other
-        kinds than deliveries match nothing. No other letter is read.
+        Those without a valid `parked_at` are omitted; other damage does not break pagination. Only the delivery kind
+        matches. Reads only the documents it returns.
         """
         ...
 
     def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
-        """Return how many letters `dead` has in all, by consumer and error class; counted by index keys alone."""
+        """Count what `dead` would return, by consumer and error class, using only the index."""
         ...
 
     def ask_replay(
@@ -167,25 +170,24 @@ class Consumers(Protocol):
         *,
         upto: datetime | None = None,
     ) -> bool:
-        """Have an unresolved letter observed again by its consumer's next poll, audited `consumer-replayed` (L11).
+        """Queue an unresolved dead letter for the consumer's next poll. Audited as `consumer-replayed` (L11).
 
-        False where it is replaying or resolved already, or was parked after `upto`: it failed anew after it was listed.
-        An `operation` asks for each letter once: True, and nothing is written, where a first try of it did so, whatever
-        became of the letter since. Raises LetterNotFoundError, ConsumerRetiredError, ConsumerNotFoundError, and
-        DefinitiveError for a damaged letter, which no consumer could observe.
+        Returns False if it is replaying or resolved, or failed again after `upto`. If this `operation` already queued
+        it, returns True without writing, whatever its current state. Raises LetterNotFoundError, ConsumerRetiredError,
+        ConsumerNotFoundError, or DefinitiveError if the dead letter is damaged.
         """
         ...
 
     def replayed(self, lease: Lease, event_id: str, *, why: str) -> bool:
-        """Resolve a letter whose replay succeeded, or came to nothing (`why` says which)."""
+        """Resolve a dead letter whose replay succeeded or was skipped, as `why` records."""
         ...
 
     def replayed_in(self, transaction: Transaction, lease: Lease, event_id: str, *, why: str) -> None:
-        """As `replayed`, inside the observer's own transaction; raises LeaseLostError, which undoes it."""
+        """Like `replayed`, in the observer's transaction. Raises LeaseLostError, which aborts it."""
         ...
 
     def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
-        """Put a letter whose replay failed back to unresolved, parked now."""
+        """Mark a dead letter unresolved after a failed replay, and set `parked_at` to now."""
         ...
 
     def resolve(
@@ -198,14 +200,15 @@ class Consumers(Protocol):
         *,
         upto: datetime | None = None,
     ) -> bool:
-        """Resolve a letter without observing it, a damaged one too, audited; False where it was, or as `ask_replay`.
+        """Resolve a dead letter, even a damaged one, without delivering it. Audited.
 
-        True, and nothing is written, where a first try of the same `operation` did so. Raises LetterNotFoundError.
+        Returns False if it is already resolved or failed again after `upto`. If this `operation` already resolved it,
+        returns True without writing. Raises LetterNotFoundError.
         """
         ...
 
     def prune_letters(self, older_than: timedelta, limit: int) -> int:
-        """Remove letters that were resolved longer ago than that; return how many. Unresolved ones stay (L13)."""
+        """Delete dead letters resolved more than `older_than` ago and return the count. Unresolved ones stay (L13)."""
         ...
 
     def lags(self) -> Mapping[str, int]:
@@ -213,10 +216,10 @@ class Consumers(Protocol):
         ...
 
     def oldest_unacknowledged(self) -> Mapping[str, datetime]:
-        """Return for each consumer that lags when the event before which it stands occurred."""
+        """Return the time of each lagging consumer's oldest unacknowledged event."""
         ...
 
 
 def letter_key(consumer_id: str, event_id: str) -> str:
-    """Return where a letter stands in the order of `letters`."""
+    """Return the pagination key for `letters`."""
     return f"{consumer_id}|{event_id}"

@@ -1,4 +1,4 @@
-"""How far one tenant's log has been drained, and the journal of what each batch came to."""
+"""A tenant's drain cursor and its journal of drained batches."""
 
 from __future__ import annotations
 
@@ -17,11 +17,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cursor:
-    """The cursor as it was read: all up to `seq` is materialized. `rev` grows with every write to it.
+    """A snapshot of the cursor. Everything up to `seq` is materialized; `rev` increases with each write.
 
-    `marks` and `poison` are stored, since consecutive drains run in different processes. `now` is the server's time
-    at the read; `entry_id` the journal entry of the last batch; `journal` counts the entries that stand on the cursor
-    still.
+    `marks` and `poison` are stored because consecutive drains run in different processes. `now` is the server time of
+    the read, `entry_id` identifies the last batch, and `journal` counts the entries still buffered on the cursor.
     """
 
     seq: int
@@ -35,13 +34,13 @@ class Cursor:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JournalEntry:
-    """What one batch came to: its range, how many rows it made, which numbers were skipped and why.
+    """The record of one batch: its range, effect count, and skipped sequence numbers with reasons.
 
-    `entry_id` is minted by the drain that writes it; it names the one that it `follows`. It stands on the cursor from
-    the write that moves it, so there is one only of a batch that counted, and moves to the journal with some others.
-    `rules` names the set of rules that the batch was matched with (`Subscriptions.remembered`), and `boards` those on
-    which it saw moves and that were bound: with the log they say what the batch owed. `rules` is None, and `drained_at`
-    too, where it is not known.
+    The drain generates `entry_id`; `follows` is the previous entry's id. The write that moves the cursor also buffers
+    the entry on it, so only committed batches have one. Entries move to the journal in groups.
+
+    `rules` names the subscription set used (`Subscriptions.remembered`), and `boards` lists the bound boards that had
+    moves. With the log, they determine the expected effects. `rules` and `drained_at` are None if unknown.
     """
 
     entry_id: str
@@ -57,32 +56,32 @@ class JournalEntry:
 
 @dataclass(frozen=True, slots=True)
 class Kept:
-    """What becomes of a drain's slot as the cursor moves: it ends `hold` from the server's time at the read, or now."""
+    """The drain slot's expiry after a commit: `hold` after the server time of the read, or now if zero."""
 
     token: str
     hold: timedelta = timedelta(0)
 
 
 JOURNAL_ITEMS = 64
-"""How many entries and skips stand on a cursor before the next batch moves them to the journal together."""
+"""How many entries and skips a cursor buffers before the next batch flushes them to the journal."""
 
 
 class DrainProgress(Protocol):
     """One consistency boundary: the cursor and its journal. Every call may raise TransientError."""
 
     def look(self) -> Cursor | None:
-        """Return the cursor that a majority holds, None where there is none yet; creates nothing."""
+        """Return the majority-committed cursor, or None. Creates nothing."""
         ...
 
     def load(self) -> Cursor:
-        """Return the cursor that a majority holds, creating it at 0 where there is none."""
+        """Return the majority-committed cursor, creating it at 0 if it is missing."""
         ...
 
     def enter(self, token: str | None, hold: timedelta) -> tuple[Cursor, str] | None:
         """Take the drain's slot for `hold`, or rotate `token`; return the cursor and the fresh token.
 
-        None where the slot is taken, or `token` is not held. The cursor is the primary's own: what a failover takes
-        back of it no `commit` moves on from.
+        Returns None if the slot is taken or `token` is not held. The cursor is read from the primary; if a failover
+        rolls it back, a `commit` based on it fails.
         """
         ...
 
@@ -96,23 +95,20 @@ class DrainProgress(Protocol):
         entry: JournalEntry | None,
         slot: Kept | None = None,
     ) -> bool:
-        """Move the cursor from exactly what was read, and note the entry down; say whether it moved (E13).
+        """Move the cursor if it still equals `read`, and record the entry. Return whether it moved (E13).
 
-        `slot` says what becomes of the drain's slot with the same write; nothing does where the cursor does not move.
-
-        False means that another drain wrote meanwhile: read again. `seq` must not be below `read.seq`.
-        A repeat after a lost answer returns False.
+        The same write applies `slot`, only if the cursor moves. `seq` must not be below `read.seq`. False means that
+        another drain wrote first, or that this is a retry after a lost response: read the cursor again.
         """
         ...
 
     def journal(self, after: int, upto: int, limit: int) -> Sequence[JournalEntry]:
-        """Return up to `limit` entries that touch the numbers above `after` up to `upto`, by their last number.
+        """Return up to `limit` entries that overlap (after, upto], sorted by last sequence number.
 
-        Those that stand on the cursor still are among them. One that does not decode is left out, and so is one of more
-        than MAX_EVENT_BATCH numbers, which no batch has.
+        Includes entries buffered on the cursor. Omits invalid ones: undecodable, or longer than MAX_EVENT_BATCH.
         """
         ...
 
     def entries(self, entry_ids: Iterable[str]) -> Mapping[str, JournalEntry]:
-        """Return entries by their ids, wherever they stand; one that is not there, or does not decode, is missing."""
+        """Return entries by id, from the cursor or the journal. Missing and undecodable ones are omitted."""
         ...

@@ -1,4 +1,4 @@
-"""The rows of one tenant: materialize, claim, settle; the only port that handles a claim_id."""
+"""Materialize, claim, settle and query a tenant's effects. No other port handles a claim_id."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Settled:
-    """What a settle came to: the ids it wrote, and those whose claim was lost (fenced out, left alone)."""
+    """The result of `settle`: the ids written, and those left unchanged because their claim was lost."""
 
     owned: frozenset[str]
     fenced_out: frozenset[str]
@@ -25,7 +25,7 @@ class Settled:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Made:
-    """What a row was made as, and nothing of what became of it; what cannot be read of it is None, or ""."""
+    """The fields that an effect was created with. Unreadable ones are None or ""."""
 
     effect_id: str
     seq: int | None
@@ -36,12 +36,12 @@ class Made:
 
 
 LOOKED_AT = 1_000
-"""How many rows a page looks at, at most, for those of one subscription."""
+"""Maximum effects scanned per page when filtering by subscription."""
 
 
 @dataclass(frozen=True, slots=True)
 class RowPage:
-    """Rows as they are stored, and from where the next page goes on, "" after the last; `looked` at so many rows."""
+    """A page of raw effects. `next_after` is "" on the last page; `looked` counts the effects scanned."""
 
     rows: Sequence[Mapping[str, Any]]
     next_after: str
@@ -49,130 +49,128 @@ class RowPage:
 
 
 class EffectOutbox(Protocol):
-    """One consistency boundary: rows and run records. Every call may raise TransientError.
+    """One consistency boundary: effects and run records. Every call may raise TransientError.
 
-    Times are the server's. Every write over known ids filters on row, tenant, claim_id and state (E26).
+    Times are server times. Every write by id filters on effect id, tenant, claim_id and state (E26).
     """
 
     def check(self, effect: NewEffect) -> None:
-        """Raise UnstorableRowError where the row could not be written: not encodable, or over its bound. No I/O."""
+        """Raise UnstorableRowError if the effect cannot be encoded or is too large. No I/O."""
         ...
 
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
-        """Insert the rows, durably on a majority, stamped with `now`; return the ids that are new.
+        """Insert effects with creation time `now` and return the new ids. Idempotent.
 
-        An id that exists is left exactly as it is, claimed and done ones included. Returns only if every row is
-        durable; raises RowsRefusedError where the store refused some for good, TransientError for anything else, a
-        write-concern error included. A repeat is harmless. Source: docs/decisions/0001.
+        Existing effects are unchanged, in any state. Returns only once every effect is durable on a majority. Raises
+        RowsRefusedError if the store permanently rejects some, and TransientError for any other failure, including a
+        write concern error. See docs/decisions/0001.
         """
         ...
 
     def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False) -> Claim:
-        """Take up to `limit` due rows in due order under a fresh claim_id.
+        """Claim up to `limit` due effects, in due order, under a new claim_id.
 
-        Pending and lease-over rows stand in one order. Where the oldest is lease-over or runs alone it is taken by
-        itself, else the batch is filled from the others. `crowded` says that others claim from the same line, so that
-        this claim does not fight them for each row: where four times `limit` are due it takes the oldest eighth of a
-        batch and a sample of the rest; `Claim.lost` tells of such a fight. A row that does not decode parks and does
-        not stop the rest; where nothing is due one that never could be is looked for and parked (`Claim.parked` counts
-        both).
-        A claim whose answer was lost is found again before this returns (E43).
+        Pending effects and expired leases share one order. If the oldest has an expired lease or must run alone, it is
+        claimed by itself; otherwise the batch is filled from the others.
+
+        `crowded` reduces contention between workers: if four times `limit` are due, an eighth of the batch is the
+        oldest and the rest is sampled. `Claim.lost` reports contention.
+
+        Undecodable effects are dead-lettered without blocking the rest. If nothing is due, an effect that can never
+        become due is searched for and dead-lettered. `Claim.parked` counts both. A claim whose response was lost is
+        recovered before this returns (E43).
         """
         ...
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
-        """Let the lease of these rows end `lease` from now, where the claim still holds them; return how many.
-
-        Never shortens a lease.
-        """
+        """Extend the leases that the claim still holds to at least `lease` from now. Return the count."""
         ...
 
     def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
-        """Give rows back unrun, at their old place in line, attempts kept; return how many the claim still held."""
+        """Release effects that have not run, keeping their due order and attempts. Return how many were still held."""
         ...
 
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
-        """Return those whose run record says that the bot finished without error."""
+        """Return the ids that have a successful run record."""
         ...
 
     def settle(self, claim: Claim, settlements: Mapping[str, Settlement]) -> Settled:
-        """Write run records, then rows.
+        """Write the run records, then the effects.
 
-        A repeat after a lost answer counts a row that stands in its settlement's target state under this claim as
-        owned. A run record is written only over one of an older or the same claim.
+        On a retry after a lost response, an effect already in its target state under this claim counts as owned. A run
+        record overwrites only one from the same or an older claim.
         """
         ...
 
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
-        """Note down, inside the transaction that consumes its labels, that they were consumed for this row (E36).
+        """Mark the effect's labels as consumed, in the transaction that removes them (E36).
 
-        Raises ClaimLostError where the claim does not hold the row any more; the transaction must then be left.
+        Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
         """
         ...
 
     def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> None:
-        """Write one row's run record and settlement inside a transaction.
+        """Write one effect's run record and settlement in a transaction.
 
-        Raises ClaimLostError where the claim does not hold the row any more; the transaction must then be left.
+        Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
         """
         ...
 
     def is_due(self) -> bool:
-        """Say whether a live row is due now, by the server's time."""
+        """Return whether a live effect is due, by server time."""
         ...
 
     def next_due(self) -> datetime | None:
-        """Return when the next live row is due, None where there is none."""
+        """Return when the next live effect is due, or None."""
         ...
 
     def get(self, effect_id: str) -> Mapping[str, Any]:
-        """Return the stored row with its run under `run`; raise EffectNotFoundError where there is none."""
+        """Return the raw effect with its run record under `run`, or raise EffectNotFoundError."""
         ...
 
     def list(
         self, *, state: str | None = None, sub_id: str | None = None, after: str = "", limit: int = 100
     ) -> Sequence[Mapping[str, Any]]:
-        """Return stored rows in the order of their ids, from above `after`."""
+        """Return raw effects in id order after `after`."""
         ...
 
     def page(self, state: str, *, sub_id: str | None = None, after: str = "", limit: int = 100) -> RowPage:
-        """Return rows of one state in that state's own order, as they are stored.
+        """Return a page of raw effects in one state.
 
-        Live ones by due time, the longest due first; paused ones by rule, then as live ones; failed ones by the time
-        at which they were parked, done ones by that at which they were done, the newest first. Of one time, the first
-        born comes first, or last where the newest do. A row without such a time is left out.
+        Live effects sort by due time, oldest first; paused ones by subscription, then due time. Failed and done effects
+        sort by when they reached that state, newest first. Ties follow creation order in the same direction. Effects
+        without a valid sort time are omitted.
 
-        `after` is a `next_after`; InvalidInputError for any other text. With a `sub_id` a page may hold fewer than
-        `limit`, or none, and have a next: no page looks at more than LOOKED_AT rows.
+        Raises InvalidInputError unless `after` is empty or a `next_after`. A page scans at most LOOKED_AT effects, so
+        with `sub_id` it can be short or empty without being the last.
         """
         ...
 
     def rows(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
-        """Return those rows that are there, as they are stored, by their ids."""
+        """Return raw effects by id, omitting missing ones."""
         ...
 
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
-        """Return those run records that are there, as they are stored, by their ids; a row may have left before it."""
+        """Return raw run records by effect id, omitting missing ones. A run record can outlive its effect."""
         ...
 
     def counts(self) -> Mapping[str, int]:
-        """Return how many rows are in each state, done ones by outcome as `done:<outcome>`, all of one moment.
+        """Count effects by state in one snapshot, with done effects as `done:<outcome>`.
 
-        Counted by index keys: no row is read. A row in no state of the state machine is not counted.
+        Uses only the index. Effects in an unknown state are not counted.
         """
         ...
 
     def dead(self, asked: DeadFilter, *, after: Place | None = None, limit: int = 100) -> Sequence[Mapping[str, Any]]:
-        """Return failed rows, as they are stored, by the time at which they were parked and their keys.
+        """Return raw failed effects after `after`, sorted by `updated_at` (the time of dead-lettering) and key.
 
-        From above `after`; a row's `updated_at` is when it was parked, and one without such a time is left out. Keys
-        come in the store's own order: one that is no text, which only a damaged row has, stops no page. Other kinds
-        than the rows' match nothing. No other row is read.
+        Those without a valid `updated_at` are omitted. Keys use the store's order, so a damaged, non-string key does
+        not break pagination. Only the effect and event kinds match. Reads only the documents it returns.
         """
         ...
 
     def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
-        """Return how many rows `dead` has in all, by kind, bot and error class; counted by index keys alone."""
+        """Count what `dead` would return, by kind, bot and error class, using only the index."""
         ...
 
     def replay(
@@ -183,13 +181,12 @@ class EffectOutbox(Protocol):
         *,
         upto: datetime | None = None,
     ) -> frozenset[str]:
-        """Make failed rows due again with a fresh budget, each audited in the same transaction (O01).
+        """Make failed effects due with their attempts reset, auditing each in the transaction (O01).
 
-        Returns the ids of those that this operation replayed, in a first try of this very call included: of two
-        operators one has each, and one that failed again is not replayed twice by one operation. One that was parked
-        after `upto` is left alone: it failed anew after it was listed. So is a dead event: see `rematched`. Keys are
-        those of `dead`; of one that is no text the id is its representation. Raises ContentionError where another one
-        settles a row meanwhile; the transaction is then undone, and must run again.
+        Returns the ids that this operation replayed, including in an earlier attempt of this call. Only one of two
+        concurrent operations replays an effect, and no operation replays it twice. Skips effects that failed again
+        after `upto`, and dead events (see `rematched`). Takes keys from `dead`; a non-string key is returned as its
+        `repr`. Raises ContentionError if an effect is settled concurrently; retry the aborted transaction.
         """
         ...
 
@@ -201,58 +198,54 @@ class EffectOutbox(Protocol):
         *,
         upto: datetime | None = None,
     ) -> frozenset[str]:
-        """Settle failed rows, dead events too, as discarded; otherwise as `replay`."""
+        """Discard failed effects, including dead events. Otherwise like `replay`."""
         ...
 
     def rematched(self, transaction: Transaction, effect_id: str, said: OperatorRequest, rows: int) -> bool:
-        """Settle a dead event whose `rows` are materialized now, audited; False where it is no dead event any more.
+        """Settle a dead event after its `rows` effects have been materialized. Audited.
 
-        True where a first try of this operation did so. Raises as `replay`.
+        Returns False if it is no longer a dead event, unless this operation settled it. Raises like `replay`.
         """
         ...
 
     def lay_down(self, sub_ids: Collection[str], limit: int) -> int:
-        """Pause what these subscriptions owe among the first `limit` rows that are due; return how many.
+        """Pause these subscriptions' effects among the first `limit` that are due. Return the count.
 
-        For rules that are paused: claimed batch by batch, their rows would stand in the way of all behind them. What
-        is claimed is left to whoever has it.
+        Claiming a paused subscription's effects batch by batch would delay those behind them. Claimed effects are left
+        to their workers.
         """
         ...
 
     def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
-        """Make up to `limit` paused rows of a subscription pending, the longest due first; return how many.
+        """Make up to `limit` paused effects of a subscription pending, oldest due first. Return the count.
 
-        Those that name one of the bots `but` stay. The others keep their place in line. 0 says that none is left,
-        whoever else resumes them at the same time.
+        Effects of the bots in `but` stay paused; the others keep their due order. 0 means that none remain, even with
+        concurrent callers.
         """
         ...
 
     def history_of(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[Mapping[str, Any]]:
-        """Return every row under the keys of these events as it is stored, by key.
-
-        The dead events among them too, and those of these stored documents.
-        """
+        """Return the raw effects of these events in id order, including dead events of these events or documents."""
         ...
 
     def runs_of(self, event_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
-        """Return every run record under the keys of these events as it is stored, by id; a row may have left before."""
+        """Return the raw run records of these events by effect id. A run record can outlive its effect."""
         ...
 
     def made(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[Made]:
-        """Return every row under the keys of these events, and the dead events of these documents, in one read."""
+        """Return the effects of these events and the dead events of these documents, in one read."""
         ...
 
     def walk(self, after: str, limit: int) -> Sequence[Made]:
-        """Return up to `limit` rows in the order of their ids, from above `after`, without what rules match."""
+        """Return up to `limit` effects in id order after `after`, without their attributes."""
         ...
 
     def restore(
         self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, said: OperatorRequest
     ) -> frozenset[str]:
-        """Insert rows that are gone, stamped with `now`, each audited in the same transaction (O03).
+        """Recreate missing effects with creation time `now`, auditing each in the transaction (O03).
 
-        Returns those that this operation made, in a first try of this very call included. An id that exists is left
-        exactly as it is. Raises ContentionError where another one makes a row meanwhile; the transaction is then
-        undone, and must run again.
+        Returns the ids that this operation created, including in an earlier attempt of this call. Existing effects are
+        unchanged. Raises ContentionError if an effect is created concurrently; retry the aborted transaction.
         """
         ...

@@ -1,4 +1,4 @@
-"""The log of one tenant: numbers, events, tombstones, and the flag that says whether a drain is owed."""
+"""A tenant's log: sequence numbers, events, tombstones and the undrained flag."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Allocation:
-    """`count` numbers from `first_seq` on; `now` is the server's time, `was_undrained` the flag before this call."""
+    """`count` sequence numbers from `first_seq`. `now` is server time; `was_undrained` is the flag's previous value."""
 
     first_seq: int
     count: int
@@ -25,13 +25,13 @@ class Allocation:
 
     @property
     def seqs(self) -> range:
-        """The numbers."""
+        """The allocated sequence numbers."""
         return range(self.first_seq, self.first_seq + self.count)
 
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The highest number given out, and the server's time when that was read."""
+    """The highest allocated sequence number and the server time of the read."""
 
     last_seq: int
     now: datetime
@@ -40,73 +40,73 @@ class Head:
 class EventLog(Protocol):
     """One consistency boundary: the counter, its undrained flag and the events.
 
-    Every call may raise TransientError; the call may then have happened.
+    Any call may raise TransientError and still have taken effect.
     """
 
     def allocate(self, count: int) -> Allocation:
-        """Take `count` fresh numbers and set the undrained flag, in one write; never in a transaction.
+        """Allocate `count` sequence numbers and set the undrained flag in one write, outside any transaction.
 
-        A repeated call takes others: the first ones become a hole, which the grace heals.
+        A retry allocates new ones. The first become a gap, which is filled after the grace period.
         """
         ...
 
     def insert(self, events: Sequence[Event], transaction: Transaction | None = None) -> None:
-        """Store events under their numbers, durably on a majority.
+        """Store events at their sequence numbers, durably on a majority.
 
-        Raises EventConflictError where an event id exists or a number is taken, after all others are stored; in a
-        transaction it is then undone. Raises InvalidInputError where an event cannot be stored; nothing is written.
-        A repeat after an unclear answer raises EventConflictError with ids that `find` then answers for.
+        If an event id or sequence number is taken, stores the other events and raises EventConflictError, which aborts
+        any transaction. Raises InvalidInputError, writing nothing, if an event cannot be stored. A retry after a lost
+        response raises EventConflictError with ids that `find` can resolve.
         """
         ...
 
     def fill(self, seqs: Sequence[int]) -> int:
-        """Put a tombstone at each missing number, lowest first, within FILL_TIME; return how many landed.
+        """Tombstone missing sequence numbers, lowest first, within FILL_TIME. Return the count written.
 
-        A number that somebody has taken meanwhile is left as it is. Source: docs/decisions/0001, holes are filled.
+        Those taken meanwhile are unchanged. See docs/decisions/0001.
         """
         ...
 
     def find(self, event_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, int]:
-        """Return the number of each event id that a majority holds; in a transaction, that the transaction sees."""
+        """Return sequence numbers by event id, using a majority read or the transaction."""
         ...
 
     def get(self, event_ids: Iterable[str]) -> Mapping[str, Event | Undecodable]:
-        """Return the events under these ids that a majority holds, in one read."""
+        """Return events by id, in one majority read."""
         ...
 
     def read_after(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
-        """Return up to `limit` entries above `seq`, ascending, that a majority holds.
+        """Return up to `limit` majority-committed entries above `seq`, ascending.
 
-        `bare` ones come without what is large and what no rule asks for: their `data` and `trace` are empty.
+        `bare` leaves `data` and `trace` empty; they can be large and matching does not need them.
         """
         ...
 
     def read_before(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
-        """Return up to `limit` entries below `seq`, the highest first, otherwise as `read_after`."""
+        """Like `read_after`, but below `seq` and descending."""
         ...
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
-        """Return up to `limit` board events of a card, below the number `before`, the newest first."""
+        """Return up to `limit` board events of a card below sequence number `before`, newest first."""
         ...
 
     def head(self) -> Head:
-        """Return the highest number given out; 0 for a tenant without any."""
+        """Return the highest allocated sequence number, or 0."""
         ...
 
     def horizon(self, after: int) -> Horizon:
-        """Return the highest number inserted, and the holes above `after` and below it, that a majority holds.
+        """Return the highest inserted sequence number and the gaps between `after` and it, using a majority read.
 
         `after` is the tenant's cursor: nothing at or below it is missing.
         """
         ...
 
     def clear_undrained(self, reached_seq: int) -> bool:
-        """Clear the flag if no number above `reached_seq` was given out; say whether it is clear (E16).
+        """Clear the flag if nothing above `reached_seq` was allocated. Return whether it is clear (E16).
 
         A tenant that never appended is clear.
         """
         ...
 
     def flag_undrained(self) -> bool:
-        """Set the flag of a tenant whose counter exists; say whether it was clear."""
+        """Set the flag if the tenant has a counter. Return whether it was clear."""
         ...

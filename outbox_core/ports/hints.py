@@ -1,4 +1,4 @@
-"""Hints: "look now", sent after a commit. Losing, doubling or forging one delays work at most."""
+"""Hints wake workers after a commit. A lost, duplicated or forged hint can only delay work."""
 
 from __future__ import annotations
 
@@ -9,58 +9,57 @@ if TYPE_CHECKING:
 
 
 class Hints(Protocol):
-    """No call raises; what cannot be sent is dropped, and a tick covers it.
+    """Best-effort notifications. No call raises: an unsendable hint is dropped, and a tick finds the work.
 
-    All but `waiting` never block. Each returns whether it took the hint; where it did not, who offered a slot gives
-    it back.
+    Only `waiting` blocks. The others return whether the hint was accepted; if not, the caller releases its slot.
     """
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:
-        """Say that a tenant has something to drain; `token` is the slot that the offer took, if it took one."""
+        """Request a drain. `token` identifies the slot taken for it, if any."""
         ...
 
     def turn(self, tenant_id: str, token: str | None = None) -> bool:
-        """Say that a tenant has something to drain and to run at once; `token` is the drain's slot that goes on."""
+        """Request a turn, which drains and then runs the effects. `token` passes on the drain slot."""
         ...
 
     def slice(self, tenant_id: str, token: str) -> bool:
-        """Say that a tenant has due rows; `token` is the slot that the offer took."""
+        """Request a slice to run due effects. `token` identifies the slot taken for it."""
         ...
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:
-        """Say that a consumer has something to observe."""
+        """Request a poll of a consumer."""
         ...
 
     def wake(self, tenant_id: str) -> bool:
-        """Say that a tenant's lifecycle stream has grown: its consumers may be woken."""
+        """Wake a tenant's consumers because its lifecycle stream has new events."""
         ...
 
     def waiting(self, lane: Lane) -> int:
-        """Return how many hints of this lane wait for a worker, 0 where that cannot be told within a second."""
+        """Return the lane's queue length, or 0 if it cannot be read within a second."""
         ...
 
 
 class NoHints:
-    """Sends nothing: the ticks find everything."""
+    """Send no hints, leaving ticks to find all work."""
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - the port's names
-        """Take nothing."""
+        """Drop the hint."""
         return False
 
     def turn(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - the port's names
-        """Take nothing."""
+        """Drop the hint."""
         return False
 
     def slice(self, tenant_id: str, token: str) -> bool:  # noqa: ARG002 - the port's names
-        """Take nothing."""
+        """Drop the hint."""
         return False
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - the port's names
-        """Take nothing."""
+        """Drop the hint."""
         return False
 
     def wake(self, tenant_id: str) -> bool:  # noqa: ARG002 - the port's name
-        """Take nothing."""
+        """Drop the hint."""
         return False
 
     def waiting(self, lane: Lane) -> int:  # noqa: ARG002 - the port's name

@@ -1,4 +1,4 @@
-"""One tenant's lifecycle stream: its numbers and its events. The counter is inside the writer's transaction."""
+"""A tenant's lifecycle stream. Sequence numbers are allocated inside the writer's transaction."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """The head, read first, and the entries that were read after it, none of them above it."""
+    """The stream head, read first, and entries at or below it."""
 
     head: int
     entries: Sequence[StreamEntry]
@@ -24,37 +24,36 @@ class Page:
 class LifecycleStream(Protocol):
     """One consistency boundary: lifecycle_sequences and lifecycle_outbox. Every call may raise TransientError.
 
-    An abort gives its number back, so the committed numbers have no holes, and their order is that of the commits: a
-    reader that finds one missing knows that it was pruned (L04, L12).
+    An abort rolls back the counter, so sequence numbers follow commit order without gaps. A missing one has therefore
+    been pruned (L04, L12).
     """
 
     def append(self, change: LifecycleChange, transaction: Transaction) -> LifecycleEvent:
-        """Give the change the tenant's next number and the server's time and store it; undone with the transaction.
+        """Store the change in the transaction, with the next sequence number and the server time.
 
-        Raises InvalidInputError for a type that is not in the registry (L19), and EventConflictError where the event
-        id exists. Two transactions that append run one after the other: ContentionError for the later one.
+        Raises InvalidInputError for an unknown type (L19) and EventConflictError if the event id exists. Appends are
+        serialized: the later of two concurrent transactions gets ContentionError.
         """
         ...
 
     def head(self) -> int:
-        """Return the number of the last event that a majority holds; 0 where there is none."""
+        """Return the last majority-committed sequence number, or 0."""
         ...
 
     def read_after(self, sequence: int, limit: int) -> Page:
-        """Return the head, and up to `limit` entries above `sequence`, ascending, that a majority holds.
+        """Return the head and up to `limit` majority-committed entries above `sequence`, ascending.
 
-        The head is read before the rows, in one causally consistent session: every number up to it that was not pruned
-        is there to be found.
+        The head is read first, in the same causally consistent session, so every unpruned event up to it is visible.
         """
         ...
 
     def floor(self) -> int:
-        """Return the lowest number that is stored; head + 1 where none is."""
+        """Return the lowest stored sequence number, or head + 1 if the stream is empty."""
         ...
 
     def prune(self, up_to: int, older_than: timedelta, limit: int) -> int:
-        """Remove rows from the lowest number on, up to `up_to`; return how many.
+        """Delete events in order, up to sequence number `up_to`, and return the count.
 
-        It stops at the first that occurred less than `older_than` before the server's time, and after `limit`.
+        Stops after `limit` events, or at the first that is younger than `older_than` by server time.
         """
         ...

@@ -1,6 +1,6 @@
-"""What a log line is about: names that are bound while a row, a claim, a slice or a drain is in hand.
+"""Log fields for the current effect, claim, slice or drain.
 
-They belong to the thread, or the asynchronous task, that bound them. Nothing decides by them.
+They are local to the thread or async task that binds them, and never affect behaviour.
 """
 
 from __future__ import annotations
@@ -19,10 +19,7 @@ _bound: ContextVar[Mapping[str, str]] = ContextVar("outbox_log_context", default
 
 @contextmanager
 def bound(**names: str) -> Iterator[None]:
-    """Bind names for a block, beside those that are bound already; an inner one takes the place of an outer one.
-
-    An empty text says nothing, and is left out.
-    """
+    """Add log fields for a block. Inner values override outer ones, and empty strings are ignored."""
     token = _bound.set({**_bound.get(), **{name: text for name, text in names.items() if text}})
     try:
         yield
@@ -31,5 +28,5 @@ def bound(**names: str) -> Iterator[None]:
 
 
 def log_context() -> Mapping[str, str]:
-    """Return what is bound here: of tenant, worker, claim_id, effect_id, event_id, bot, attempt and consumer."""
+    """Return the bound fields: any of tenant, worker, claim_id, effect_id, event_id, bot, attempt and consumer."""
     return _bound.get()

@@ -1,4 +1,4 @@
-"""The named reads and writes that span tenants; everything else is bound to one."""
+"""Store operations that span tenants."""
 
 from __future__ import annotations
 
@@ -12,31 +12,31 @@ if TYPE_CHECKING:
 
 
 class Maintenance(Protocol):
-    """Every call may raise TransientError. A page of tenants is ascending, from above `after`."""
+    """Every call may raise TransientError. Pages of tenants are in ascending order after `after`."""
 
     def now(self) -> datetime:
-        """Return the server's time; nothing decides by it, it tells whether a process's clock is off."""
+        """Return the server time, used only to detect clock skew."""
         ...
 
     def tick_due(self, name: str, interval: timedelta) -> bool:
         """Take the tick of this name if it is due by the server's clock, and set the next one `interval` ahead.
 
-        Of any number of beats one gets True. A stored time further ahead than `interval` and OP_TIMEOUT counts as over.
+        Only one concurrent caller gets True. A stored time more than `interval` plus OP_TIMEOUT ahead counts as due.
         """
         ...
 
     def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
-        """Return tenants whose undrained flag is set; costs what is busy, not what exists."""
+        """Return tenants whose undrained flag is set. Idle tenants add no cost."""
         ...
 
     def due_tenants(self) -> Sequence[str]:
-        """Return tenants that have a live row which is due, or one that never could be, longest due first."""
+        """Return tenants with a live effect that is due or can never become due, longest due first."""
         ...
 
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
-        """Return tenants whose counter is ahead of their cursor and whose flag is clear, and the last one looked at.
+        """Return unflagged tenants whose counter is ahead of their cursor, and the last tenant scanned.
 
-        Looks at up to `limit` counters above `after`; "" as the second value means that none are left.
+        Scans up to `limit` counters after `after`. The second value is "" when none remain.
         """
         ...
 
@@ -45,11 +45,11 @@ class Maintenance(Protocol):
         ...
 
     def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> Sequence[tuple[str, str]]:
-        """Return (tenant, consumer) of those that are due for a poll and have something to do; at most `limit`.
+        """Return up to `limit` (tenant, consumer) pairs among `consumer_ids` that are due and have work.
 
-        Of those ids alone, not retired, paused, stopped or leased. Each that is returned is due again `hold` from now,
-        so that two ticks do not offer it twice. One that is due and has nothing to do is put off here, with jitter, as
-        an idle poll would: an idle consumer costs no message and no poll (L15). Two reads and two writes for all.
+        Skips retired, paused, stopped and leased consumers. Each result is postponed by `hold` so that two ticks do not
+        both dispatch it. Due consumers without work are postponed with jitter, as by an idle poll, so they cost no
+        message (L15). Uses two reads and two writes in total.
         """
         ...
 
@@ -58,9 +58,9 @@ class Maintenance(Protocol):
         ...
 
     def dead_tenants(self, after: str, limit: int) -> Sequence[str]:
-        """Return tenants that have dead letters of any kind; costs a key of each such tenant, not one of each letter.
+        """Return tenants with dead letters of any kind, reading one index key per tenant.
 
-        One whose letters all have no time at which they were parked may be among them.
+        May include tenants whose dead letters all lack a valid timestamp.
         """
         ...
 
@@ -71,7 +71,7 @@ class Maintenance(Protocol):
     def ensure_schema(self) -> Sequence[str]:
         """Bring collections, validators and indexes up to date; return the names of the steps applied now.
 
-        A second call does nothing. Raises ConfigurationError where the database is not fit (no replica set, too old).
+        Idempotent. Raises ConfigurationError if the server is too old or is not a replica set.
         """
         ...
 

@@ -1,4 +1,4 @@
-"""What a deployment can be watched by: numbers over all tenants, and what processes tell of themselves."""
+"""Deployment-wide metrics, and the counters and alarms that processes report."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ if TYPE_CHECKING:
 
 
 class MetricsStore(Protocol):
-    """Nothing decides by a figure. Every call may raise TransientError."""
+    """Metrics never affect behaviour. Every call may raise TransientError."""
 
     def add(self, counts: Mapping[tuple[str, str], float]) -> None:
-        """Add to counts, each by its name and label; what was added is there to stay.
+        """Increment persistent counters by name and label.
 
-        UnreachableError means that none was added. After any other it may have happened, so none is added again.
+        UnreachableError means that nothing was added. After any other error the write may have applied: do not retry.
         """
         ...
 
     def raised(self, conditions: Iterable[Raised]) -> None:
-        """Note that conditions hold now; a repeat notes the same, a moment later."""
+        """Record that these conditions are active now. Repeating the call only refreshes their time."""
         ...
 
     def read(self, top: int) -> Overview:
-        """Return the numbers of all tenants, those by tenant for the first `top` of each kind.
+        """Return deployment-wide metrics, with the `top` tenants of each per-tenant metric.
 
-        Rows are counted by index keys, never read. What grows with the number of tenants is bounded.
+        Effects are counted using only indexes. Reads that grow with the number of tenants are bounded.
         """
         ...

@@ -1,4 +1,4 @@
-"""What is paused, of all tenants: the operators' list, and its marks where work would be taken up."""
+"""The pauses of all tenants, and the marks that enforce them."""
 
 from __future__ import annotations
 
@@ -13,56 +13,56 @@ if TYPE_CHECKING:
 
 
 class Pauses(Protocol):
-    """One consistency boundary: a pause, its marks and its audit row are written in one transaction.
+    """One consistency boundary: a pause, its marks and its audit record are written in one transaction.
 
-    The marks stand where work is taken up anyway, so that looking for a pause costs no command: a tenant's on its
-    cursor and its slots, which then are given to nobody; a subscription's and a bot's on the rules. A consumer's pause
-    is written by `Consumers.set_paused`. Every call may raise TransientError; it may then be made again.
+    Marks are stored on documents that workers already read, so checking them costs no query. A tenant's are on its
+    cursor and slots, which then cannot be taken; a subscription's or bot's are on the subscriptions.
+    `Consumers.set_paused` pauses consumers. Every call may raise TransientError and is safe to retry.
     """
 
     def pause(self, scope: Scope, said: OperatorRequest) -> bool:
-        """Pause it, audited; False where another operation has paused it. What is in hand ends as it would have.
+        """Pause the scope, or return False if another operation already has. Audited.
 
-        A rule that is made later for a paused bot, or under a paused rule's id, is paused too. Raises
-        SubscriptionNotFoundError; a tenant or a bot of which nothing is known yet may be paused.
+        Running work finishes normally. A subscription created later with a paused bot or id is paused too. Raises
+        SubscriptionNotFoundError; unknown tenants and bots can be paused.
         """
         ...
 
     def resume(self, scope: Scope, said: OperatorRequest) -> bool:
-        """Lift the pause, audited; False where there was none for this operation to lift.
+        """Lift the pause, or return False if there was none for this operation to lift. Audited.
 
-        Rows that wait go on by `EffectOutbox.resume`. That of rules leaves a trace, for a sweep that looks for more.
+        `EffectOutbox.resume` resumes the effects. A subscription or bot pause leaves a record, so that a sweep can find
+        effects that were paused late.
         """
         ...
 
     def all(self) -> Sequence[Pause]:
-        """Return every pause that stands, by kind, tenant and name; consumers' too."""
+        """Return all active pauses, including those of consumers, sorted by kind, tenant and name."""
         ...
 
     def complete(self) -> int:
-        """Mark rules of standing pauses that have no mark; return how many pauses lacked some.
+        """Add missing marks to paused subscriptions. Return how many pauses lacked any.
 
-        Such is what a process leaves behind that does not know of pauses. Costs a read for each paused subscription and
-        bot.
+        A process without pause support can leave marks missing. Costs one read per paused subscription or bot.
         """
         ...
 
     def lifted(self, watch: timedelta) -> Sequence[Lifted]:
-        """Return what was lifted and not forgotten, `over` where that was `watch` ago; one read of a few documents."""
+        """Return the records of lifted pauses in one read. Those lifted at least `watch` ago are `over`."""
         ...
 
     def forget(self, lifted: Lifted) -> bool:
-        """Remove the trace of a pause that was lifted; False where it stands again, or is gone."""
+        """Delete a lifted pause's record. Return False if it is missing or the pause is active again."""
         ...
 
     def holding(self, after: str, limit: int) -> Sequence[str]:
-        """Return up to `limit` tenants that have paused rows, ascending, from above `after`, by one key of each."""
+        """Return up to `limit` tenants with paused effects, ascending after `after`, reading one index key each."""
         ...
 
     def free(self, tenants: Collection[str], scopes: Collection[Scope] = ()) -> Sequence[tuple[str, str]]:
-        """Return the rules of these tenants, each by tenant and id, that have paused rows and are not paused.
+        """Return (tenant, subscription id) pairs that have paused effects but are not paused themselves.
 
-        With `scopes` it is those that such a pause would concern; else all, those that are gone too, whatever pauses
-        stand. Four reads at most, however many tenants there are.
+        With `scopes`, returns only subscriptions in those scopes. Without, also returns removed subscriptions,
+        regardless of active pauses. Uses at most four reads for any number of tenants.
         """
         ...

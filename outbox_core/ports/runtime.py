@@ -1,4 +1,4 @@
-"""What a use case asks of the process it runs in: time, chance, hints, bots and limits."""
+"""Process-level dependencies: clock, randomness, hints, handlers and limits."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
 
 class Clock(Protocol):
-    """The process's own clock. It never decides what is due: that is the server's; it only bounds local work."""
+    """The local clock. It only bounds local work; server time decides what is due."""
 
     def monotonic(self) -> float:
-        """Return seconds that never step back and that count a suspended machine's sleep."""
+        """Return monotonic seconds, including time during which the machine was suspended."""
         ...
 
     def sleep(self, seconds: float) -> None:
@@ -37,10 +37,10 @@ class Clock(Protocol):
 
 
 class Entropy(Protocol):
-    """Chance."""
+    """A source of randomness."""
 
     def token(self) -> str:
-        """Return a fresh id that nobody else will ever draw."""
+        """Return a globally unique id."""
         ...
 
     def jitter(self) -> float:
@@ -49,23 +49,23 @@ class Entropy(Protocol):
 
 
 class Bots(Protocol):
-    """The bots this process knows."""
+    """The bots registered in this process."""
 
     def get(self, bot_id: str) -> Bot | None:
-        """Return the bot, None where this process does not know it."""
+        """Return the bot, or None if it is not registered."""
         ...
 
 
 class Projectors(Protocol):
-    """The projectors this process knows."""
+    """The projectors registered in this process."""
 
     def get(self, kind: str) -> Projector | None:
-        """Return the projector of a binding's kind, None where this process does not know it."""
+        """Return the projector for a binding kind, or None if it is not registered."""
         ...
 
 
 class NoProjectors:
-    """Knows none."""
+    """An empty registry."""
 
     def get(self, kind: str) -> Projector | None:  # noqa: ARG002 - the port's name
         """Return None."""
@@ -73,19 +73,19 @@ class NoProjectors:
 
 
 class Observers(Protocol):
-    """The observers this process knows."""
+    """The observers registered in this process."""
 
     def get(self, consumer_id: str) -> Observer | None:
-        """Return the observer of a consumer, None where this process does not know it."""
+        """Return a consumer's observer, or None if it is not registered."""
         ...
 
     def ids(self) -> Sequence[str]:
-        """Return the ids of all that this process knows."""
+        """Return the consumer ids of all registered observers."""
         ...
 
 
 class NoObservers:
-    """Knows none."""
+    """An empty registry."""
 
     def get(self, consumer_id: str) -> Observer | None:  # noqa: ARG002 - the port's name
         """Return None."""
@@ -97,43 +97,43 @@ class NoObservers:
 
 
 class Interrupt(Protocol):
-    """What ends foreign code that does not end by itself."""
+    """Enforce time limits on user code."""
 
     def limit(self, duration: timedelta) -> AbstractContextManager[None]:
-        """Return a block in which code that runs for longer than `duration` is interrupted by BotOverstayedError.
+        """Return a context manager that raises BotOverstayedError in code that runs longer than `duration`.
 
-        The error is raised within the block alone, and again from time to time while the block goes on. Where the
-        process cannot interrupt the code, it runs on.
+        The error is raised only inside the block, and repeatedly until it exits. Code that the process cannot interrupt
+        keeps running.
         """
         ...
 
 
 class NoInterrupt:
-    """Interrupts nothing: the lease ends, and the fence does the rest."""
+    """Never interrupt. The lease expires and the fence rejects late writes."""
 
     def limit(self, duration: timedelta) -> AbstractContextManager[None]:  # noqa: ARG002 - the port's name
-        """Return a block that does nothing."""
+        """Return a no-op context manager."""
         return nullcontext()
 
 
 class LifecycleListeners(Protocol):
-    """Whom this process tells of lifecycle events, best effort. No call raises."""
+    """Best-effort callbacks for lifecycle events. No call raises."""
 
     def committed(self, event: LifecycleEvent) -> None:
-        """Tell of a change that this process has just committed: its listeners at once, then whoever is notified.
+        """Report a change that this process has just committed.
 
-        The listeners are called in this thread, with the event as it is stored; the notice within AUDIT_BOUND, and at
+        Listeners receive the stored event immediately, in this thread. The notification follows within AUDIT_BOUND, at
         most once (L02).
         """
         ...
 
     def polled(self, report: PollReport) -> None:
-        """Tell whoever audits or measures what a consumer's poll came to, within AUDIT_BOUND (L16)."""
+        """Report a poll's result to audit and metrics callbacks, within AUDIT_BOUND (L16)."""
         ...
 
 
 class NoListeners:
-    """Tells nobody."""
+    """Ignore all reports."""
 
     def committed(self, event: LifecycleEvent) -> None:
         """Do nothing."""
@@ -157,11 +157,11 @@ def _never() -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Runtime:
-    """The surroundings of a use case.
+    """The process-level dependencies of a use case.
 
-    `worker` names this process in rows, `writer` in lifecycle events; `stopping` says that it shuts down; `said` keeps
-    alarms from repeating; `pace` tells how many rows fit into a slice; `meters` and `spans` tell of what this process
-    does.
+    `worker` identifies this process in effects, and `writer` in lifecycle events. `stopping` returns True during
+    shutdown. `said` throttles repeated alarms, `pace` sizes claims to fit a slice, and `meters` and `spans` record
+    telemetry.
     """
 
     clock: Clock

@@ -1,4 +1,4 @@
-"""A tenant's slots: how many slices and drains of it may be queued or running at once."""
+"""Slots limit how many slices and drains a tenant can have queued or running."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 class Lane(StrEnum):
     """What a slot is for. A tenant has TENANT_SLOTS for slices and one for its drain.
 
-    A drain's slot stands on its cursor, so that entering it reads the cursor, and moving the cursor may leave it.
+    The drain slot is stored on the cursor, so taking it also reads the cursor and a commit can release it.
     """
 
     SLICE = "slice"
@@ -20,27 +20,27 @@ class Lane(StrEnum):
 
 
 class Slots(Protocol):
-    """A slot is a token with an end, by the server's clock; correctness never hangs on one.
+    """A slot is a token that expires by server time. Correctness never depends on one.
 
-    Whoever offers work takes the slot; the message carries the token, and the work rotates it or ends at once: so
-    neither ticks nor hints multiply messages, and a doubled message runs once. A paused tenant's slots are given to
-    nobody: none is taken, and one that is to be rotated or extended is freed. Every call may raise TransientError.
+    The dispatcher takes a slot and sends its token in the message. The worker rotates the token or exits, so ticks and
+    hints do not multiply messages and a duplicate runs once. A paused tenant's slots cannot be taken, and rotating or
+    extending one frees it. Every call may raise TransientError.
     """
 
     def take(self, lane: Lane, hold: timedelta) -> str | None:
-        """Take a free slot for `hold`; return its fresh token, None where all are taken."""
+        """Take a free slot for `hold` and return its token, or None if all are taken."""
         ...
 
     def rotate(self, lane: Lane, token: str, hold: timedelta) -> str | None:
-        """Exchange a token for a fresh one with a new hold; None where the token is not held (over, or used)."""
+        """Exchange a token for a new one valid for `hold`. Return None if it has expired or was already used."""
         ...
 
     def extend(self, lane: Lane, token: str, hold: timedelta) -> bool:
-        """Let a held slot end `hold` from now."""
+        """Set a held slot to expire `hold` from now."""
         ...
 
     def give_back(self, lane: Lane, token: str) -> bool:
-        """Free a slot; return whether until now all of the lane were taken, so that an offer may have been refused.
+        """Release a slot. Return whether the lane was full, in which case a dispatch may have been refused.
 
         A token that is not held changes nothing, and returns False.
         """

@@ -1,4 +1,4 @@
-"""A store, and the handle of one tenant: no other call of a store can be made without a tenant (L21)."""
+"""The store and its per-tenant handles, which scope data access to one tenant (L21)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TenantStore:
-    """Every port, bound to one tenant; it never returns or changes another's row."""
+    """The ports bound to one tenant. They never read or change another tenant's data."""
 
     tenant_id: str
     log: EventLog
@@ -45,19 +45,19 @@ class Store(Protocol):
 
     @property
     def maintenance(self) -> Maintenance:
-        """The named calls that span tenants."""
+        """Operations that span tenants."""
         ...
 
     @property
     def figures(self) -> MetricsStore:
-        """What the deployment can be watched by."""
+        """Deployment-wide metrics."""
         ...
 
     @property
     def pauses(self) -> Pauses:
-        """What operators hold still."""
+        """The pauses of all tenants."""
         ...
 
     def tenant(self, tenant_id: str) -> TenantStore:
-        """Return the handle of a tenant; raise InvalidInputError where that is no id. No I/O."""
+        """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""
         ...

@@ -1,4 +1,4 @@
-"""The rules of one tenant."""
+"""The subscriptions of one tenant."""
 
 from __future__ import annotations
 
@@ -13,29 +13,28 @@ if TYPE_CHECKING:
 
 
 class Subscriptions(Protocol):
-    """Every call may raise TransientError; reads are of what a majority holds."""
+    """Every call may raise TransientError. Reads return majority-committed data."""
 
     def add(self, subscription: Subscription) -> bool:
-        """Store a rule, durably on a majority; say whether it is new. One with the same id is left as it is.
+        """Store a subscription durably on a majority. Return False, changing nothing, if its id exists.
 
-        Where a pause of its id or its bot stands, it is paused from the start.
+        It starts paused if its id or bot has an active pause.
         """
         ...
 
     def enabled(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
-        """Return every enabled rule, never from a cache.
+        """Return all enabled subscriptions, never from a cache.
 
-        A stored rule that does not decode raises nothing: it is left out, so it matches nothing, and its error is told
-        to `unreadable`.
+        Undecodable ones are omitted, so they match nothing, and their errors are passed to `unreadable`.
         """
         ...
 
     def all(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
-        """Return every rule that decodes, in the order of ids; the error of one that does not is told as above."""
+        """Return all decodable subscriptions in id order, passing decoding errors to `unreadable`."""
         ...
 
     def get(self, sub_ids: Iterable[str]) -> Mapping[str, Subscription | str]:
-        """Return these rules by id; one that does not exist is missing, one that does not decode is its error."""
+        """Return subscriptions by id. Missing ones are omitted; undecodable ones map to their error."""
         ...
 
     def update(self, sub_id: str, change: Callable[[Subscription], Subscription]) -> Subscription:
@@ -47,35 +46,35 @@ class Subscriptions(Protocol):
         ...
 
     def set_enabled(self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None) -> bool:
-        """Enable (with a new horizon) or disable; say whether that changed anything.
+        """Enable (with a new horizon) or disable a subscription. Return whether it changed.
 
-        Raises SubscriptionNotFoundError. Enabling an enabled rule leaves its horizon.
+        An already enabled subscription keeps its horizon. Raises SubscriptionNotFoundError.
         """
         ...
 
     def remember(self, rules: Sequence[Subscription]) -> str:
-        """Keep these rules as they are, readable for as long as the journal is; return the name of their set.
+        """Store a snapshot of these subscriptions for the life of the journal, and return the set's name.
 
-        Every set has one name, the empty one has "". What was kept before costs nothing again in the same process. The
-        rules are as they were read: each has its `version`.
+        Names are deterministic, and "" is the empty set. Repeating a set in the same process costs nothing. Pass the
+        subscriptions as read, each with its `version`.
         """
         ...
 
     def remembered(self, name: str) -> Sequence[Subscription] | None:
-        """Return the rules of a set as they were when it was kept, in the order of ids; None where it is not there."""
+        """Return a stored subscription set in id order, or None if it is missing."""
         ...
 
     def versions(self, sub_id: str) -> Sequence[Subscription]:
-        """Return every version of a rule that was kept, each as it was; one that does not decode is left out."""
+        """Return all stored versions of a subscription, omitting undecodable ones."""
         ...
 
     def pauses(self) -> frozenset[Scope]:
-        """Return the pauses that stand of the tenant's subscriptions and bots, those of bots for all tenants too.
+        """Return the active subscription and bot pauses for this tenant, including bots paused for all tenants.
 
-        A rule says itself whether it is paused; this is for rows whose rule is gone.
+        Needed for effects whose subscription was removed. An existing subscription has its own `paused` flag.
         """
         ...
 
     def remove(self, sub_id: str) -> bool:
-        """Delete a rule; say whether it existed."""
+        """Delete a subscription and return whether it existed."""
         ...

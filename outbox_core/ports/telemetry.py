@@ -1,4 +1,4 @@
-"""What a process tells of itself: counts, alarms and spans. Nothing decides by them, and no call raises."""
+"""Counters, alarms and spans. They never affect behaviour, and no call raises."""
 
 from __future__ import annotations
 
@@ -16,50 +16,50 @@ if TYPE_CHECKING:
 
 
 class Count(StrEnum):
-    """What only a worker knows; each only grows."""
+    """Monotonic counters reported by workers."""
 
     FENCED_OUT = "fenced_out"
-    """Writes of a stale claim that changed nothing."""
+    """Writes rejected because their claim was stale."""
 
     HOLES_FILLED = "holes_filled"
-    """Numbers that were missing for longer than the grace, and hold a tombstone now."""
+    """Sequence numbers tombstoned after the grace period."""
 
     ROWS_MADE = "rows_made"
-    """Rows that a drain made new."""
+    """Effects created by drains."""
 
     EVENTS_DRAINED = "events_drained"
-    """Numbers that a cursor passed."""
+    """Sequence numbers drained."""
 
     SETTLED = "settled"
-    """Settlements, by the edge that they took."""
+    """Settlements, by edge."""
 
     RUNS = "runs"
-    """Runs that ended, by their bot."""
+    """Finished runs, by bot."""
 
     RUN_SECONDS = "run_seconds"
-    """How long they took, by their bot."""
+    """Total run time, by bot."""
 
 
 class Alarm(StrEnum):
-    """A condition that somebody must see to: one Error log for each subject, and a gauge."""
+    """A condition that needs an operator. Reported as a gauge and one error log per subject."""
 
     UNKNOWN_KIND = "unknown_kind"
-    """Rows have waited for a worker that knows their kind or bot for longer than UNKNOWN_KIND_ALARM (E23)."""
+    """Effects have waited longer than UNKNOWN_KIND_ALARM for a worker that knows their kind or bot (E23)."""
 
     DEAD_EVENT = "dead_event"
-    """An event was parked."""
+    """An event was dead-lettered."""
 
     UNREADABLE_RULE = "unreadable_rule"
     """A stored subscription does not decode, so it matches nothing."""
 
     COUNTER_BELOW_CURSOR = "counter_below_cursor"
-    """A tenant's counter stands below its cursor, as after a restore of an older copy."""
+    """A tenant's counter is below its cursor, for example after restoring an older backup."""
 
     CONSUMER_STOPPED = "consumer_stopped"
     """A consumer waits for an operator."""
 
     CONSUMER_PARKED = "consumer_parked"
-    """A consumer's delivery was given up."""
+    """A delivery was dead-lettered."""
 
     UNKNOWN_LIFECYCLE_EVENT = "unknown_lifecycle_event"
     """A newer version wrote a type of event that a consumer's process does not know."""
@@ -72,19 +72,19 @@ class Alarm(StrEnum):
 
 
 class Meters(Protocol):
-    """Counts, and conditions that raised an alarm. No call asks the store: what is told is handed on later."""
+    """Record counters and alarms. Calls are buffered and never access the store."""
 
     def count(self, what: Count, by: float = 1, label: str = "") -> None:
-        """Add to a count; `label` tells its kinds apart, and there are few of them."""
+        """Increment a counter. `label` must have low cardinality."""
         ...
 
     def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
-        """Note that a condition holds now, for a subject such as a tenant or a bot; a repeat keeps it standing."""
+        """Raise an alarm for a subject such as a tenant or bot. Repeated calls keep it active."""
         ...
 
 
 class NoMeters:
-    """Keeps nothing."""
+    """Discard counters and alarms."""
 
     def count(self, what: Count, by: float = 1, label: str = "") -> None:
         """Do nothing."""
@@ -94,29 +94,29 @@ class NoMeters:
 
 
 class Spans(Protocol):
-    """Trace context travels in an event and in its rows, so that each event's trace is its own (O05).
+    """Propagate trace context through events and effects, so that each event has its own trace (O05).
 
-    A carrier holds W3C trace context: `traceparent`, and `tracestate` where there is one. What comes from outside may
-    be anything; a carrier that cannot be read is handed on as it is, and continues no trace.
+    A carrier holds W3C trace context: `traceparent` and optionally `tracestate`. An invalid carrier is passed on
+    unchanged and continues no trace.
     """
 
     def append(self, tenant_id: str, events: Sequence[NewEvent]) -> AbstractContextManager[Mapping[str, str]]:
-        """Return a block in which events are appended; it gives the carrier for those that have none of their own."""
+        """Trace an append. The context manager yields the carrier for events that have none."""
         ...
 
     def drain(self, tenant_id: str, events: Sequence[Event]) -> AbstractContextManager[None]:
-        """Return a block in which a batch is matched: a span that is linked to the context of each event."""
+        """Trace the matching of a batch, in a span linked to each event's context."""
         ...
 
     def drained(self, event: Event) -> AbstractContextManager[Mapping[str, str]]:
-        """Return a block, within a `drain`, in which one event is matched; it gives the carrier for the event's rows.
+        """Trace the matching of one event within `drain`, yielding the carrier for its effects.
 
-        A span in the event's own trace, linked to that of the batch; it is asked only for events that have a carrier.
+        The span belongs to the event's trace and links to the batch's span. Called only for events with a carrier.
         """
         ...
 
     def run(self, effect: Effect, bot_id: str) -> AbstractContextManager[None]:
-        """Return a block in which a row is run: a span that continues the row's context."""
+        """Trace the run of an effect, continuing its trace context."""
         ...
 
 
@@ -124,24 +124,24 @@ _NOTHING: AbstractContextManager[Mapping[str, str]] = nullcontext(MappingProxyTy
 
 
 class NoSpans:
-    """Makes no span; what an event carries is handed on."""
+    """Create no spans, and pass on each event's trace context."""
 
     def append(
         self,
         tenant_id: str,  # noqa: ARG002 - the port's names
         events: Sequence[NewEvent],  # noqa: ARG002 - as above
     ) -> AbstractContextManager[Mapping[str, str]]:
-        """Return a block that gives nothing."""
+        """Return a context manager that yields an empty carrier."""
         return _NOTHING
 
     def drain(self, tenant_id: str, events: Sequence[Event]) -> AbstractContextManager[None]:  # noqa: ARG002
-        """Return a block that does nothing."""
+        """Return a no-op context manager."""
         return nullcontext()
 
     def drained(self, event: Event) -> AbstractContextManager[Mapping[str, str]]:
-        """Return a block that gives the event's own."""
+        """Return a context manager that yields the event's carrier."""
         return nullcontext(event.trace)
 
     def run(self, effect: Effect, bot_id: str) -> AbstractContextManager[None]:  # noqa: ARG002 - the port's names
-        """Return a block that does nothing."""
+        """Return a no-op context manager."""
         return nullcontext()

@@ -9,45 +9,45 @@ if TYPE_CHECKING:
 
 
 class Transaction(Protocol):
-    """An open transaction; port methods that take one write inside it, and become visible exactly if it commits."""
+    """An open transaction. Writes made with it become visible if and only if it commits."""
 
     @property
-    def session(self) -> Any:  # noqa: ANN401 - the one named leak
-        """The store's own session, None on the twin."""
+    def session(self) -> Any:  # noqa: ANN401 - deliberately exposes the driver
+        """The driver's session, or None with the in-memory store."""
         ...
 
     @property
-    def database(self) -> Any:  # noqa: ANN401 - the one named leak
-        """The store's own database handle, None on the twin."""
+    def database(self) -> Any:  # noqa: ANN401 - deliberately exposes the driver
+        """The driver's database, or None with the in-memory store."""
         ...
 
     def commit(self) -> None:
-        """Commit, durably on a majority; only the commit itself is sent again while its answer is unclear.
+        """Commit durably on a majority, retrying only the commit while its result is unknown. Idempotent.
 
-        Raises ContentionError (undone), UnclearCommitError (may have happened), TransientError (undone).
-        A second call does nothing.
+        Raises UnclearCommitError if it may have committed, or ContentionError or another TransientError if it aborted.
         """
         ...
 
 
 class Transactions(Protocol):
-    """Opens transactions that read one majority snapshot, and takes part in those of a caller."""
+    """Open transactions on a majority snapshot, or join a caller's transaction."""
 
     def begin(self) -> AbstractContextManager[Transaction]:
-        """Open a transaction; leaving the block without `commit` undoes it.
+        """Open a transaction. Leaving the block without `commit` aborts it.
 
-        An exception of the body that the store labels as contention leaves as ContentionError; any other passes
-        unchanged. Raises TransientError where none can be opened.
+        Exceptions that the store labels as contention become ContentionError; others propagate unchanged. Raises
+        TransientError if no transaction can be opened.
         """
         ...
 
     def adopt(self, session: object) -> AbstractContextManager[Transaction]:
-        """Take part in the open transaction of a caller's own session; leaving the block neither commits nor undoes it.
+        """Join the open transaction of a caller's session. Leaving the block neither commits nor aborts it.
 
-        The caller commits: `commit` raises InvariantError. A ContentionError or an EventConflictError that leaves the
-        block means that the transaction is undone; it leaves as a ContentionError, in a form that the session's own way
-        of running a transaction again understands. What is done in the block ends within OP_TIMEOUT. Raises
-        InvalidInputError, in one line, where no transaction is open, it would not commit to a majority, or the session
-        is another store's; the twin has no sessions. Raises TransientError.
+        The caller commits, so `commit` raises InvariantError. A ContentionError or EventConflictError in the block
+        means that the transaction aborted; it propagates as a ContentionError that the session's retry logic
+        recognizes. Operations in the block are limited to OP_TIMEOUT.
+
+        Raises InvalidInputError if no transaction is open, its write concern is not majority, or the session belongs to
+        another store (the in-memory store has no sessions). May raise TransientError.
         """
         ...
