@@ -1,4 +1,4 @@
-"""Look for the rows that events are owed, and at those that stand under their keys besides."""
+"""Find missing, altered and unexpected effects."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 STANDING, RAN, LEFT, SETTLED = "standing", "ran", "left", "settled"
 RACED, REMATCHED = "raced", "rematched"
 _MARGIN = timedelta(hours=1)
-"""How much sooner a row may have left than the times say: a server's clock may have been set."""
+"""Allowance for server clock adjustments when deciding whether an effect may have expired."""
 
 _AT_ONCE = 1_000
-_MOST_KNOWN = 1_000
+_CACHE_SIZE = 1_000
 
 
 class EffectAuditor:
-    """One audit's look at rows; `rows` counts those with which all is well, by why."""
+    """Checks effects for one audit. `rows` counts the effects that passed, by reason."""
 
     def __init__(self, store: TenantStore) -> None:
         self.rows: Counter[str] = Counter()
@@ -41,93 +41,99 @@ class EffectAuditor:
         self._versions: dict[str, Sequence[Subscription]] = {}
 
     def seek(self, expected: Sequence[Expected], now: datetime) -> Iterator[Finding]:
-        """Yield what is wrong with the rows of these numbers, in a read or two for each thousand of them."""
+        """Yield findings for these entries' effects, using one or two reads per thousand effects."""
         chunk: list[Expected] = []
-        owed = 0
-        for one in expected:
-            chunk.append(one)
-            owed += max(1, len(one.rows))
-            if owed >= _AT_ONCE:
-                yield from self._seek(chunk, now)
-                chunk, owed = [], 0
-        yield from self._seek(chunk, now)
+        count = 0
+        for item in expected:
+            chunk.append(item)
+            count += max(1, len(item.rows))
+            if count >= _AT_ONCE:
+                yield from self._check_chunk(chunk, now)
+                chunk, count = [], 0
+        yield from self._check_chunk(chunk, now)
 
-    def _seek(self, chunk: Sequence[Expected], now: datetime) -> Iterator[Finding]:
-        events = {one.entry.event_id: one for one in chunk if isinstance(one.entry, Event)}
-        dead = [row.document_id for one in chunk for row, _since in one.rows.values() if row.kind == DEAD_EVENT]
+    def _check_chunk(self, chunk: Sequence[Expected], now: datetime) -> Iterator[Finding]:
+        events = {item.entry.event_id: item for item in chunk if isinstance(item.entry, Event)}
+        dead = [row.document_id for item in chunk for row, _since in item.rows.values() if row.kind == DEAD_EVENT]
         if not events and not dead:
             return
-        made = {row.effect_id: row for row in self._store.effects.made(events, dead)}
+        stored = {row.effect_id: row for row in self._store.effects.made(events, dead)}
         absent: list[tuple[Expected, NewEffect, datetime | None]] = []
-        for one in chunk:
-            for effect_id, (owed, since) in one.rows.items():
-                row = made.pop(effect_id, None)
+        for item in chunk:
+            for effect_id, (effect, since) in item.rows.items():
+                row = stored.pop(effect_id, None)
                 if row is None:
-                    absent.append((one, owed, since))
-                elif (altered := _differences(row, owed)) is None:
+                    absent.append((item, effect, since))
+                elif (altered := _differences(row, effect)) is None:
                     self.rows[STANDING] += 1
                 else:
-                    yield self._of_row(Fault.ROW_ALTERED, row, one, f"its {altered} is not what it was made with")
-        for row in made.values():
+                    yield self._finding(Fault.ROW_ALTERED, row, item, f"the effect's {altered} changed after creation")
+        for row in stored.values():
             parts = split_key(row.effect_id)
-            besides = events.get(join_key(*parts[1:-1])) or events.get(parts[1])
-            if besides is not None:
-                yield from self._besides(row, besides)
-        yield from self._gone(absent, now)
+            owner = events.get(join_key(*parts[1:-1])) or events.get(parts[1])
+            if owner is not None:
+                yield from self._check_unexpected(row, owner)
+        yield from self._check_absent(absent, now)
 
-    def _gone(self, absent: Sequence[tuple[Expected, NewEffect, datetime | None]], now: datetime) -> Iterator[Finding]:
-        launches = [owed.effect_id for _one, owed, _since in absent if may_have_run(owed)]
+    def _check_absent(
+        self, absent: Sequence[tuple[Expected, NewEffect, datetime | None]], now: datetime
+    ) -> Iterator[Finding]:
+        launches = [effect.effect_id for _item, effect, _since in absent if may_have_run(effect)]
         finished = self._store.effects.finished_runs(launches) if launches else frozenset()
-        young: list[tuple[NewEffect, datetime]] = []
-        for one, owed, since in absent:
-            if owed.effect_id in finished:
+        recent: list[tuple[NewEffect, datetime]] = []
+        for item, effect, since in absent:
+            if effect.effect_id in finished:
                 self.rows[RAN] += 1
-            elif (stood_from := _stood_from(one, since)) is None or now - stood_from >= DONE_TTL - _MARGIN:
+            elif (earliest := _earliest_creation(item, since)) is None or now - earliest >= DONE_TTL - _MARGIN:
                 self.rows[LEFT] += 1
             else:
-                young.append((owed, stood_from))
-        named = [owed.effect_id for owed, _stood_from in young]
-        settled = self._store.audit.subjects(SETTLED_BY_OPERATORS, named) if named else frozenset()
-        for owed, stood_from in young:
-            if owed.effect_id in settled:
+                recent.append((effect, earliest))
+        effect_ids = [effect.effect_id for effect, _earliest_creation in recent]
+        settled = self._store.audit.subjects(SETTLED_BY_OPERATORS, effect_ids) if effect_ids else frozenset()
+        for effect, earliest in recent:
+            if effect.effect_id in settled:
                 self.rows[SETTLED] += 1
             else:
-                what = f"the launch of {owed.bot_id} by {owed.sub_id}" if owed.kind == LAUNCH else f"the {owed.kind}"
-                text = f"{what} was owed since {stood_from:%Y-%m-%d %H:%M:%SZ}, and is not there"
+                what = (
+                    f"the launch of {effect.bot_id} by {effect.sub_id}"
+                    if effect.kind == LAUNCH
+                    else f"the {effect.kind}"
+                )
+                text = f"{what} is missing (expected since {earliest:%Y-%m-%d %H:%M:%SZ})"
                 yield Finding(
                     fault=Fault.ROW_MISSING,
-                    tenant_id=owed.tenant_id,
-                    first_seq=owed.seq,
-                    last_seq=owed.seq,
+                    tenant_id=effect.tenant_id,
+                    first_seq=effect.seq,
+                    last_seq=effect.seq,
                     text=text,
-                    effect_id=owed.effect_id,
-                    event_id=owed.event_id,
-                    owed=owed,
+                    effect_id=effect.effect_id,
+                    event_id=effect.event_id,
+                    owed=effect,
                 )
 
-    def _besides(self, row: Made, one: Expected) -> Iterator[Finding]:
-        """Judge a row that no entry of the journal owes, under the key of an event that is in the log."""
-        event = one.entry
+    def _check_unexpected(self, row: Made, item: Expected) -> Iterator[Finding]:
+        """Check an effect whose event is in the log, but which no journal entry requires."""
+        event = item.entry
         tenant_id = self._store.tenant_id
         if not isinstance(event, Event):
             return
         if key_of(row.kind, tenant_id, row.event_id, row.sub_id) != row.effect_id:
-            yield self._of_row(Fault.ROW_ALTERED, row, one, "its key is not that of its kind, event and subscription")
+            yield self._finding(Fault.ROW_ALTERED, row, item, "its key does not match its kind, event and subscription")
         elif row.seq != event.seq or row.attributes != event.attributes:
-            what = "number" if row.seq != event.seq else "event's attributes"
-            yield self._of_row(Fault.ROW_ALTERED, row, one, f"its {what} is not what it was made with")
-        elif (one.judged or one.parked) and not self._may_be_owed(row, event):
-            text = "no rule of then owed it, nor any version of its rule that was kept"
-            yield self._of_row(Fault.ROW_UNOWED, row, one, text)
-        elif one.parked:
+            what = "sequence number" if row.seq != event.seq else "event attributes"
+            yield self._finding(Fault.ROW_ALTERED, row, item, f"the effect's {what} changed after creation")
+        elif (item.judged or item.parked) and not self._could_have_matched(row, event):
+            text = "neither the subscriptions at drain time nor any stored version account for this effect"
+            yield self._finding(Fault.ROW_UNOWED, row, item, text)
+        elif item.parked:
             self.rows[REMATCHED] += 1
-        elif one.judged:
+        elif item.judged:
             self.rows[RACED] += 1
 
-    def _may_be_owed(self, row: Made, event: Event) -> bool:
-        """Say whether a batch that did not count may have made the row.
+    def _could_have_matched(self, row: Made, event: Event) -> bool:
+        """Return whether an uncommitted batch could have created the effect.
 
-        Its drain died, or came second, and the rules or the bindings were changed in between.
+        This happens if a drain crashes or loses a race, and subscriptions or bindings change before the next drain.
         """
         if row.kind == PROJECTION:
             return event.attributes.tells_of_move
@@ -137,49 +143,48 @@ class EffectAuditor:
         )
 
     def _versions_of(self, sub_id: str) -> Sequence[Subscription]:
-        """Return every version of a rule that is known: a batch's rules are kept before rows are made by them."""
+        """Return all known versions of a subscription. A drain stores them before it creates effects."""
         if sub_id not in self._versions:
-            if len(self._versions) >= _MOST_KNOWN:
+            if len(self._versions) >= _CACHE_SIZE:
                 self._versions.clear()
             current = self._store.subscriptions.get([sub_id]).get(sub_id)
             kept = self._store.subscriptions.versions(sub_id)
             self._versions[sub_id] = [*kept, *([current] if isinstance(current, Subscription) else [])]
         return self._versions[sub_id]
 
-    def _of_row(self, fault: Fault, row: Made, one: Expected, text: str) -> Finding:
+    def _finding(self, fault: Fault, row: Made, item: Expected, text: str) -> Finding:
         return Finding(
             fault=fault,
             tenant_id=self._store.tenant_id,
-            first_seq=one.entry.seq,
-            last_seq=one.entry.seq,
+            first_seq=item.entry.seq,
+            last_seq=item.entry.seq,
             text=text,
             effect_id=row.effect_id,
             event_id=row.event_id,
         )
 
 
-def _stood_from(one: Expected, since: datetime | None) -> datetime | None:
-    """Return since when a row may have stood, None where it is not known.
+def _earliest_creation(item: Expected, since: datetime | None) -> datetime | None:
+    """Return the earliest time at which an effect could have been created, or None if unknown.
 
-    A drain that died before its cursor moved, and one of before the cursor was set back, made it sooner than the
-    journal tells, though never before its event was there.
+    After a crashed drain or a cursor rewind, an effect can predate its journal entry, but never its event.
     """
-    return min(since, one.entry.recorded_at) if since is not None and isinstance(one.entry, Event) else since
+    return min(since, item.entry.recorded_at) if since is not None and isinstance(item.entry, Event) else since
 
 
-def _differences(row: Made, owed: NewEffect) -> str | None:
-    """Return what of a row is not as it was made, None where all is; of a dead event its number and kind are asked."""
-    asked: Mapping[str, tuple[object, object]] = {
-        "number": (row.seq, owed.seq),
-        "kind": (row.kind or LAUNCH, owed.kind),
+def _differences(row: Made, effect: NewEffect) -> str | None:
+    """Return the first altered field, or None. For dead events, compare only the sequence number and kind."""
+    fields: Mapping[str, tuple[object, object]] = {
+        "sequence number": (row.seq, effect.seq),
+        "kind": (row.kind or LAUNCH, effect.kind),
         **(
             {}
-            if owed.kind == DEAD_EVENT
+            if effect.kind == DEAD_EVENT
             else {
-                "event id": (row.event_id, owed.event_id),
-                "subscription": (row.sub_id, owed.sub_id),
-                "event's attributes": (row.attributes, owed.attributes),
+                "event id": (row.event_id, effect.event_id),
+                "subscription": (row.sub_id, effect.sub_id),
+                "event attributes": (row.attributes, effect.attributes),
             }
         ),
     }
-    return next((name for name, (stands, made) in asked.items() if stands != made), None)
+    return next((name for name, (actual, expected) in fields.items() if actual != expected), None)

@@ -1,4 +1,4 @@
-"""Audit a tenant's log, and make the rows again that are missing."""
+"""Audit a tenant's log and recreate missing effects."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("outbox.audit")
 
-_TOGETHER = 100
-"""Rows of one transaction, each with its audit row."""
+_BATCH_SIZE = 100
+"""Effects restored per transaction, each with its audit record."""
 
 
 def repair_tenant(
@@ -39,65 +39,65 @@ def repair_tenant(
     last_seq: int | None = None,
     tell: Tell | None = None,
 ) -> AuditReport:
-    """Audit as `audit_tenant` does, and make each missing row again as its rules of then owed it, audited (O03).
+    """Run `audit_tenant` and recreate missing effects from the subscriptions at drain time, with audit records (O03).
 
-    A row waits where its rule is paused now; what its rule has become otherwise is asked when it runs. A launch whose
-    run had finished is recognised by its run record, and not repeated. Nothing is made for a card that is gone, nor for
-    an event that cannot be read; all else that was found is for a person. A repeat finds nothing to do, and of two at
-    once one makes each row. Raises TransientError where the store did not answer for GAP_GRACE: what was made by then
-    stands, and is audited.
+    An effect starts paused if its subscription is paused; other subscription changes are checked when it runs. A launch
+    with a finished run record is not repeated. Deleted cards and unreadable events are skipped, and other findings need
+    manual repair. Idempotent and safe to run concurrently.
+
+    Raises TransientError if the store is unavailable for GAP_GRACE. Completed repairs remain committed and audited.
     """
     made_due = False
 
-    def heed(findings: Sequence[Finding], now: datetime) -> Mapping[str, Repair]:
+    def repair_page(findings: Sequence[Finding], now: datetime) -> Mapping[str, Repair]:
         nonlocal made_due
-        rows, became = _planned(store, [found.owed for found in findings if found.owed is not None])
-        for start in range(0, len(rows), _TOGETHER):
-            chunk = rows[start : start + _TOGETHER]
-            made = _restored(store, runtime, chunk, now, said)
-            there = store.effects.rows([row.effect_id for row in chunk if row.effect_id not in made])
-            became |= {row.effect_id: _became(row.effect_id, made, there) for row in chunk}
-            made_due = made_due or any(row.effect_id in made and row.birth.target is State.PENDING for row in chunk)
-            if made:
-                _log.warning("tenant %s: %d missing rows were made again by %s", store.tenant_id, len(made), said.by)
-        return became
+        rows, results = _plan(store, [found.owed for found in findings if found.owed is not None])
+        for start in range(0, len(rows), _BATCH_SIZE):
+            chunk = rows[start : start + _BATCH_SIZE]
+            created = _restore(store, runtime, chunk, now, said)
+            existing = store.effects.rows([row.effect_id for row in chunk if row.effect_id not in created])
+            results |= {row.effect_id: _repair_result(row.effect_id, created, existing) for row in chunk}
+            made_due = made_due or any(row.effect_id in created and row.birth.target is State.PENDING for row in chunk)
+            if created:
+                _log.warning("tenant %s: %d missing effects recreated by %s", store.tenant_id, len(created), said.by)
+        return results
 
-    report = audit_tenant(store, runtime, first_seq=first_seq, last_seq=last_seq, heed=heed, tell=tell)
+    report = audit_tenant(store, runtime, first_seq=first_seq, last_seq=last_seq, heed=repair_page, tell=tell)
     if made_due:
-        # Whoever died before this has left it to a sweep.
+        # If the process dies before this, a sweep dispatches the effects.
         dispatch_slice(store, runtime)
     return report
 
 
-def _planned(store: TenantStore, owed: Sequence[NewEffect]) -> tuple[list[NewEffect], dict[str, Repair]]:
-    """Return the rows as they are to be made now, and what becomes of those that are not."""
-    events = store.log.get({row.event_id for row in owed if row.kind != DEAD_EVENT})
-    seen = [event.attributes for event in events.values() if isinstance(event, Event)]
-    cards = {one.subject for one in seen if one.concerns_card and not one.tells_of_deletion}
-    standing = store.cards.standing(cards) if cards else frozenset()
-    rules = store.subscriptions.get({row.sub_id for row in owed if row.kind == LAUNCH})
+def _plan(store: TenantStore, missing: Sequence[NewEffect]) -> tuple[list[NewEffect], dict[str, Repair]]:
+    """Return the effects to recreate, and the reason for skipping each of the others."""
+    events = store.log.get({row.event_id for row in missing if row.kind != DEAD_EVENT})
+    attributes = [event.attributes for event in events.values() if isinstance(event, Event)]
+    cards = {item.subject for item in attributes if item.concerns_card and not item.tells_of_deletion}
+    live_cards = store.cards.standing(cards) if cards else frozenset()
+    rules = store.subscriptions.get({row.sub_id for row in missing if row.kind == LAUNCH})
     rows: list[NewEffect] = []
-    became: dict[str, Repair] = {}
-    for row in owed:
+    results: dict[str, Repair] = {}
+    for row in missing:
         event = events.get(row.event_id)
         if row.kind == DEAD_EVENT:
             rows.append(row)
         elif not isinstance(event, Event):
-            became[row.effect_id] = Repair.EVENT_GONE
-        elif event.attributes.subject in cards - standing and not event.attributes.tells_of_deletion:
-            became[row.effect_id] = Repair.CARD_GONE
+            results[row.effect_id] = Repair.EVENT_GONE
+        elif event.attributes.subject in cards - live_cards and not event.attributes.tells_of_deletion:
+            results[row.effect_id] = Repair.CARD_GONE
         else:
-            rows.append(_again(row, event, rules.get(row.sub_id)))
-    return rows, became
+            rows.append(_rebuild(row, event, rules.get(row.sub_id)))
+    return rows, results
 
 
-def _became(effect_id: str, made: Container[str], there: Container[str]) -> Repair:
-    if effect_id in made:
+def _repair_result(effect_id: str, created: Container[str], existing: Container[str]) -> Repair:
+    if effect_id in created:
         return Repair.MADE
-    return Repair.THERE if effect_id in there else Repair.KEY_TAKEN
+    return Repair.THERE if effect_id in existing else Repair.KEY_TAKEN
 
 
-def _again(row: NewEffect, event: Event, rule: Subscription | str | None) -> NewEffect:
+def _rebuild(row: NewEffect, event: Event, rule: Subscription | str | None) -> NewEffect:
     return NewEffect(
         tenant_id=row.tenant_id,
         seq=row.seq,
@@ -112,15 +112,15 @@ def _again(row: NewEffect, event: Event, rule: Subscription | str | None) -> New
     )
 
 
-def _restored(
-    store: TenantStore, runtime: Runtime, rows: Sequence[NewEffect], now: datetime, said: OperatorRequest
+def _restore(
+    store: TenantStore, runtime: Runtime, rows: Sequence[NewEffect], now: datetime, request: OperatorRequest
 ) -> frozenset[str]:
-    """Make rows and their audit rows in one transaction, again where its answer was lost or another one met it."""
+    """Write effects and audit records in one transaction, retrying after a conflict or a lost response."""
 
     def restore() -> frozenset[str]:
         with store.transactions.begin() as transaction:
-            made = store.effects.restore(transaction, rows, now, said)
+            created = store.effects.restore(transaction, rows, now, request)
             transaction.commit()
-        return made
+        return created
 
     return retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), restore)

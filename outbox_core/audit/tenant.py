@@ -1,4 +1,4 @@
-"""Audit a tenant's log: prove that every number below the cursor has its rows, or a recorded reason for none."""
+"""Verify that every drained sequence number has its effects, or a recorded reason for having none."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 NUMBERS, ROWS = "numbers", "rows"
 _PAGE = 1_000
 _MOST_ENTRIES = 4_096
-"""Journal entries of one page: where there are more, the page is made shorter."""
+"""Maximum journal entries per page. A page with more is shortened."""
 
 
 def audit_tenant(
@@ -42,25 +42,27 @@ def audit_tenant(
     heed: Heed | None = None,
     tell: Tell | None = None,
 ) -> AuditReport:
-    """Prove the numbers from `first_seq` to `last_seq`, at most to the cursor as it is now; write nothing.
+    """Audit `first_seq` to `last_seq`, stopping at the current cursor. Read-only.
 
-    The tenant lives on meanwhile: what is drained, settled, or gone by its time to live is no finding. Proven is what
-    stands in the log, its journal, the rules that the journal names, the rows and the runs, each against the others;
-    what a person changed in all of them alike cannot be told, nor a change to an event that no rule took before and
-    after. `heed` is given the findings of each page that a repair could mend, with the server's time, and says what
-    became of each row; `tell` is told how far it is: what it walks, how many it has seen and of how many, 0 where that
-    is not known. Raises InvalidInputError for a range that is none, InvariantError where the cursor cannot be read, and
-    TransientError; it may then be made again.
+    Concurrent drains, settlements and TTL expiry cause no findings. The log, journal, subscription snapshots, effects
+    and runs are checked against each other. This cannot detect a consistent edit to all of them, or an edit to an event
+    that matches no subscription either before or after.
+
+    `heed` receives each page's repairable findings and the server time, and returns a result per effect. `tell`
+    receives progress: the phase, the count so far and the total (0 if unknown).
+
+    Raises InvalidInputError for an invalid range, InvariantError for an unreadable cursor, and TransientError, which is
+    safe to retry.
     """
     if first_seq < 1 or (last_seq is not None and last_seq < first_seq):
-        raise InvalidInputError(f"from {first_seq} to {last_seq} is no range of numbers: they begin with 1, and ascend")
-    # What stands at or below this cursor was durable before it was read.
+        raise InvalidInputError(f"invalid sequence range {first_seq} to {last_seq}; use an ascending range from 1 up")
+    # Everything at or below this cursor was durable before the cursor was read.
     cursor = store.progress.look() or Cursor(seq=0, rev=0, now=store.log.head().now)
-    return _Audit(store, runtime, cursor, first_seq, last_seq, heed, tell).made()
+    return _Audit(store, runtime, cursor, first_seq, last_seq, heed, tell).run()
 
 
 class _Audit:
-    """One audit as it goes on: the judges, and what was found so far."""
+    """The state of a running audit."""
 
     def __init__(
         self,
@@ -77,28 +79,28 @@ class _Audit:
         self._cursor = cursor
         self._first_seq = first_seq
         self._upto = cursor.seq if last_seq is None else min(last_seq, cursor.seq)
-        # Rows above the cursor are those of a drain that is under way, or died: their events are in the log as well.
+        # Effects above the cursor come from a running or crashed drain. Their events must be in the log too.
         self._last_row = last_seq
-        self._heed = heed
-        self._tell = tell or (lambda _what, _seen, _all: None)
-        self._began = runtime.clock.monotonic()
-        self._judge = LogAuditor(store, first_seq)
-        self._seek = EffectAuditor(store)
+        self._repair = heed
+        self._progress = tell or (lambda _what, _seen, _all: None)
+        self._started = runtime.clock.monotonic()
+        self._log_auditor = LogAuditor(store, first_seq)
+        self._effect_auditor = EffectAuditor(store)
         self._found: Counter[str] = Counter()
         self._findings: list[Finding] = []
         self._repairs: dict[str, Repair] = {}
-        self._mended = 0
+        self._repaired = 0
 
-    def made(self) -> AuditReport:
-        """Walk the numbers, then the rows; return the report."""
-        self._note(self._counter())
+    def run(self) -> AuditReport:
+        """Scan the log, then the effects, and return the report."""
+        self._record(self._counter())
         after = self._first_seq - 1
         while after < self._upto:
             page = self._page(after)
-            expected, findings = self._judge.judge(page)
-            self._note([*findings, *self._seek.seek(expected, self._now())])
+            expected, findings = self._log_auditor.judge(page)
+            self._record([*findings, *self._effect_auditor.seek(expected, self._now())])
             after = page.last_seq
-            self._tell(NUMBERS, after - self._first_seq + 1, self._upto - self._first_seq + 1)
+            self._progress(NUMBERS, after - self._first_seq + 1, self._upto - self._first_seq + 1)
         self._walk_rows()
         return AuditReport(
             tenant_id=self._store.tenant_id,
@@ -106,24 +108,24 @@ class _Audit:
             cursor_seq=self._cursor.seq,
             first_seq=self._first_seq,
             last_seq=self._upto,
-            numbers=dict(self._judge.numbers),
-            rows=dict(self._seek.rows),
+            numbers=dict(self._log_auditor.numbers),
+            rows=dict(self._effect_auditor.rows),
             found=dict(self._found),
             findings=tuple(self._findings),
             repairs=self._repairs,
-            mended=self._mended,
+            mended=self._repaired,
         )
 
     def _now(self) -> datetime:
-        """Return the server's time, as it has gone on here since the cursor was read."""
-        return self._cursor.now + timedelta(seconds=self._clock.monotonic() - self._began)
+        """Estimate server time from the time elapsed since the cursor was read."""
+        return self._cursor.now + timedelta(seconds=self._clock.monotonic() - self._started)
 
     def _counter(self) -> Sequence[Finding]:
-        # After the cursor: a counter only grows.
+        # Read the counter after the cursor, since it only grows.
         head = self._store.log.head()
         if head.last_seq >= self._cursor.seq:
             return ()
-        text = f"the counter stands at {head.last_seq}, below the cursor at {self._cursor.seq}"
+        text = f"the sequence counter ({head.last_seq}) is below the cursor ({self._cursor.seq})"
         first = head.last_seq + 1
         return (
             Finding(
@@ -136,12 +138,12 @@ class _Audit:
         )
 
     def _page(self, after: int) -> Page:
-        """Read about a thousand numbers after this one, and what the journal tells of them."""
+        """Read the next page of the log with its journal entries."""
         read = self._store.log.read_after(after, _PAGE, bare=True)
         entries = [entry for entry in read if entry.seq <= self._upto]
         last = entries[-1].seq if len(entries) == _PAGE else self._upto
         while True:
-            # With the number before: that is where the entry ends that the page's first one follows.
+            # Include the preceding sequence number to get the first entry's predecessor.
             journal = self._store.progress.journal(max(after - 1, 0), last, _MOST_ENTRIES)
             if len(journal) < _MOST_ENTRIES or last == after + 1:
                 break
@@ -150,22 +152,22 @@ class _Audit:
         return Page(first_seq=after + 1, last_seq=last, entries=within, journal=journal)
 
     def _walk_rows(self) -> None:
-        """Look at every row of the tenant for those whose event is not in the log."""
+        """Scan the tenant's effects for any whose event is not in the log."""
         after, seen = "", 0
         while rows := self._store.effects.walk(after, _PAGE):
             within = [row for row in rows if row.seq is None or self._covers(row.seq)]
-            self._note(list(self._without_event(within)))
+            self._record(list(self._without_event(within)))
             after, seen = rows[-1].effect_id, seen + len(rows)
-            self._tell(ROWS, seen, 0)
+            self._progress(ROWS, seen, 0)
 
     def _covers(self, seq: int) -> bool:
         return self._first_seq <= seq and (self._last_row is None or seq <= self._last_row)
 
     def _without_event(self, rows: Sequence[Made]) -> Iterator[Finding]:
-        named = {row.effect_id: _event_of(row) for row in rows}
-        known = self._store.log.find(set(named.values())) if named else {}
+        event_ids = {row.effect_id: _event_of(row) for row in rows}
+        logged = self._store.log.find(set(event_ids.values())) if event_ids else {}
         for row in rows:
-            if named[row.effect_id] in known or (row.kind == DEAD_EVENT and self._is_unreadable(row)):
+            if event_ids[row.effect_id] in logged or (row.kind == DEAD_EVENT and self._is_unreadable(row)):
                 continue
             seq = row.seq or 0
             yield Finding(
@@ -173,34 +175,35 @@ class _Audit:
                 tenant_id=self._store.tenant_id,
                 first_seq=seq,
                 last_seq=seq,
-                text=f"the log has no event {named[row.effect_id]}",
+                text=f"the log has no event {event_ids[row.effect_id]}",
                 effect_id=row.effect_id,
                 event_id=row.event_id,
             )
 
     def _is_unreadable(self, row: Made) -> bool:
-        """Say whether a dead event's document stands under its number, and cannot be read."""
+        """Return whether a dead event's document exists at its sequence number but is undecodable."""
         if row.seq is None:
             return False
         found = self._store.log.read_after(row.seq - 1, 1, bare=True)
         document_id = join_key(*split_key(row.effect_id)[2:])
         return any(
-            isinstance(one, Undecodable) and (one.seq, one.document_id) == (row.seq, document_id) for one in found
+            isinstance(entry, Undecodable) and (entry.seq, entry.document_id) == (row.seq, document_id)
+            for entry in found
         )
 
-    def _note(self, findings: Sequence[Finding]) -> None:
-        """Count findings, keep the first of all, and have those heeded that a repair could mend."""
+    def _record(self, findings: Sequence[Finding]) -> None:
+        """Count findings, keep the first MAX_FINDINGS, and pass repairable ones to the repair callback."""
         self._found.update(finding.fault.value for finding in findings)
         self._findings += findings[: MAX_FINDINGS - len(self._findings)]
         missing = [finding for finding in findings if finding.owed is not None]
-        if missing and self._heed is not None:
-            became = self._heed(missing, self._now())
-            self._mended += sum(repair in {Repair.MADE, Repair.THERE} for repair in became.values())
+        if missing and self._repair is not None:
+            results = self._repair(missing, self._now())
+            self._repaired += sum(repair in {Repair.MADE, Repair.THERE} for repair in results.values())
             room = MAX_FINDINGS - len(self._repairs)
-            self._repairs |= dict(list(became.items())[:room])
+            self._repairs |= dict(list(results.items())[:room])
 
 
 def _event_of(row: Made) -> str:
-    """Return the event that a row's key names; of a dead event, by its document's id as events have it."""
+    """Return the event id in an effect's key. For a dead event, it is the last part of the document id."""
     parts = split_key(row.effect_id)
     return parts[-1] if parts[1] == DEAD_EVENT_PART else join_key(*parts[1:-1])

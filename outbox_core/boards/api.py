@@ -1,4 +1,4 @@
-"""One tenant's boards and cards, as applications and bots change them."""
+"""The public API for a tenant's boards and cards."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 
 MOST_LISTED = 10_000
-"""How many cards one page may hold."""
+"""Maximum cards per page."""
 
 
 class CauseWords(TypedDict, total=False):
-    """The keywords of `boards.validation.Cause`, which every change of a card takes."""
+    """Keyword arguments accepted by every card change; see `boards.validation.Cause`."""
 
     author: str
     reason: str
@@ -34,10 +34,10 @@ class CauseWords(TypedDict, total=False):
 
 
 class Boards:
-    """What `Outbox.boards(tenant)` returns. Every change and its event commit together, or neither does.
+    """A tenant's boards, returned by `Outbox.boards(tenant)`. Each change commits atomically with its event.
 
-    Every call may raise TransientError; the same call may then be made again, with the same `event_id` where the change
-    must not happen twice. InvalidInputError, BoardNotFoundError and CardNotFoundError leave everything as it was.
+    Any call may raise TransientError. Retry it with the same `event_id` if the change must not happen twice. Nothing
+    changes if a call raises InvalidInputError, BoardNotFoundError or CardNotFoundError.
     """
 
     def __init__(self, store: TenantStore, runtime: Runtime) -> None:
@@ -49,39 +49,39 @@ class Boards:
         return self._store.boards.get(_board(board_id))
 
     def card(self, card_id: Id) -> Card:
-        """Return a card, a deleted one too."""
+        """Return a card, even if it is deleted."""
         return self._store.cards.get(_card(card_id))
 
     def cards(self, board_id: Id, *, after: str = "", limit: int = 100) -> Sequence[Card]:
-        """Return cards of a board that are neither deleted nor archived, by id, from above `after`."""
-        outside: object = limit
-        if not isinstance(outside, int) or not 1 <= outside <= MOST_LISTED:
+        """Return a board's cards with ids above `after`, in id order, excluding deleted and archived cards."""
+        value: object = limit
+        if not isinstance(value, int) or not 1 <= value <= MOST_LISTED:
             raise InvalidInputError(f"limit must be a number from 1 to {MOST_LISTED:,}, not {limit!r:.40}")
         return self._store.cards.listed(_board(board_id), after=_card(after), limit=limit)
 
     def create_board(self, board_id: Id, columns: Iterable[str]) -> Board:
-        """Make a board; the same one again is left as it is."""
+        """Create a board. Idempotent for an identical board."""
         return create_board(self._store, self._runtime, as_id(board_id), columns)
 
     def bind(self, board_id: Id, kind: str, target: str) -> Board:
-        """Have the board's moves reflected by the projector of this kind; `target` tells it where."""
+        """Mirror the board's moves to `target` with the projector registered for `kind`."""
         return bind_board(self._store, self._runtime, _board(board_id), require_binding(kind, target))
 
     def unbind(self, board_id: Id) -> Board:
-        """Reflect the board's moves no more."""
+        """Stop mirroring the board's moves."""
         return bind_board(self._store, self._runtime, _board(board_id), None)
 
     def rename_column(
         self, board_id: Id, column: str, name: str, *, author: str = "", run_id: str = ""
     ) -> ColumnChanged:
-        """Rename a column; its cards move along, and launch nothing."""
+        """Rename a column and move its cards without launching bots."""
         cause = Cause(author=author, run_id=run_id)
         return rename_column(self._store, self._runtime, _board(board_id), _column(column), name, cause)
 
     def remove_column(
         self, board_id: Id, column: str, *, into: str = "", author: str = "", run_id: str = ""
     ) -> ColumnChanged:
-        """Remove a column; its cards move to `into`, and launch nothing."""
+        """Remove a column and move its cards to `into` without launching bots."""
         cause = Cause(author=author, run_id=run_id)
         return remove_column(self._store, self._runtime, _board(board_id), _column(column), _column(into), cause)
 
@@ -98,7 +98,7 @@ class Boards:
         link: str = "",
         **cause: Unpack[CauseWords],
     ) -> CardChanged:
-        """Put a card on a board, in its first column unless one is named."""
+        """Create a card, by default in the board's first column."""
         draft = CardDraft(
             board_id=as_id(board_id),
             title=title,
@@ -114,7 +114,7 @@ class Boards:
     def move_card(
         self, card_id: Id, column: str, *, watchdog: bool = False, **cause: Unpack[CauseWords]
     ) -> CardChanged:
-        """Move a card to another column; `watchdog` says that an automation does, which launches nothing."""
+        """Move a card to another column. `watchdog` marks an automated move, which launches no bots."""
         return move_card(self._store, self._runtime, _card(card_id), _column(column), Cause(**cause), watchdog=watchdog)
 
     def label_card(
@@ -125,19 +125,19 @@ class Boards:
         remove: Iterable[str] = (),
         **cause: Unpack[CauseWords],
     ) -> CardChanged:
-        """Add and remove labels; those that nobody names here stay as they are."""
+        """Add and remove the given labels, leaving the others unchanged."""
         return label_card(self._store, self._runtime, _card(card_id), Cause(**cause), add=add, remove=remove)
 
     def archive_card(self, card_id: Id, **cause: Unpack[CauseWords]) -> CardChanged:
-        """Take a card off the board's view."""
+        """Hide a card from the board's listing."""
         return archive_card(self._store, self._runtime, _card(card_id), Cause(**cause))
 
     def restore_card(self, card_id: Id, **cause: Unpack[CauseWords]) -> CardChanged:
-        """Bring a deleted or an archived card back."""
+        """Restore a deleted or archived card."""
         return restore_card(self._store, self._runtime, _card(card_id), Cause(**cause))
 
     def delete_card(self, card_id: Id, **cause: Unpack[CauseWords]) -> CardChanged:
-        """Mark a card deleted; a repeat returns the same `deleted_at`."""
+        """Mark a card deleted. Idempotent: repeated calls return the same `deleted_at`."""
         return delete_card(self._store, self._runtime, _card(card_id), Cause(**cause))
 
 

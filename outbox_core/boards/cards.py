@@ -1,4 +1,4 @@
-"""Put a new card on a board."""
+"""Create, move, label, archive, restore and delete cards."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ if TYPE_CHECKING:
 
 
 def create_card(store: TenantStore, runtime: Runtime, draft: CardDraft, cause: Cause) -> CardChanged:
-    """Make the card, and append `created`.
+    """Create a card and append `created`.
 
-    The same event id again makes no second card, also where the draft names no card id. Raises InvalidInputError where
-    the card exists, deleted or not, and BoardNotFoundError where there is no such board or column.
+    Idempotent per event id, even if the draft has no card id. Raises InvalidInputError if the card exists, deleted or
+    not, and BoardNotFoundError if the board or column does not exist.
     """
-    named = replace(cause, event_id=cause.event_id or runtime.entropy.token())
-    card_id = draft.card_id or fitting_id(named.event_id)
+    cause_with_id = replace(cause, event_id=cause.event_id or runtime.entropy.token())
+    card_id = draft.card_id or fitting_id(cause_with_id.event_id)
 
     def decide(card: Card | None, transaction: Transaction) -> tuple[Card, tuple[CardEventDraft, ...]]:
         if card is not None:
-            raise InvalidInputError(f"there is a card {card_id!r} already{'; it is deleted' if card.gone else ''}")
+            raise InvalidInputError(f"card {card_id!r} already exists{'; it is deleted' if card.gone else ''}")
         board = store.boards.get(draft.board_id, transaction)
-        made = Card(
+        created = Card(
             tenant_id=store.tenant_id,
             card_id=card_id,
             board=draft.board_id,
@@ -48,36 +48,35 @@ def create_card(store: TenantStore, runtime: Runtime, draft: CardDraft, cause: C
             link=draft.link,
             author=cause.author,
         )
-        return made, (CardEventDraft(action="created"),)
+        return created, (CardEventDraft(action="created"),)
 
-    return change_card(store, runtime, card_id, named, decide)
+    return change_card(store, runtime, card_id, cause_with_id, decide)
 
 
 def move_card(
     store: TenantStore, runtime: Runtime, card_id: str, column: str, cause: Cause, *, watchdog: bool = False
 ) -> CardChanged:
-    """Move the card, and append `moved`; a card that stands there already is left, and nothing is appended.
+    """Move a card and append `moved`. Does nothing if the card is already in the column.
 
-    `watchdog` says that an automation moves it, by its own clock or rule: that launches nothing, and a bound board is
-    still told (E18). Raises CardNotFoundError, BoardNotFoundError where the board has no such column, and
-    InvalidInputError for an archived card.
+    `watchdog` marks an automated move, which launches no bots but is still projected (E18). Raises CardNotFoundError,
+    BoardNotFoundError for an unknown column, and InvalidInputError for an archived card.
     """
     require_column(column)
     if watchdog and cause.reason:
-        raise InvalidInputError("a watchdog gives no reason of its own")
+        raise InvalidInputError("a watchdog move sets its own reason; omit reason")
 
     def decide(card: Card | None, transaction: Transaction) -> tuple[Card, tuple[CardEventDraft, ...]]:
-        standing = require_standing(card, card_id)
-        if standing.archived_at is not None:
+        current = require_standing(card, card_id)
+        if current.archived_at is not None:
             raise InvalidInputError(f"card {card_id!r} is archived; restore it first")
-        if not standing.board:
-            raise InvalidInputError(f"card {card_id!r} stands on no board, so it cannot be moved on one")
-        board = store.boards.get(standing.board, transaction)
-        if standing.state == column:
+        if not current.board:
+            raise InvalidInputError(f"card {card_id!r} is not on a board, so it cannot be moved")
+        board = store.boards.get(current.board, transaction)
+        if current.state == column:
             require_column_of(board, column)
-            return standing, ()
+            return current, ()
         entered = enter_column(store, board, column, transaction)
-        return replace(standing, state=entered), (CardEventDraft(action="moved", reason=WATCHDOG if watchdog else ""),)
+        return replace(current, state=entered), (CardEventDraft(action="moved", reason=WATCHDOG if watchdog else ""),)
 
     return change_card(store, runtime, card_id, cause, decide)
 
@@ -91,11 +90,11 @@ def label_card(
     add: Iterable[str] = (),
     remove: Iterable[str] = (),
 ) -> CardChanged:
-    """Change the labels by what is added and removed alone, so that concurrent edits converge.
+    """Apply only the given label additions and removals, so that concurrent edits converge.
 
-    Appends one `labeled` with all that was added and one `unlabeled` with all that was removed, each with the labels as
-    they are after both; a label that the card carries, compared with its case folded, is not added again. Raises
-    CardNotFoundError, and InvalidInputError where a label is both added and removed, or the card would carry too many.
+    Appends one `labeled` event for the additions and one `unlabeled` for the removals, both with the final labels. An
+    existing label (ignoring case) is not added again. Raises CardNotFoundError, or InvalidInputError if a label is both
+    added and removed or the card would have too many.
     """
     added, removed = require_labels(add), require_labels(remove)
     require_labels((*added, *removed), needed=True)
@@ -105,16 +104,16 @@ def label_card(
 
     def decide(card: Card | None, transaction: Transaction) -> tuple[Card, tuple[CardEventDraft, ...]]:
         del transaction
-        standing = require_standing(card, card_id)
-        labels = with_labels(standing.labels, added, removed)
+        current = require_standing(card, card_id)
+        labels = with_labels(current.labels, added, removed)
         require_labels(labels)
-        new = [label for label in labels if label not in standing.labels]
-        old = [label for label in standing.labels if label not in labels]
-        tellings = (
+        new = [label for label in labels if label not in current.labels]
+        old = [label for label in current.labels if label not in labels]
+        drafts = (
             *([CardEventDraft(action="labeled", data={"labels_added": new})] if new else []),
             *([CardEventDraft(action="unlabeled", data={"labels_removed": old})] if old else []),
         )
-        return replace(standing, labels=labels), tellings
+        return replace(current, labels=labels), drafts
 
     return change_card(store, runtime, card_id, cause, decide)
 
@@ -124,23 +123,23 @@ def _folded(labels: Iterable[str]) -> frozenset[str]:
 
 
 def archive_card(store: TenantStore, runtime: Runtime, card_id: str, cause: Cause) -> CardChanged:
-    """Archive the card, and append `archived`; an archived one is left as it is. Raises CardNotFoundError."""
+    """Archive a card and append `archived`. Idempotent. Raises CardNotFoundError."""
 
     def decide(card: Card | None, transaction: Transaction) -> tuple[Card, tuple[CardEventDraft, ...]]:
         del transaction
-        standing = require_standing(card, card_id)
-        if standing.archived_at is not None:
-            return standing, ()
-        return replace(standing, archived_at=store.log.head().now), (CardEventDraft(action="archived"),)
+        current = require_standing(card, card_id)
+        if current.archived_at is not None:
+            return current, ()
+        return replace(current, archived_at=store.log.head().now), (CardEventDraft(action="archived"),)
 
     return change_card(store, runtime, card_id, cause, decide)
 
 
 def restore_card(store: TenantStore, runtime: Runtime, card_id: str, cause: Cause) -> CardChanged:
-    """Undo deletion and archiving alike, and append `restored`; the lifecycle stream is told of an undone deletion.
+    """Restore a deleted or archived card and append `restored`. Undoing a deletion also writes a lifecycle event.
 
-    A card that is neither is left as it is; one whose column has gone meanwhile comes back in its board's first one.
-    Raises CardNotFoundError where there never was such a card, and ObserverActedError inside an observer.
+    An active card is unchanged. A card whose column no longer exists returns to the board's first column. Raises
+    CardNotFoundError if the card never existed, and ObserverActedError inside an observer.
     """
 
     def decide(card: Card | None, transaction: Transaction) -> tuple[Card, tuple[CardEventDraft, ...]]:
@@ -149,14 +148,14 @@ def restore_card(store: TenantStore, runtime: Runtime, card_id: str, cause: Caus
         if not card.gone and card.archived_at is None:
             return card, ()
         state = _column_of(store, card, transaction) if card.gone else card.state
-        back = replace(card, state=state, archived_at=None, deleted_at=None, last_deleted_at=_last_deletion(card))
-        return back, (CardEventDraft(action="restored"),)
+        restored = replace(card, state=state, archived_at=None, deleted_at=None, last_deleted_at=_last_deletion(card))
+        return restored, (CardEventDraft(action="restored"),)
 
     return change_card(store, runtime, card_id, cause, decide)
 
 
 def _column_of(store: TenantStore, card: Card, transaction: Transaction) -> str:
-    """Return where the card comes back to. Columns do not take deleted cards along when they are renamed or removed."""
+    """Return the column to restore a card to. Renaming or removing a column does not move deleted cards."""
     try:
         board = store.boards.get(card.board, transaction)
     except BoardNotFoundError:
@@ -167,18 +166,17 @@ def _column_of(store: TenantStore, card: Card, transaction: Transaction) -> str:
 
 
 def _last_deletion(card: Card) -> datetime | None:
-    """A deletion that came from outside has left no `last_deleted_at`."""
-    known = [instant for instant in (card.deleted_at, card.last_deleted_at) if instant is not None]
-    return max(known, default=None)
+    """Return the latest deletion time. External deletions do not set `last_deleted_at`."""
+    times = [instant for instant in (card.deleted_at, card.last_deleted_at) if instant is not None]
+    return max(times, default=None)
 
 
 def delete_card(store: TenantStore, runtime: Runtime, card_id: str, cause: Cause) -> CardChanged:
-    """Mark the card deleted, append `deleted` with the card as it was, audit it, and tell the lifecycle stream (L01).
+    """Atomically mark a card deleted and write its `deleted` event, audit record and lifecycle event (L01).
 
-    All of it commits together, or nothing does. An archived card may be deleted too. `deleted_at` is the server's
-    time, and always later than the card's last one, so that two deletions of a card never share it. A repeat writes
-    nothing, and returns the card with the same `deleted_at`. Raises CardNotFoundError where there never was such a
-    card, and ObserverActedError inside an observer (L08).
+    The event carries the card's last state. Archived cards can be deleted too. `deleted_at` is server time and strictly
+    increases across deletions of a card. Repeated calls write nothing and return the same `deleted_at`. Raises
+    CardNotFoundError if the card never existed, and ObserverActedError inside an observer (L08).
     """
 
     def decide(card: Card | None, transaction: Transaction) -> tuple[Card, tuple[CardEventDraft, ...]]:

@@ -1,4 +1,4 @@
-"""Change one card and append the events that tell of it, in one transaction."""
+"""Change a card and write its board and lifecycle events in one transaction."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ if TYPE_CHECKING:
     from outbox_core.ports.transactions import Transaction
 
 CARD_TYPE = "card"
-"""The type of the events that tell of a change made here."""
+"""The event type of card changes."""
 
 _EXCERPT_CHARS = 2_000
 
-_ONE = timedelta(milliseconds=1)
+_MILLISECOND = timedelta(milliseconds=1)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CardEventDraft:
-    """One event of a change: what was done, why where a machine did it, and what else a bot may want to know."""
+    """One event of a card change: the action, the reason if automated, and extra data for bots."""
 
     action: str
     reason: str = ""
@@ -43,7 +43,7 @@ class CardEventDraft:
 
 @dataclass(frozen=True, slots=True)
 class CardChanged:
-    """A card as it is now, and the numbers of the events that told of the change; none where nothing changed."""
+    """The current card and the sequence numbers of the change's events (empty if nothing changed)."""
 
     card: Card
     seqs: tuple[int, ...] = ()
@@ -56,39 +56,41 @@ def change_card(
     cause: Cause,
     decide: Callable[[Card | None, Transaction], tuple[Card, tuple[CardEventDraft, ...]]],
 ) -> CardChanged:
-    """Let `decide` say what becomes of the card (None: there is none), store that, and append its events.
+    """Call `decide` with the card (None if missing), store the result and append its events.
 
-    A change without an event is none, and writes nothing. The first event has the cause's event id; where the log has
-    that already, nothing changes, and its number is returned (E46). Concurrent changes of one card run one after the
-    other: `decide` may run more than once. Raises what `decide` raises, InvalidInputError where the id is another
-    card's event's, and TransientError where the store did not answer for GAP_GRACE.
+    Nothing is written if `decide` returns no events. The first event uses the cause's event id. If that id is already
+    in the log, nothing changes and its sequence number is returned (E46). Concurrent changes to a card are serialized,
+    so `decide` may run more than once.
+
+    Propagates errors from `decide`. Raises InvalidInputError if the event id belongs to another card, and
+    TransientError if the store is unavailable for GAP_GRACE.
     """
     event_id = cause.event_id or runtime.entropy.token()
     recorder = LifecycleRecorder(store, runtime)
 
     def write(transaction: OutboxTransaction, before: Card | None) -> tuple[Card, list[str]]:
         recorder.forget()
-        after, tellings = decide(before, transaction.transaction)
-        if not tellings:
+        after, drafts = decide(before, transaction.transaction)
+        if not drafts:
             return after, []
         stored = store.cards.put(after, transaction.transaction)
         recorder.see(transaction, before, stored, cause.author, cause.reason)
-        ids = [event_id, *(fitting_id(f"{event_id}.{telling.action}") for telling in tellings[1:])]
-        for one, telling in zip(ids, tellings, strict=True):
-            told = card_event(one, cause, telling, before, stored)
-            # Left out of the log, the first one would leave a change of which nothing tells.
-            transaction.append_event(told, new=one == event_id)
+        ids = [event_id, *(fitting_id(f"{event_id}.{draft.action}") for draft in drafts[1:])]
+        for draft_id, draft in zip(ids, drafts, strict=True):
+            event = card_event(draft_id, cause, draft, before, stored)
+            # The first event must be new: skipping it as a duplicate would commit a change without an event.
+            transaction.append_event(event, new=draft_id == event_id)
         return stored, ids
 
     once = run_once(store, runtime, event_id, lambda transaction: stored_card(store, card_id, transaction), write)
     if once.made is not None:
         recorder.tell()
         card, ids = once.made
-        return CardChanged(card, tuple(once.published[one].seq for one in ids))
+        return CardChanged(card, tuple(once.published[draft_id].seq for draft_id in ids))
     # The card is read again: the transaction may have begun before the one that appended the event.
     card_now = stored_card(store, card_id)
     if card_now is None or once.known is None or not _is_of_card(store, event_id, card_id):
-        raise InvalidInputError(f"the event {event_id} is in the log, and not of card {card_id!r}; use another id")
+        raise InvalidInputError(f"event {event_id} already exists but is not for card {card_id!r}; use another id")
     return CardChanged(card_now, (once.known,))
 
 
@@ -98,10 +100,10 @@ def _is_of_card(store: TenantStore, event_id: str, card_id: str) -> bool:
 
 
 def card_event(event_id: str, cause: Cause, telling: CardEventDraft, before: Card | None, after: Card) -> NewEvent:
-    """Return the event that tells of a change made here."""
-    told = {"title": after.title, "assignee": after.assignee, "link": after.link}
+    """Build the event for a card change."""
+    fields = {"title": after.title, "assignee": after.assignee, "link": after.link}
     if before is None:
-        told["body"] = after.body[:_EXCERPT_CHARS]
+        fields["body"] = after.body[:_EXCERPT_CHARS]
     return NewEvent(
         event_id=event_id,
         attributes=Attributes(
@@ -113,7 +115,7 @@ def card_event(event_id: str, cause: Cause, telling: CardEventDraft, before: Car
             reason=telling.reason or cause.reason,
             run_id=cause.run_id,
         ),
-        data={**{name: text for name, text in told.items() if text}, **telling.data},
+        data={**{name: text for name, text in fields.items() if text}, **telling.data},
     )
 
 
@@ -130,7 +132,7 @@ def snapshot_after(before: Card | None, after: Card, actor: str) -> Snapshot:
 
 
 def stored_card(store: TenantStore, card_id: str, transaction: Transaction | None = None) -> Card | None:
-    """Return the card, a deleted one too; None where there is none."""
+    """Return a card, even if it is deleted, or None if it does not exist."""
     try:
         return store.cards.get(card_id, transaction)
     except CardNotFoundError:
@@ -138,7 +140,7 @@ def stored_card(store: TenantStore, card_id: str, transaction: Transaction | Non
 
 
 def require_standing(card: Card | None, card_id: str) -> Card:
-    """Return the card; raise CardNotFoundError where there is none, or it is deleted."""
+    """Return the card. Raises CardNotFoundError if it is missing or deleted."""
     if card is None:
         raise CardNotFoundError(f"there is no card {card_id!r}")
     if card.gone:
@@ -147,10 +149,10 @@ def require_standing(card: Card | None, card_id: str) -> Card:
 
 
 class LifecycleRecorder:
-    """Sees every change of a card before it commits, and tells of what was recorded after it has.
+    """Records deletions and restores in the transaction, and notifies listeners after the commit.
 
-    No flow that deletes or restores can leave it out: it finds out by the card before and after. Its writes are the
-    transaction's last ones, since the counter makes every other deletion of the tenant wait (L01, L04).
+    It compares the card before and after every change, so no code path can bypass it. Its writes come last in the
+    transaction because the stream counter blocks the tenant's other deletions (L01, L04).
     """
 
     def __init__(self, store: TenantStore, runtime: Runtime) -> None:
@@ -159,11 +161,11 @@ class LifecycleRecorder:
         self._recorded: list[LifecycleEvent] = []
 
     def forget(self) -> None:
-        """Forget what a transaction recorded that was undone; to be called first where a body begins."""
+        """Discard the events of an aborted attempt. Call at the start of the transaction body."""
         self._recorded.clear()
 
     def see(self, transaction: OutboxTransaction, before: Card | None, after: Card, by: str, why: str) -> None:
-        """Record what became of the card when the transaction commits; raises ObserverActedError in an observer."""
+        """Record any deletion or restore at commit time. Raises ObserverActedError inside an observer."""
         change = self._change(before, after)
         if change is None:
             return
@@ -177,13 +179,13 @@ class LifecycleRecorder:
         transaction.at_last(record)
 
     def tell(self) -> None:
-        """After the commit: this process's listeners, whoever is to be notified, and the consumers (L02, L17)."""
+        """Notify listeners and wake consumers. Call after the commit (L02, L17)."""
         for event in self._recorded:
             self._runtime.outlets.committed(event)
             self._runtime.hints.wake(event.tenant_id)
 
     def _change(self, before: Card | None, after: Card) -> LifecycleChange | None:
-        """Return what the stream is to tell; a card that was never seen standing cannot be deleted."""
+        """Return the lifecycle change, if any. A card first seen as deleted produces none."""
         if before is None or before.gone == after.gone:
             return None
         deleted, deleted_at = (CARD_DELETED, after.deleted_at) if after.gone else (CARD_RESTORED, before.deleted_at)
@@ -194,12 +196,12 @@ class LifecycleRecorder:
             task_id=after.card_id,
             deleted_at=deleted_at,
             prior_column=before.state,
-            prior_status=_standing(before),
+            prior_status=_status(before),
             writer_process_id=self._runtime.writer,
         )
 
 
-def _standing(card: Card) -> Standing:
+def _status(card: Card) -> Standing:
     if card.gone:
         return Standing.DELETED
     return Standing.ACTIVE if card.archived_at is None else Standing.ARCHIVED
@@ -207,6 +209,6 @@ def _standing(card: Card) -> Standing:
 
 def deletion_time(card: Card, now: datetime) -> datetime:
     """Return a deletion's identity: the server's time in whole milliseconds, later than the card's last one (L03)."""
-    whole = now.replace(microsecond=now.microsecond // 1_000 * 1_000)
+    truncated = now.replace(microsecond=now.microsecond // 1_000 * 1_000)
     last = card.last_deleted_at
-    return whole if last is None else max(whole, last + _ONE)
+    return truncated if last is None else max(truncated, last + _MILLISECOND)

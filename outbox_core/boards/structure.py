@@ -1,4 +1,4 @@
-"""Make a board."""
+"""Create and bind boards, and rename or remove their columns."""
 
 from __future__ import annotations
 
@@ -28,33 +28,31 @@ if TYPE_CHECKING:
 def create_board(
     store: TenantStore, runtime: Runtime, board_id: str, columns: Iterable[str], binding: Binding | None = None
 ) -> Board:
-    """Store a board with its columns in this order; the same board again is left as it is, and returned.
+    """Create a board with the columns in the given order, or return an identical existing board.
 
-    Raises InvalidInputError where a column is no name, or the board exists and is another one.
+    Raises InvalidInputError if a column name is invalid or a different board has this id.
     """
     require_id(board_id, "board")
-    named = require_columns(columns)
+    names = require_columns(columns)
 
     def body(transaction: OutboxTransaction) -> Board:
         try:
             found = store.boards.get(board_id, transaction.transaction)
         except BoardNotFoundError:
-            made = Board(tenant_id=store.tenant_id, board_id=board_id, columns=named, binding=binding)
-            return store.boards.put(made, transaction.transaction)
-        if (found.columns, found.binding) != (named, binding):
-            raise InvalidInputError(
-                f"there is a board {board_id!r} already; its columns are {', '.join(found.columns)}"
-            )
+            board = Board(tenant_id=store.tenant_id, board_id=board_id, columns=names, binding=binding)
+            return store.boards.put(board, transaction.transaction)
+        if (found.columns, found.binding) != (names, binding):
+            raise InvalidInputError(f"board {board_id!r} already exists; its columns are {', '.join(found.columns)}")
         return found
 
     return retry_transaction(store, runtime, body)
 
 
 def bind_board(store: TenantStore, runtime: Runtime, board_id: str, binding: Binding | None) -> Board:
-    """Store what the board is bound to; the same again writes nothing. Raises BoardNotFoundError.
+    """Set or clear a board's binding. Idempotent. Raises BoardNotFoundError.
 
-    Moves that are drained from now on are owed a projection. Those that wait already go where the board is bound when
-    their turn comes; without a binding they have nowhere to go, and fail (E22).
+    Moves drained while the board is bound get a projection. Pending projections use the binding at the time they run,
+    and fail if there is none (E22).
     """
 
     def body(transaction: OutboxTransaction) -> Board:
@@ -69,16 +67,16 @@ def bind_board(store: TenantStore, runtime: Runtime, board_id: str, binding: Bin
 def rename_column(
     store: TenantStore, runtime: Runtime, board_id: str, column: str, name: str, cause: Cause
 ) -> ColumnChanged:
-    """Rename a column; each of its cards moves along in the same transaction, with the reason `state_rename` (E18).
+    """Rename a column and move its cards in the same transaction, with the reason `state_rename` (E18).
 
-    A column that is called so already is left as it is. Raises BoardNotFoundError where there is no such board or
-    column, and InvalidInputError where another column has the name, or more than MAX_COLUMN_CARDS cards stand in it.
+    Does nothing if the name is unchanged. Raises BoardNotFoundError for an unknown board or column, and
+    InvalidInputError if the name is taken or the column has more than MAX_COLUMN_CARDS cards.
     """
     require_column(name)
 
     def decide(board: Board) -> tuple[Board, str]:
         require_column_of(board, column)
-        renamed = require_columns(name if one == column else one for one in board.columns)
+        renamed = require_columns(name if existing == column else existing for existing in board.columns)
         return replace(board, columns=renamed), name
 
     return change_columns(store, runtime, board_id, column, cause, decide, reason=STATE_RENAME)
@@ -89,25 +87,25 @@ def remove_column(
 ) -> ColumnChanged:
     """Remove a column; each of its cards moves to `into` in the same transaction, with the reason `state_delete` (E18).
 
-    `into` may be "" for a column without cards. Raises BoardNotFoundError where there is no such board or column, and
+    `into` may be "" for a column without cards. Raises BoardNotFoundError if there is no such board or column, and
     InvalidInputError for a board's last column, for cards with nowhere to go, or for more than MAX_COLUMN_CARDS.
     """
     if into == column:
-        raise InvalidInputError(f"column {column!r} cannot take its own cards when it is removed; name another one")
+        raise InvalidInputError(f"cannot move cards into {column!r}, the column being removed; choose another column")
 
     def decide(board: Board) -> tuple[Board, str]:
         require_column_of(board, column)
         if into:
             require_column_of(board, into)
-        left = require_columns(one for one in board.columns if one != column)
-        return replace(board, columns=left), into
+        remaining = require_columns(existing for existing in board.columns if existing != column)
+        return replace(board, columns=remaining), into
 
     return change_columns(store, runtime, board_id, column, cause, decide, reason=STATE_DELETE)
 
 
 @dataclass(frozen=True, slots=True)
 class ColumnChanged:
-    """A board as it is now, and how many cards moved along."""
+    """The updated board and the count of cards moved."""
 
     board: Board
     cards: int
@@ -123,39 +121,39 @@ def change_columns(
     *,
     reason: str,
 ) -> ColumnChanged:
-    """Store the board that `decide` returns, and move the cards of `column` to the one that it names.
+    """Store the board that `decide` returns, and move the cards in `column` to the column that it returns.
 
-    Archived cards move along; deleted ones stay, and `restore_card` finds them a column. Raises what `decide` raises,
-    InvalidInputError where the cause gives a reason or an event id of its own (each card has its own event, and the
-    reason is a machine's), and TransientError where the store did not answer for GAP_GRACE.
+    Archived cards move too. Deleted cards stay until `restore_card` assigns them a column. Propagates errors from
+    `decide`. Raises InvalidInputError if the cause has a reason or event id (both are generated per card), and
+    TransientError if the store is unavailable for GAP_GRACE.
     """
     if cause.reason or cause.event_id:
-        raise InvalidInputError("a change of columns takes no reason and no event id: each of its cards has its own")
-    wrote: list[ColumnChanged] = []
+        raise InvalidInputError("a column change generates a reason and event id for each card; omit both")
+    attempts: list[ColumnChanged] = []
 
     def body(transaction: OutboxTransaction) -> ColumnChanged:
         board = store.boards.get(board_id, transaction.transaction)
-        if wrote and wrote[-1].board.columns == board.columns:
-            # The commit whose answer was lost had happened.
-            return ColumnChanged(board, wrote[-1].cards)
+        if attempts and attempts[-1].board.columns == board.columns:
+            # An earlier attempt committed, but its response was lost.
+            return ColumnChanged(board, attempts[-1].cards)
         changed, into = decide(board)
         if changed == board:
             return ColumnChanged(board, 0)
         cards = _cards_of(store, board, column, transaction)
         if cards and not into:
             raise InvalidInputError(
-                f"column {column!r} of board {board_id!r} holds {len(cards)} cards; name the column that takes them"
+                f"column {column!r} of board {board_id!r} holds {len(cards)} cards; specify a column to move them into"
             )
-        # Ids of each try's own: a try that had happened, and that others undid since, must not silence this one.
+        # Use new ids per attempt, or one that committed and was since reverted would make these events duplicates.
         operation = runtime.entropy.token()
-        wrote.append(ColumnChanged(store.boards.put(changed, transaction.transaction), len(cards)))
+        attempts.append(ColumnChanged(store.boards.put(changed, transaction.transaction), len(cards)))
         for card in cards:
             moved = store.cards.put(replace(card, state=into), transaction.transaction)
             event_id = fitting_id(f"{operation}.{card.card_id}")
             transaction.append_event(
                 card_event(event_id, cause, CardEventDraft(action="moved", reason=reason), card, moved)
             )
-        return wrote[-1]
+        return attempts[-1]
 
     return retry_transaction(store, runtime, body)
 
@@ -164,17 +162,17 @@ def _cards_of(store: TenantStore, board: Board, column: str, transaction: Outbox
     cards = store.cards.in_column(board.board_id, column, transaction.transaction, MAX_COLUMN_CARDS + 1)
     if len(cards) > MAX_COLUMN_CARDS:
         raise InvalidInputError(
-            f"column {column!r} of board {board.board_id!r} holds more than {MAX_COLUMN_CARDS:,} cards, which is what "
-            "can move along in one transaction; move or delete some first"
+            f"column {column!r} of board {board.board_id!r} holds more than {MAX_COLUMN_CARDS:,} cards, the most that "
+            "can move in one transaction; move or delete some first"
         )
     return cards
 
 
 def enter_column(store: TenantStore, board: Board, column: str, transaction: Transaction) -> str:
-    """Return the column, "" being the board's first one; raise BoardNotFoundError where the board does not have it.
+    """Return the column, or the board's first column for "". Raises BoardNotFoundError if it does not exist.
 
-    The board is written, unchanged: a transaction that renames the column, and therefore does not see a card that
-    enters it at the same time, collides with this one on the board. Cards that enter a board so run one by one.
+    Rewrites the unchanged board to force a conflict with a concurrent column rename, which would otherwise miss the
+    arriving card. As a result, card arrivals on one board are serialized.
     """
     entered = column or next(iter(board.columns), "")
     require_column_of(board, entered)
@@ -183,7 +181,7 @@ def enter_column(store: TenantStore, board: Board, column: str, transaction: Tra
 
 
 def require_column_of(board: Board, column: str) -> None:
-    """Raise BoardNotFoundError where the board has no such column."""
+    """Raise BoardNotFoundError if the board has no such column."""
     if column not in board.columns:
-        has = ", ".join(board.columns) or "none"
-        raise BoardNotFoundError(f"board {board.board_id!r} has no column {column!r}; it has {has}")
+        columns = ", ".join(board.columns) or "none"
+        raise BoardNotFoundError(f"board {board.board_id!r} has no column {column!r}; it has {columns}")

@@ -1,4 +1,4 @@
-"""What a person, an automation or a run may say when it changes a board or a card: checked before anything is read."""
+"""Validate the input to board and card changes before anything is read."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ _MAX_REASON_CHARS = 500
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cause:
-    """Who changes a card, why, and under which event id; each may be left empty.
+    """Who changes a card, why, and under which event id. All fields are optional.
 
-    `reason` is free text: the reasons of machines are given by what a machine does, never by hand, so they are refused
-    here (E18). A change with a `run_id` reports on a launched run and launches nothing (E19). The same `event_id`
-    again changes nothing (E46); without one each call is another change. Raises InvalidInputError.
+    `reason` is free text, except that reasons reserved for automated changes are rejected (E18). A change with a
+    `run_id` reports on a run and launches no bots (E19). An `event_id` makes the change idempotent (E46); without one,
+    each call is a new change. Raises InvalidInputError.
     """
 
     author: str = ""
@@ -42,14 +42,14 @@ class Cause:
         require_text(self.reason, "reason", _MAX_REASON_CHARS)
         require_text(self.run_id, "run_id", _MAX_REASON_CHARS)
         if self.reason in MACHINE_REASONS:
-            raise InvalidInputError(f"reason {self.reason!r} is a machine's own; say in other words why you change it")
+            raise InvalidInputError(f"reason {self.reason!r} is reserved for automated changes; use another reason")
         if self.event_id != "":
             require_event_id(self.event_id)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CardDraft:
-    """A card to be made: `column` "" is its board's first one; `card_id` "" is the id of the event that creates it."""
+    """A card to create. `column` defaults to the board's first column, and `card_id` to the creating event's id."""
 
     board_id: str
     title: str
@@ -72,58 +72,58 @@ class CardDraft:
 
 
 def require_columns(columns: Iterable[str]) -> tuple[str, ...]:
-    """Return a board's columns; raise InvalidInputError where one is no name, or two differ in nothing but case."""
-    named = tuple(require_column(column) for column in _several(columns, "columns"))
-    if not named:
+    """Validate column names. Raises InvalidInputError for invalid names or case-insensitive duplicates."""
+    names = tuple(require_column(column) for column in _require_iterable(columns, "columns"))
+    if not names:
         raise InvalidInputError("a board needs at least one column")
-    if len(named) > MAX_COLUMNS:
-        raise InvalidInputError(f"a board has at most {MAX_COLUMNS} columns, not {len(named)}")
-    if len({column.casefold() for column in named}) < len(named):
-        raise InvalidInputError(f"two columns are called the same: {', '.join(named)}")
-    return named
+    if len(names) > MAX_COLUMNS:
+        raise InvalidInputError(f"a board has at most {MAX_COLUMNS} columns, not {len(names)}")
+    if len({column.casefold() for column in names}) < len(names):
+        raise InvalidInputError(f"column names must be unique, ignoring case: {', '.join(names)}")
+    return names
 
 
 def require_column(column: str) -> str:
-    """Return a column's name; raise InvalidInputError where it is none."""
+    """Validate a column name. Raises InvalidInputError."""
     return require_line(column, "column", MAX_COLUMN_CHARS)
 
 
 def require_labels(labels: Iterable[str], *, needed: bool = False) -> tuple[str, ...]:
-    """Return labels; raise InvalidInputError where one is none, or there are none and one is needed."""
-    named = tuple(require_line(label, "label", MAX_LABEL_CHARS) for label in _several(labels, "labels"))
-    if needed and not named:
+    """Validate labels, requiring at least one if `needed`. Raises InvalidInputError."""
+    names = tuple(require_line(label, "label", MAX_LABEL_CHARS) for label in _require_iterable(labels, "labels"))
+    if needed and not names:
         raise InvalidInputError("name at least one label to add or to remove")
-    if len(named) > MAX_LABELS:
-        raise InvalidInputError(f"a card has at most {MAX_LABELS} labels, not {len(named)}")
-    return named
+    if len(names) > MAX_LABELS:
+        raise InvalidInputError(f"a card has at most {MAX_LABELS} labels, not {len(names)}")
+    return names
 
 
-def _several(given: Iterable[str], what: str) -> Iterable[str]:
-    """One text would be taken for its letters."""
-    outside: object = given
-    if isinstance(outside, str) or not isinstance(outside, Iterable):
-        said = "one text" if isinstance(outside, str) else f"a {type(outside).__name__}"
-        raise InvalidInputError(f"{what} must be a list of texts, not {said}")
-    return given
+def _require_iterable(values: Iterable[str], what: str) -> Iterable[str]:
+    """Reject non-iterables and bare strings, which would be split into characters."""
+    value: object = values
+    if isinstance(value, str) or not isinstance(value, Iterable):
+        actual = "a single string" if isinstance(value, str) else f"a {type(value).__name__}"
+        raise InvalidInputError(f"{what} must be a list of strings, not {actual}")
+    return values
 
 
 def require_reference(text: object, what: str) -> str:
-    """Return what names a board, a card or a column that may be there; InvalidInputError where nothing is named so.
+    """Validate a reference to a board, card or column. Raises InvalidInputError.
 
-    It is no question of whether an id may have this form: what was never made is simply not found.
+    The id syntax is not checked: a malformed id is simply not found.
     """
     return require_text(text, what, _MAX_NAME_CHARS)
 
 
 def require_binding(kind: str, target: str) -> Binding:
-    """Return what a board is to be bound to; raise InvalidInputError where it is nothing."""
+    """Validate and build a board binding. Raises InvalidInputError."""
     return Binding(
         kind=require_id(kind, "projector kind"), target=require_line(target, "target of a binding", MAX_TARGET_CHARS)
     )
 
 
 def require_line(text: object, what: str, most_chars: int) -> str:
-    """Return a text of one line, not empty and without space around it; raise InvalidInputError that names `what`."""
+    """Require one non-empty line without surrounding whitespace. Raises InvalidInputError naming `what`."""
     line = require_text(text, what, most_chars)
     if not line or line != line.strip() or not line.isprintable():
         raise InvalidInputError(f"{what} {line[:80]!r}: use one line of text, without space around it")
@@ -131,7 +131,7 @@ def require_line(text: object, what: str, most_chars: int) -> str:
 
 
 def require_text(text: object, what: str, most_chars: int) -> str:
-    """Return a text that a store can hold; raise InvalidInputError that names `what`."""
+    """Require valid Unicode of at most `most_chars` characters. Raises InvalidInputError naming `what`."""
     if not isinstance(text, str):
         raise InvalidInputError(f"{what} must be text, not a {type(text).__name__}")
     if len(text) > most_chars:

@@ -1,4 +1,4 @@
-"""Dead letters of one tenant, or of all, as operators and applications list and settle them."""
+"""The public API for listing, replaying and discarding dead letters of one tenant or all tenants."""
 
 from __future__ import annotations
 
@@ -29,24 +29,24 @@ if TYPE_CHECKING:
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store
 
-_TENANTS_AT_ONCE = 100
-_LETTERS_AT_ONCE = 500
+_TENANT_PAGE = 100
+_LETTER_PAGE = 500
 MOST_LISTED = 10_000
-_NEXT_MOMENT = timedelta(milliseconds=1)
+_MILLISECOND = timedelta(milliseconds=1)
 
 
 @dataclass(frozen=True, slots=True)
 class ListedLetters:
-    """Letters, tenant by tenant, the longest dead first; `next_after` begins the next page, "" after the last."""
+    """A page of dead letters, by tenant and oldest first. `next_after` is the next page's cursor, or "" at the end."""
 
     letters: Sequence[DeadLetter]
     next_after: str
 
 
 class DeadLetters:
-    """What `Outbox.dead_letters(...)` returns: the letters that a filter finds, whenever it is asked.
+    """A lazy query over dead letters, returned by `Outbox.dead_letters(...)`.
 
-    Every call may raise TransientError, and may then be made again. `by` says who asks and `why`: both are audited.
+    Any call may raise TransientError and is safe to retry. `by` (who) and `why` are written to the audit log.
     """
 
     def __init__(self, store: Store, runtime: Runtime, tenant: str | None, asked: DeadFilter) -> None:
@@ -54,34 +54,34 @@ class DeadLetters:
         self._store = store
         self._runtime = runtime
         self._tenant = None if tenant is None else require_id(tenant, "tenant")
-        self._asked = asked
+        self._filter = asked
 
     @property
     def until(self) -> datetime | None:
-        """Before when they were parked, None for whenever."""
-        return self._asked.until
+        """The exclusive upper bound on the time of dead-lettering, or None."""
+        return self._filter.until
 
     def __iter__(self) -> Iterator[DeadLetter]:
-        """Yield all of them, read in pages; what is parked or settled meanwhile may be among them or not."""
+        """Yield all matches, reading in pages. Concurrent changes may or may not be included."""
         for tenant in self._tenants(""):
             after: Place | None = None
             while True:
-                page = list_dead_letters(self._store.tenant(tenant), self._asked, after=after, limit=_LETTERS_AT_ONCE)
+                page = list_dead_letters(self._store.tenant(tenant), self._filter, after=after, limit=_LETTER_PAGE)
                 yield from page.letters
                 if page.next is None:
                     break
                 after = page.next
 
     def page(self, *, after: str = "", limit: int = 100) -> ListedLetters:
-        """Return up to `limit` of them (10,000 at most) from `after`, a `next_after`, on."""
+        """Return up to `limit` dead letters (at most 10,000). `after` is the previous page's `next_after`."""
         _require_limit(limit)
-        first, place = _begin(after)
+        first, cursor = _parse_cursor(after)
         found: list[DeadLetter] = []
         for tenant in self._tenants(first):
             page = list_dead_letters(
                 self._store.tenant(tenant),
-                self._asked,
-                after=place if tenant == first else None,
+                self._filter,
+                after=cursor if tenant == first else None,
                 limit=limit - len(found),
             )
             found += page.letters
@@ -90,9 +90,9 @@ class DeadLetters:
         return ListedLetters(found, "")
 
     def count(self) -> Mapping[str, Mapping[LetterGroup, int]]:
-        """Return how many there are, by tenant, then by kind, bot (of deliveries: consumer) and error class.
+        """Count dead letters by tenant, then by kind, bot (consumer for deliveries) and error class.
 
-        Counted by index keys: some seconds for a million.
+        Reads only index keys, which takes a few seconds per million.
         """
         counted = {tenant: self._count(tenant) for tenant in self._tenants("")}
         return {tenant: groups for tenant, groups in counted.items() if groups}
@@ -107,16 +107,17 @@ class DeadLetters:
         progress: Callable[[SettleReport], object] | None = None,
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
-        """Give each of them another chance: an effect a fresh budget of tries, an event another matching (O01).
+        """Replay the matching dead letters, at most `rate` per second, committing page by page (O01).
 
-        A delivery is observed again, alone, by its consumer's next poll. At most `rate` letters a second, in pages that
-        each commit whole. What is parked after the call began, or after the filter's `until`, is left alone. The same
-        call again goes on where one was cut short; give the report's `until` to leave out what has failed since. With
-        `dry_run` nothing is written, and `settled` says how many it would be. `progress` is called with the report so
-        far; `stopping` is asked between pages, and ends it where it says True.
+        An effect gets a fresh set of attempts, an event is matched again, and a delivery is observed individually at
+        its consumer's next poll. Anything dead-lettered after the call began or after the filter's `until` is skipped.
+        Repeat an interrupted call to continue it, filtering on the report's `until` to exclude newer failures.
+
+        `dry_run` writes nothing and returns the count in `settled`. `progress` receives the report so far. `stopping`
+        is called between pages and ends the replay by returning True.
         """
         if dry_run:
-            return self._counted(by, why, rate)
+            return self._dry_run(by, why, rate)
         return self._settle(Settling.REPLAY, by, why, rate, progress, stopping)
 
     def discard(
@@ -129,9 +130,9 @@ class DeadLetters:
         progress: Callable[[SettleReport], object] | None = None,
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
-        """Settle each of them without running anything; otherwise as `replay`."""
+        """Settle the matching dead letters without running them. Takes the same arguments as `replay`."""
         if dry_run:
-            return self._counted(by, why, rate)
+            return self._dry_run(by, why, rate)
         return self._settle(Settling.DISCARD, by, why, rate, progress, stopping)
 
     def _settle(
@@ -144,24 +145,24 @@ class DeadLetters:
         stopping: Callable[[], bool] | None,
     ) -> SettleReport:
         require_callbacks(progress=progress)
-        said, paced = operator_request(by, why, self._runtime.entropy.token()), require_rate(rate)
+        request, valid_rate = operator_request(by, why, self._runtime.entropy.token()), require_rate(rate)
         forbid_in_observer(f"{settling.value} dead letters")
-        asked, runtime = self._bounded(), _stopped_by(stopping, self._runtime)
-        report, pace = SettleReport(until=asked.until), RateLimiter(runtime, paced)
+        criteria, runtime = self._bounded(), _stopped_by(stopping, self._runtime)
+        report, limiter = SettleReport(until=criteria.until), RateLimiter(runtime, valid_rate)
         for tenant in self._tenants(""):
             before = report
 
-            def tell(so_far: SettleReport, before: SettleReport = before) -> None:
+            def on_page(so_far: SettleReport, before: SettleReport = before) -> None:
                 if progress is not None:
                     progress(before + so_far)
 
             store = self._store.tenant(tenant)
-            report += settle_dead_letters(store, runtime, settling, said, asked, pace=pace, tell=tell)
+            report += settle_dead_letters(store, runtime, settling, request, criteria, pace=limiter, tell=on_page)
             if not report.ended:
                 break
         return report
 
-    def _counted(self, by: str, why: str, rate: int) -> SettleReport:
+    def _dry_run(self, by: str, why: str, rate: int) -> SettleReport:
         operator_request(by, why, self._runtime.entropy.token())
         require_rate(rate)
         bounded = self._bounded()
@@ -169,16 +170,16 @@ class DeadLetters:
         return SettleReport(settled=sum(sum(groups.values()) for groups in counted.values()), until=bounded.until)
 
     def _bounded(self) -> DeadFilter:
-        """Return the filter with an end: now at the latest; a letter of this very moment is one of them."""
-        now = self._store.maintenance.now() + _NEXT_MOMENT
-        return replace(self._asked, until=min(self._asked.until or now, now))
+        """Return the filter with `until` capped so that it includes the current millisecond and nothing later."""
+        now = self._store.maintenance.now() + _MILLISECOND
+        return replace(self._filter, until=min(self._filter.until or now, now))
 
     def _count(self, tenant: str) -> Mapping[LetterGroup, int]:
         store = self._store.tenant(tenant)
-        return {**store.effects.dead_counts(self._asked), **store.consumers.dead_counts(self._asked)}
+        return {**store.effects.dead_counts(self._filter), **store.consumers.dead_counts(self._filter)}
 
     def _tenants(self, first: str) -> Iterator[str]:
-        """Yield the tenants that are asked for, from `first` on."""
+        """Yield the selected tenants, starting at `first`."""
         if self._tenant is not None:
             if first <= self._tenant:
                 yield self._tenant
@@ -186,13 +187,13 @@ class DeadLetters:
         if first:
             yield first
         after = first
-        while page := self._store.maintenance.dead_tenants(after, _TENANTS_AT_ONCE):
+        while page := self._store.maintenance.dead_tenants(after, _TENANT_PAGE):
             yield from page
             after = page[-1]
 
 
 def _stopped_by(stopping: Callable[[], bool] | None, runtime: Runtime) -> Runtime:
-    """Return surroundings that are to stop where `stopping` says so, too."""
+    """Return a runtime that also stops when `stopping` returns True."""
     require_callbacks(stopping=stopping)
     return runtime if stopping is None else replace(runtime, stopping=lambda: stopping() or runtime.stopping())
 
@@ -207,16 +208,16 @@ def dead_filter(
     since: datetime | None = None,
     until: datetime | None = None,
 ) -> DeadFilter:
-    """Return what these terms ask for; raise InvalidInputError where one is none, or two exclude one another."""
+    """Build a filter. Raises InvalidInputError for invalid or conflicting terms."""
     kinds = _kinds(kind)
     for name, text in (("bot", bot), ("subscription", subscription), ("consumer", consumer)):
         if text is not None:
             require_id(text, name)
     if consumer and (bot or subscription):
-        raise InvalidInputError("consumer: a delivery has no bot and no subscription; ask for one or the other")
+        raise InvalidInputError("consumer: cannot be combined with bot or subscription; use one or the other")
     if error_class is not None:
         _require_line("error_class", error_class)
-    asked = DeadFilter(
+    criteria = DeadFilter(
         kinds=kinds,
         bot_id=bot or "",
         sub_id=subscription or "",
@@ -225,9 +226,9 @@ def dead_filter(
         since=_instant("since", since),
         until=_instant("until", until),
     )
-    if kinds and not any(map(asked.asks_for, kinds)):
-        raise InvalidInputError("kind: a delivery has a consumer, and no other letter has; ask for one or the other")
-    return asked
+    if kinds and not any(map(criteria.asks_for, kinds)):
+        raise InvalidInputError("kind: filter deliveries by consumer, and other kinds by bot or subscription")
+    return criteria
 
 
 def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
@@ -241,49 +242,49 @@ def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
     rate: int,
     stopping: Callable[[], bool] | None = None,
 ) -> SettleReport:
-    """Settle the letters that are named, of whatever tenants; LetterNotFoundError before anything is written.
+    """Settle dead letters by id, across tenants. Those already settled count as `taken`.
 
-    One that is not dead any more counts as `taken`.
+    Raises LetterNotFoundError before writing anything.
     """
-    said, runtime = operator_request(by, why, runtime.entropy.token()), _stopped_by(stopping, runtime)
-    pace = RateLimiter(runtime, require_rate(rate))
+    request, runtime = operator_request(by, why, runtime.entropy.token()), _stopped_by(stopping, runtime)
+    limiter = RateLimiter(runtime, require_rate(rate))
     forbid_in_observer(f"{settling.value} dead letters")
     found = [whole_letter(store, letter_id).letter for letter_id in letter_ids]
     letters = {letter.letter_id: letter for letter in found}.values()
     report = SettleReport()
     for tenant in sorted({letter.tenant_id for letter in letters}):
-        own = [letter for letter in letters if letter.tenant_id == tenant]
-        report += settle_dead_letters(store.tenant(tenant), runtime, settling, said, own, pace=pace)
+        tenant_letters = [letter for letter in letters if letter.tenant_id == tenant]
+        report += settle_dead_letters(store.tenant(tenant), runtime, settling, request, tenant_letters, pace=limiter)
         if not report.ended:
             break
     return report
 
 
 def whole_letter(store: Store, letter_id: str) -> WholeLetter:
-    """Return a letter by its id; raise LetterNotFoundError, or InvalidInputError for what is no id of one."""
+    """Return a dead letter by id. Raises LetterNotFoundError, or InvalidInputError for a malformed id."""
     if not isinstance(letter_id, str):
-        raise InvalidInputError(f"{letter_id!r:.80} is no id of a dead letter")
+        raise InvalidInputError(f"{letter_id!r:.80} is not a valid dead letter id; pass a string")
     return show_dead_letter(store.tenant(tenant_of(letter_id)), letter_id)
 
 
-def _begin(after: object) -> tuple[str, Place | None]:
-    """Return with which tenant a page begins, and from where there."""
+def _parse_cursor(after: object) -> tuple[str, Place | None]:
+    """Split a pagination cursor into a tenant and a position."""
     if not isinstance(after, str):
-        raise InvalidInputError(f"after: {after!r:.60} is no place in a list of dead letters")
+        raise InvalidInputError(f"after: {after!r:.60} is not a pagination cursor; use the previous page's next_after")
     if not after:
         return "", None
-    tenant, _, place = after.partition("@")
-    return require_id(tenant, "after"), place_of(place)
+    tenant, _, cursor = after.partition("@")
+    return require_id(tenant, "after"), place_of(cursor)
 
 
 def _kinds(kind: object) -> frozenset[LetterKind]:
     if not isinstance(kind, str | list | tuple | set | frozenset):
         raise InvalidInputError(f"kind: {kind!r:.40} must be one of {', '.join(LetterKind)}, or a list of them")
     kinds = [kind] if isinstance(kind, str) else kind
-    for one in kinds:
-        if not isinstance(one, str) or one not in set(LetterKind):
-            raise InvalidInputError(f"kind: {one!r:.40} must be one of {', '.join(LetterKind)}")
-    return frozenset(LetterKind(one) for one in kinds)
+    for value in kinds:
+        if not isinstance(value, str) or value not in set(LetterKind):
+            raise InvalidInputError(f"kind: {value!r:.40} must be one of {', '.join(LetterKind)}")
+    return frozenset(LetterKind(value) for value in kinds)
 
 
 def _require_limit(limit: object) -> None:
@@ -300,10 +301,10 @@ def _instant(name: str, moment: object) -> datetime | None:
     if moment is None:
         return None
     if not isinstance(moment, datetime) or moment.tzinfo is None:
-        raise InvalidInputError(f"{name}: {moment!r:.60} must be a time with its zone, as datetime(…, tzinfo=UTC)")
+        raise InvalidInputError(f"{name}: {moment!r:.60} must be timezone-aware, such as datetime(…, tzinfo=UTC)")
     try:
-        told = moment.astimezone(UTC)
+        utc = moment.astimezone(UTC)
     except OverflowError:
-        raise InvalidInputError(f"{name}: {moment!r:.60} is no time that can be told in UTC") from None
-    # As stored times are: a finer one would stand between two of them.
-    return told.replace(microsecond=told.microsecond // 1_000 * 1_000)
+        raise InvalidInputError(f"{name}: {moment!r:.60} is out of range when converted to UTC") from None
+    # Truncate to milliseconds, the precision of stored times.
+    return utc.replace(microsecond=utc.microsecond // 1_000 * 1_000)

@@ -1,4 +1,4 @@
-"""List a tenant's dead letters of every kind, in the one order of when they were parked."""
+"""List and look up a tenant's dead letters of every kind."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     from outbox_core.domain.dead_letter import DeadFilter, DeadLetter, Place
     from outbox_core.ports.store import TenantStore
 
-_PARKS = frozenset(edge.name for edge in EDGES if edge.target is State.FAILED)
+_DEAD_LETTER_EDGES = frozenset(edge.name for edge in EDGES if edge.target is State.FAILED)
 
 
 @dataclass(frozen=True, slots=True)
 class LetterPage:
-    """Letters, and from where the next page goes on; None after the last."""
+    """A page of dead letters. `next` is the next page's cursor, or None at the end."""
 
     letters: Sequence[DeadLetter]
     next: Place | None
@@ -33,30 +33,30 @@ class LetterPage:
 def list_dead_letters(
     store: TenantStore, asked: DeadFilter, *, after: Place | None = None, limit: int = 100
 ) -> LetterPage:
-    """Return up to `limit` letters from above `after`, the longest dead first.
+    """Return up to `limit` dead letters following `after`, oldest first.
 
-    Costs what it returns: rows and deliveries are each read by their index. A letter that leaves meanwhile is left out,
-    one that is parked meanwhile comes at the end.
+    Reads are indexed, so the cost is proportional to the page size. Dead letters settled during pagination are omitted,
+    and new ones appear at the end.
     """
     rows = store.effects.dead(asked, after=after, limit=limit)
     deliveries = store.consumers.dead(asked, after=after, limit=limit)
     found = [letter_of_row(store.tenant_id, row) for row in rows]
-    found += [letter_of_delivery(store.tenant_id, one) for one in deliveries]
+    found += [letter_of_delivery(store.tenant_id, delivery) for delivery in deliveries]
     page = sorted(found, key=_order)[:limit]
     return LetterPage(page, page[-1].place if len(page) == limit else None)
 
 
 def _order(letter: DeadLetter) -> tuple[object, ...]:
-    """Return by what letters are ordered; sorting is stable, so keys that are no text stay as their store gave them."""
+    """Return the sort key. The sort is stable, so non-string keys keep the store's order."""
     parked_at, rank, text = order_of(letter.parked_at, letter.key)
     return parked_at, rank, text if isinstance(letter.key, str) else ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WholeLetter:
-    """A letter with all that is stored of it: `row` with its `history` and, under `run`, its run; or `delivery`.
+    """A dead letter with its stored details: either `row` (the effect, with `history` and `run`) or `delivery`.
 
-    `dead` says whether it is a dead letter still; `state` is that of the row, or of the delivery's letter.
+    `dead` is whether it is still a dead letter. `state` is the state of the effect or delivery.
     """
 
     letter: DeadLetter
@@ -67,13 +67,13 @@ class WholeLetter:
 
 
 def show_dead_letter(store: TenantStore, letter_id: str) -> WholeLetter:
-    """Return a letter by its id, one that was settled too; LetterNotFoundError where there never was one, or it left.
+    """Return a dead letter by id, even if it has been settled.
 
-    A row that never failed is none.
+    Raises LetterNotFoundError if it does not exist, has expired, or is an effect that was never dead-lettered.
     """
-    named = delivery_of(letter_id)
-    if named is not None:
-        return _delivery(store, *named)
+    delivery_key = delivery_of(letter_id)
+    if delivery_key is not None:
+        return _delivery(store, *delivery_key)
     try:
         row = store.effects.get(letter_id)
     except EffectNotFoundError:
@@ -93,12 +93,12 @@ def show_dead_letter(store: TenantStore, letter_id: str) -> WholeLetter:
 def _was_dead(row: Mapping[str, Any]) -> bool:
     history = row.get("history")
     entries = history if isinstance(history, list) else ()
-    return any(isinstance(entry, dict) and entry.get("edge") in _PARKS for entry in entries)
+    return any(isinstance(entry, dict) and entry.get("edge") in _DEAD_LETTER_EDGES for entry in entries)
 
 
 def _delivery(store: TenantStore, consumer_id: str, event_id: str) -> WholeLetter:
     found = store.consumers.letter(consumer_id, event_id)
-    told = {
+    document = {
         "consumer_id": consumer_id,
         "event_id": event_id,
         "sequence": found.sequence,
@@ -108,7 +108,7 @@ def _delivery(store: TenantStore, consumer_id: str, event_id: str) -> WholeLette
         "replays": found.replays,
     }
     return WholeLetter(
-        letter=letter_of_delivery(store.tenant_id, told),
+        letter=letter_of_delivery(store.tenant_id, document),
         dead=found.state is LetterState.UNRESOLVED,
         state=found.state.value,
         delivery=found,

@@ -1,4 +1,4 @@
-"""Replay or discard a tenant's dead letters: in pages, at a pace, each once however many operators do the same."""
+"""Replay or discard a tenant's dead letters in rate-limited pages, each once even with concurrent operators."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ _T = TypeVar("_T")
 _log = logging.getLogger("outbox.dead")
 
 TOGETHER = 100
-"""Letters of one page, and of one transaction."""
+"""Dead letters per page and per transaction."""
 
-_LONGEST_REST_S = 0.5
+_MAX_SLEEP_S = 0.5
 
 
 class RateLimiter:
-    """At most `rate` letters a second over all tenants of one command; what a stall cost is not made up for."""
+    """Limits a command to `rate` dead letters per second across tenants, with no burst after a stall."""
 
     def __init__(self, runtime: Runtime, rate: int) -> None:
         self.rate = rate
@@ -44,14 +44,14 @@ class RateLimiter:
         self._free_at = runtime.clock.monotonic()
 
     def wait(self, letters: int) -> bool:
-        """Wait until so many may be settled; False where the process is to stop."""
+        """Wait until this many dead letters may be settled. Return False if the process is stopping."""
         clock = self._runtime.clock
         while not self._runtime.stopping():
-            left = self._free_at - clock.monotonic()
-            if left <= 0:
+            remaining = self._free_at - clock.monotonic()
+            if remaining <= 0:
                 self._free_at = clock.monotonic() + letters / self.rate
                 return True
-            clock.sleep(min(left, _LONGEST_REST_S))
+            clock.sleep(min(remaining, _MAX_SLEEP_S))
         return False
 
 
@@ -65,20 +65,20 @@ def settle_dead_letters(
     pace: RateLimiter,
     tell: Callable[[SettleReport], object] | None = None,
 ) -> SettleReport:
-    """Settle letters, those that a filter finds or those that are named, at a pace; return what became of them.
+    """Settle the given dead letters, or those matching a filter, and report the results.
 
-    A filter must say `until`: what is parked later is left alone, so that a letter which fails again is not replayed by
-    the same command; nor is one that failed again after its page was listed. Each page of rows is one transaction with
-    its audit rows; of two operators one has each letter.
-    `tell` is called after each page. Stops between pages where the process is to stop; whoever dies on the way leaves
-    whole pages, and the same again goes on with what is left. Raises TransientError where the store did not answer for
-    GAP_GRACE: what was done by then stands, and is audited.
+    A filter must set `until`, so that one command never replays a dead letter that fails again. One that failed again
+    after its page was listed is also skipped. Each page of effects commits with its audit records in one transaction,
+    and only one of several concurrent operators settles each dead letter.
+
+    `tell` is called after each page. A shutdown or crash leaves complete pages; repeat the call to continue. Raises
+    TransientError if the store is unavailable for GAP_GRACE. Completed work remains committed and audited.
     """
-    turn, report = _Turn(store, runtime, settling, said), SettleReport()
+    settler, report = _PageSettler(store, runtime, settling, said), SettleReport()
     for page in _pages(store, runtime, letters, min(TOGETHER, pace.rate)):
         if not pace.wait(len(page)):
             return report + SettleReport(ended=False)
-        report += turn.settle(page)
+        report += settler.settle(page)
         if tell is not None:
             tell(report)
     return report
@@ -91,9 +91,9 @@ def _pages(
         for start in range(0, len(letters), size):
             yield letters[start : start + size]
         return
-    asked, after = letters, None
+    criteria, after = letters, None
     while True:
-        page = _patiently(runtime, partial(list_dead_letters, store, asked, after=after, limit=size))
+        page = _with_retries(runtime, partial(list_dead_letters, store, criteria, after=after, limit=size))
         if page.letters:
             yield page.letters
         if page.next is None:
@@ -101,79 +101,83 @@ def _pages(
         after = page.next
 
 
-class _Turn:
-    """Settles pages of letters under one operation."""
+class _PageSettler:
+    """Settles pages of dead letters under one operation id."""
 
-    def __init__(self, store: TenantStore, runtime: Runtime, settling: Settling, said: OperatorRequest) -> None:
+    def __init__(self, store: TenantStore, runtime: Runtime, settling: Settling, request: OperatorRequest) -> None:
         self._store = store
         self._runtime = runtime
         self._settling = settling
-        self._said = said
+        self._request = request
 
     def settle(self, page: Sequence[DeadLetter]) -> SettleReport:
-        """Settle a page, and have somebody look at what is due now."""
+        """Settle a page and dispatch the work that became due."""
         replays = self._settling is Settling.REPLAY
-        rows = [one for one in page if one.kind is LetterKind.EFFECT or (one.kind is LetterKind.EVENT and not replays)]
-        report = self._rows(rows)
+        rows = [
+            letter
+            for letter in page
+            if letter.kind is LetterKind.EFFECT or (letter.kind is LetterKind.EVENT and not replays)
+        ]
+        report = self._effects(rows)
         due = report.settled if replays else 0
-        for one in page:
-            if one.kind is LetterKind.EVENT and replays:
-                report += self._event(one)
+        for letter in page:
+            if letter.kind is LetterKind.EVENT and replays:
+                report += self._event(letter)
         due += report.rows
-        asked = SettleReport()
-        for one in page:
-            if one.kind is LetterKind.DELIVERY:
-                asked += self._delivery(one)
+        deliveries = SettleReport()
+        for letter in page:
+            if letter.kind is LetterKind.DELIVERY:
+                deliveries += self._delivery(letter)
         if due:
-            # Whoever died before this has left it to a sweep.
+            # If the process dies before this, a sweep dispatches the effects.
             dispatch_slice(self._store, self._runtime)
-        if asked.settled and replays:
+        if deliveries.settled and replays:
             self._runtime.hints.wake(self._store.tenant_id)
-        return report + asked
+        return report + deliveries
 
-    def _rows(self, letters: Sequence[DeadLetter]) -> SettleReport:
-        """Settle failed rows in one transaction; where the store refuses one of them, each in one of its own."""
+    def _effects(self, letters: Sequence[DeadLetter]) -> SettleReport:
+        """Settle failed effects in one transaction, or individually if the store rejects any of them."""
         if not letters:
             return SettleReport()
         try:
-            settled = _patiently(self._runtime, lambda: self._in_one(letters))
+            settled = _with_retries(self._runtime, lambda: self._commit(letters))
         except DefinitiveError as error:
             if len(letters) == 1:
                 return _failed(letters[0], error)
             report = SettleReport()
             for letter in letters:
-                report += self._rows([letter])
+                report += self._effects([letter])
             return report
-        ours = sum(letter.letter_id in settled for letter in letters)
-        if ours:
+        count = sum(letter.letter_id in settled for letter in letters)
+        if count:
             _log.info(
-                "tenant %s: %s of %d dead letters by %s", self._store.tenant_id, self._settling, ours, self._said.by
+                "tenant %s: %s of %d dead letters by %s", self._store.tenant_id, self._settling, count, self._request.by
             )
-        return SettleReport(settled=ours, taken=len(letters) - ours)
+        return SettleReport(settled=count, taken=len(letters) - count)
 
-    def _in_one(self, letters: Sequence[DeadLetter]) -> frozenset[str]:
+    def _commit(self, letters: Sequence[DeadLetter]) -> frozenset[str]:
         effects, upto = self._store.effects, max(letter.parked_at for letter in letters)
         settle = effects.replay if self._settling is Settling.REPLAY else effects.discard
         with self._store.transactions.begin() as transaction:
-            settled = settle(transaction, [letter.key for letter in letters], self._said, upto=upto)
+            settled = settle(transaction, [letter.key for letter in letters], self._request, upto=upto)
             transaction.commit()
         return settled
 
     def _event(self, letter: DeadLetter) -> SettleReport:
         try:
-            became = rematch_event(self._store, self._runtime, letter, self._said)
+            result = rematch_event(self._store, self._runtime, letter, self._request)
         except DefinitiveError as error:
             return _failed(letter, error)
-        if became.why:
-            return SettleReport(failed=1, rows=became.rows, failures={letter.letter_id: became.why})
-        return SettleReport(settled=int(became.settled), taken=int(not became.settled), rows=became.rows)
+        if result.why:
+            return SettleReport(failed=1, rows=result.rows, failures={letter.letter_id: result.why})
+        return SettleReport(settled=int(result.settled), taken=int(not result.settled), rows=result.rows)
 
     def _delivery(self, letter: DeadLetter) -> SettleReport:
-        consumers, said = self._store.consumers, self._said
+        consumers, request = self._store.consumers, self._request
         settle = consumers.ask_replay if self._settling is Settling.REPLAY else consumers.resolve
         try:
-            named = (letter.consumer_id, letter.event_id, said.by, said.why, said.operation)
-            settled = _patiently(self._runtime, lambda: settle(*named, upto=letter.parked_at))
+            args = (letter.consumer_id, letter.event_id, request.by, request.why, request.operation)
+            settled = _with_retries(self._runtime, lambda: settle(*args, upto=letter.parked_at))
         except DefinitiveError as error:
             return _failed(letter, error)
         return SettleReport(settled=int(settled), taken=int(not settled))
@@ -183,15 +187,15 @@ def _failed(letter: DeadLetter, error: Exception) -> SettleReport:
     return SettleReport(failed=1, failures={letter.letter_id: " ".join(str(error).split())})
 
 
-def _patiently(runtime: Runtime, call: Callable[[], _T]) -> _T:
+def _with_retries(runtime: Runtime, call: Callable[[], _T]) -> _T:
     return retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), call)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rematched:
-    """What became of a dead event's letter: `settled`, or somebody else had it, or it stays dead for the reason `why`.
+    """The result of replaying a dead event. `rows` counts the effects created.
 
-    `rows` were made new.
+    If `settled` is False, `why` says why the event is still dead, or is empty if another operator settled it.
     """
 
     settled: bool = False
@@ -200,61 +204,61 @@ class Rematched:
 
 
 def rematch_event(store: TenantStore, runtime: Runtime, letter: DeadLetter, said: OperatorRequest) -> Rematched:
-    """Read a dead event once more, make the rows that it is owed now, then settle its letter, audited (O01).
+    """Match a dead event again, create its effects, and settle its dead letter with an audit record (O01).
 
-    It is judged as by a drain: its card must still stand, and a rule owes nothing to an event from before it began.
-    Rows that are there already are left as they are, and a launch whose run had finished is not repeated. Where it
-    fails again the letter stays as it was; where somebody else settles it just then, rows may have been made. Who dies
-    between the two writes leaves a letter that is settled by a repeat.
-    Raises TransientError where the store did not answer for GAP_GRACE.
+    As in a drain, its card must still exist and subscription horizons apply. Existing effects are unchanged, and a
+    finished launch is not repeated. If matching fails again, the dead letter is unchanged. Effects may be created even
+    if another operator settles it concurrently. After a crash between the two writes, repeat the call.
+
+    Raises TransientError if the store is unavailable for GAP_GRACE.
     """
-    give_up = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-    made: set[str] = set()
-    became = retry_transient(runtime.clock, give_up, lambda: _rematch(store, runtime, letter, said, made))
-    return replace(became, rows=len(made))
+    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+    created: set[str] = set()
+    result = retry_transient(runtime.clock, deadline, lambda: _rematch(store, runtime, letter, said, created))
+    return replace(result, rows=len(created))
 
 
 def _rematch(
-    store: TenantStore, runtime: Runtime, letter: DeadLetter, said: OperatorRequest, made: set[str]
+    store: TenantStore, runtime: Runtime, letter: DeadLetter, request: OperatorRequest, created: set[str]
 ) -> Rematched:
-    """Match it once; `made` has the rows of tries whose end was lost as well."""
+    """Make one attempt. `created` accumulates effect ids across attempts, including interrupted ones."""
     found = store.log.read_after(letter.seq - 1, 1) if letter.seq > 0 else []
     entry = found[0] if found else None
     if store.effects.rows([letter.letter_id]).get(letter.letter_id, {}).get("state") != State.FAILED:
-        # By somebody else, or by a first try of this very call.
-        return Rematched(settled=_settle(store, letter, said, 0))
+        # Already settled by another operator or by an earlier attempt of this call.
+        return Rematched(settled=_settle(store, letter, request, 0))
     if entry is None or isinstance(entry, Tombstone) or _key_of(store, entry) != letter.letter_id:
-        return Rematched(why=f"the log has no such event under the number {letter.seq}")
+        return Rematched(why=f"the log has no such event at sequence {letter.seq}")
     if isinstance(entry, Undecodable):
         return Rematched(why=f"it still cannot be read: {entry.error}")
-    around = surroundings(store, runtime, [entry])
-    verdict = match_event(store, runtime, entry, around, again=True)
+    context = surroundings(store, runtime, [entry])
+    verdict = match_event(store, runtime, entry, context, again=True)
     if verdict.failure:
         return Rematched(why=f"it still fails: {verdict.failure}")
     if verdict.rows:
-        # Kept first, as by a drain: what a row was made by is then known for as long as the row is.
-        store.subscriptions.remember(around.enabled)
+        # As in a drain, store the subscriptions first so that every effect can be traced to them.
+        store.subscriptions.remember(context.enabled)
         try:
-            made |= store.effects.materialize(verdict.rows, store.progress.load().now)
+            created |= store.effects.materialize(verdict.rows, store.progress.load().now)
         except RowsRefusedError as error:
             reason = next(iter(error.reasons.values()), str(error))
-            made |= error.inserted
-            return Rematched(why=f"the store refuses its rows: {reason}")
-    settled = _settle(store, letter, said, len(verdict.rows))
+            created |= error.inserted
+            return Rematched(why=f"the store rejected its effects: {reason}")
+    settled = _settle(store, letter, request, len(verdict.rows))
     if settled:
-        _log.info("tenant %s: event %d is matched again: %d new rows", store.tenant_id, letter.seq, len(made))
+        _log.info("tenant %s: event %d matched again: %d new effects", store.tenant_id, letter.seq, len(created))
     return Rematched(settled=settled)
 
 
-def _settle(store: TenantStore, letter: DeadLetter, said: OperatorRequest, rows: int) -> bool:
+def _settle(store: TenantStore, letter: DeadLetter, request: OperatorRequest, rows: int) -> bool:
     with store.transactions.begin() as transaction:
-        settled = store.effects.rematched(transaction, letter.letter_id, said, rows)
+        settled = store.effects.rematched(transaction, letter.letter_id, request, rows)
         transaction.commit()
     return settled
 
 
 def _key_of(store: TenantStore, entry: Event | Undecodable) -> str:
-    """Return the id of the letter that an entry would have: a restored database gives numbers again."""
+    """Return the dead letter id for an entry. Sequence numbers can be reused after a database restore."""
     if isinstance(entry, Event):
         return dead_event_key(store.tenant_id, join_key(store.tenant_id, entry.event_id))
     return dead_event_key(store.tenant_id, entry.document_id)

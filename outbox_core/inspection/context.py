@@ -1,4 +1,4 @@
-"""What an explanation knows: the cursor, the journal, the rules of then and of now, and what is paused."""
+"""Tenant state that explanations read: the cursor, journal, past and current subscriptions, and pauses."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
     from outbox_core.ports.drain_progress import JournalEntry
     from outbox_core.ports.store import TenantStore
 
-_MOST_ENTRIES = 100
-"""How many batches of one event are looked at: a cursor that was set back drains again."""
+_MAX_ENTRIES = 100
+"""Maximum batches read per event. An event is drained again if the cursor is rewound."""
 
 
 class ExplainContext:
-    """One tenant as an explanation reads it: its head and its cursor first, the rest once, when it is asked for.
+    """A view of one tenant. The head and cursor are read first, everything else on demand.
 
-    What the cursor has passed is told by rows and entries that are read after it: else a drain that goes on meanwhile
-    would leave an event without its rows. `now` is the server's time.
+    Effects and journal entries must be read after the cursor, or a concurrent drain could make an event appear drained
+    without its effects. `now` is server time.
     """
 
     def __init__(self, store: TenantStore, limits: Limits, pauses: Sequence[Pause]) -> None:
@@ -40,61 +40,61 @@ class ExplainContext:
         self.now: datetime = self.cursor.now
         self._pauses = pauses
         self.unreadable: list[str] = []
-        self._standing: dict[str, bool] = {}
+        self._card_exists: dict[str, bool] = {}
         self._sets: dict[str, Mapping[str, Subscription] | None] = {}
 
     @cached_property
     def rules(self) -> Mapping[str, Subscription]:
-        """The rules of now, disabled ones too; `unreadable` has the errors of the others from then on."""
+        """Current subscriptions, including disabled ones. Decoding errors are collected in `unreadable`."""
         return {rule.sub_id: rule for rule in self.store.subscriptions.all(self.unreadable.append)}
 
     def rule(self, sub_id: str) -> Subscription | str | None:
-        """Return a rule of now; why it cannot be read; or None where there is none."""
+        """Return a current subscription, its decoding error, or None if it does not exist."""
         return self.rules.get(sub_id) or self.store.subscriptions.get([sub_id]).get(sub_id)
 
     @cached_property
     def ahead(self) -> Sequence[LogEntry]:
-        """What the next batch of a drain would read."""
+        """The entries that the next drain batch would read."""
         return self.store.log.read_after(self.cursor.seq, self.limits.event_batch, bare=True)
 
     def stands(self, card_id: str) -> bool:
-        """Say whether a card is there, and not deleted."""
-        if card_id not in self._standing:
-            self._standing[card_id] = card_id in self.store.cards.standing({card_id})
-        return self._standing[card_id]
+        """Return whether a card exists and is not deleted."""
+        if card_id not in self._card_exists:
+            self._card_exists[card_id] = card_id in self.store.cards.standing({card_id})
+        return self._card_exists[card_id]
 
     def entries_of(self, seq: int) -> Sequence[JournalEntry]:
-        """Return the journal's entries of the batches that passed a number, the last drained last."""
-        found = self.store.progress.journal(seq - 1, seq, _MOST_ENTRIES)
-        own = [entry for entry in found if entry.first_seq <= seq <= entry.last_seq]
-        # One of before times were kept is older than any that says its time.
-        return sorted(own, key=lambda entry: (entry.drained_at is not None, entry.drained_at or self.now))
+        """Return the journal entries that cover a sequence number, oldest first."""
+        found = self.store.progress.journal(seq - 1, seq, _MAX_ENTRIES)
+        covering = [entry for entry in found if entry.first_seq <= seq <= entry.last_seq]
+        # Entries without a timestamp predate all entries that have one.
+        return sorted(covering, key=lambda entry: (entry.drained_at is not None, entry.drained_at or self.now))
 
     def rules_of(self, entry: JournalEntry) -> Mapping[str, Subscription] | None:
-        """Return the rules that a batch was matched with; None where they are not known."""
+        """Return the subscriptions that a batch was matched against, or None if unknown."""
         if entry.rules is None:
             return None
         if entry.rules not in self._sets:
-            kept = self.store.subscriptions.remembered(entry.rules) if entry.rules else ()
-            self._sets[entry.rules] = None if kept is None else {rule.sub_id: rule for rule in kept}
+            stored = self.store.subscriptions.remembered(entry.rules) if entry.rules else ()
+            self._sets[entry.rules] = None if stored is None else {rule.sub_id: rule for rule in stored}
         return self._sets[entry.rules]
 
     def tenant_paused(self) -> str:
-        """Return who paused the tenant, since when and why; "" where it is not paused."""
-        return self._said(lambda pause: pause.scope.kind is Paused.TENANT)
+        """Describe the tenant's pause, or return "" if there is none."""
+        return self._describe_pause(lambda pause: pause.scope.kind is Paused.TENANT)
 
     def paused(self, sub_id: str, bot_id: str) -> str:
-        """Return who paused a rule or its bot; "" where neither is paused."""
-        return self._said(
+        """Describe the pause of a subscription or its bot, or return "" if there is none."""
+        return self._describe_pause(
             lambda pause: (
                 (pause.scope.kind is Paused.SUBSCRIPTION and pause.scope.name == sub_id)
                 or (pause.scope.kind is Paused.BOT and pause.scope.name == bot_id)
             )
         )
 
-    def _said(self, concerns: Callable[[Pause], bool]) -> str:
+    def _describe_pause(self, applies: Callable[[Pause], bool]) -> str:
         for pause in self._pauses:
-            if pause.scope.tenant_id in {"", self.store.tenant_id} and concerns(pause):
-                what = f"the {pause.scope.kind.value} {pause.scope.name or pause.scope.tenant_id}"
-                return f"{what} is paused since {moment(pause.at)} by {pause.by}: {pause.why}"
+            if pause.scope.tenant_id in {"", self.store.tenant_id} and applies(pause):
+                what = f"{pause.scope.kind.value} {pause.scope.name or pause.scope.tenant_id}"
+                return f"{what} was paused at {moment(pause.at)} by {pause.by}: {pause.why}"
         return ""

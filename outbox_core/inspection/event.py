@@ -1,4 +1,4 @@
-"""Explain one event of a log: what became of it, and why."""
+"""Explain what happened to one event, and why."""
 
 from __future__ import annotations
 
@@ -43,41 +43,41 @@ if TYPE_CHECKING:
 def explain_event(
     store: TenantStore, limits: Limits, pauses: Sequence[Pause], event: str | int, *, data: bool = False
 ) -> EventExplanation:
-    """Explain the event of this id, or of this number.
+    """Explain an event, given its id or sequence number. Read-only.
 
-    From the drain's journal, also for events that were drained long ago, by the rules of then. `data` takes the
-    event's own along. Raises EventNotFoundError where the log has no such event; changes nothing.
+    Uses the journal and the subscriptions as they were at drain time. `data` includes the event's payload. Raises
+    EventNotFoundError if the event is not in the log.
     """
-    known = ExplainContext(store, limits, pauses)
+    context = ExplainContext(store, limits, pauses)
     seq = event if isinstance(event, int) else store.log.find([event]).get(event)
     if seq is None:
         raise EventNotFoundError(f"tenant {store.tenant_id} has no event {str(event)[:100]!r} in its log")
     if isinstance(event, str):
         # It may have been appended since the head was read.
-        known.head = max(known.head, seq)
-    if not 1 <= seq <= known.head:
-        given_out = f"gave out the numbers 1 to {known.head}" if known.head else "has no events yet"
-        raise EventNotFoundError(f"tenant {store.tenant_id} has no event number {seq}: its log {given_out}")
-    return explain_number(known, seq, data=data)
+        context.head = max(context.head, seq)
+    if not 1 <= seq <= context.head:
+        extent = f"has sequence numbers 1 to {context.head}" if context.head else "has no events yet"
+        raise EventNotFoundError(f"tenant {store.tenant_id} has no event at sequence {seq}: its log {extent}")
+    return explain_number(context, seq, data=data)
 
 
 def explain_number(known: ExplainContext, seq: int, *, data: bool) -> EventExplanation:
-    """Explain one number of a log that was given out."""
+    """Explain an allocated sequence number."""
     found = known.store.log.read_after(seq - 1, 1)
     if not found or found[0].seq != seq:
-        return _Number(known, seq, None, data=data).explained((), {})
+        return _EventExplainer(known, seq, None, data=data).explain((), {})
     return explain_entries(known, found, data=data)[0]
 
 
 def explain_entries(known: ExplainContext, entries: Sequence[LogEntry], *, data: bool) -> Sequence[EventExplanation]:
-    """Explain entries of a log; their rows and runs are read together."""
+    """Explain log entries, reading their effects and runs in bulk."""
     store = known.store
     rows = rows_of(store, entries)
     runs: dict[str, dict[str, Mapping[str, Any]]] = {}
     for effect_id, run in _runs_of(store, entries).items():
         runs.setdefault(split_key(effect_id)[1], {})[effect_id] = run
     return [
-        _Number(known, entry.seq, entry, data=data).explained(
+        _EventExplainer(known, entry.seq, entry, data=data).explain(
             rows.get(entry.seq, ()), runs.get(event_id_of(store.tenant_id, entry), {})
         )
         for entry in entries
@@ -85,57 +85,59 @@ def explain_entries(known: ExplainContext, entries: Sequence[LogEntry], *, data:
 
 
 def _runs_of(store: TenantStore, entries: Sequence[LogEntry]) -> Mapping[str, Mapping[str, Any]]:
-    named = [event_id for entry in entries if (event_id := event_id_of(store.tenant_id, entry))]
-    return store.effects.runs_of(named) if named else {}
+    event_ids = [event_id for entry in entries if (event_id := event_id_of(store.tenant_id, entry))]
+    return store.effects.runs_of(event_ids) if event_ids else {}
 
 
 @dataclass(slots=True)
-class _Number:
-    """One number of a log, and what is asked about it."""
+class _EventExplainer:
+    """Builds the explanation of one sequence number."""
 
-    known: ExplainContext
+    context: ExplainContext
     seq: int
     entry: LogEntry | None
     data: bool
 
-    def explained(self, rows: Sequence[Mapping[str, Any]], runs: Mapping[str, Mapping[str, Any]]) -> EventExplanation:
-        """Return the whole explanation, with the rows and the runs that are there."""
-        known, entry = self.known, self.entry
-        stories = [describe_effect({**row, "run": runs.get(row["_id"])}, known.now, self._waits(row)) for row in rows]
-        told = EventExplanation(
-            tenant_id=known.store.tenant_id,
+    def explain(self, rows: Sequence[Mapping[str, Any]], runs: Mapping[str, Mapping[str, Any]]) -> EventExplanation:
+        """Return the explanation, given the event's stored effects and runs."""
+        context, entry = self.context, self.entry
+        effects = [describe_effect({**row, "run": runs.get(row["_id"])}, context.now, self._waits(row)) for row in rows]
+        explanation = EventExplanation(
+            tenant_id=context.store.tenant_id,
             seq=self.seq,
-            event_id="" if entry is None else event_id_of(known.store.tenant_id, entry),
+            event_id="" if entry is None else event_id_of(context.store.tenant_id, entry),
             verdict="",
-            stands=Stands.DRAINED if self.seq <= known.cursor.seq else Stands.WAITING,
+            stands=Stands.DRAINED if self.seq <= context.cursor.seq else Stands.WAITING,
             text="",
-            event=self._told(),
-            rows=tuple(stories),
+            event=self._describe_event(),
+            rows=tuple(effects),
         )
         if entry is None:
-            told = replace(told, stands=Stands.MISSING)
-        there = {story.effect_id for story in stories}
-        finished = [_ran(effect_id, run) for effect_id, run in sorted(runs.items()) if effect_id not in there]
-        if self.seq > known.cursor.seq:
-            text, rules = self._why_waiting(), self._rules_of_now()
-            verdict = of_waiting(text, rules, stories, finished)
-            return replace(told, verdict=verdict, text=text, rules=rules, left=tuple(finished))
-        entries = known.entries_of(self.seq)
+            explanation = replace(explanation, stands=Stands.MISSING)
+        present = {story.effect_id for story in effects}
+        finished = [
+            _expired_effect(effect_id, run) for effect_id, run in sorted(runs.items()) if effect_id not in present
+        ]
+        if self.seq > context.cursor.seq:
+            text, rules = self._why_waiting(), self._current_verdicts()
+            verdict = of_waiting(text, rules, effects, finished)
+            return replace(explanation, verdict=verdict, text=text, rules=rules, left=tuple(finished))
+        entries = context.entries_of(self.seq)
         drained = self._drained(entries)
         rules = self._rules(entries, drained)
-        left = [*finished, *self._absent(entries, rules, there | {one.effect_id for one in finished})]
-        said = {one.sub_id: one.text for one in left if one.kind == LAUNCH}
-        rules = tuple(replace(rule, row=said.get(rule.sub_id, "")) for rule in rules)
-        told = replace(told, drained=drained, rules=rules, left=tuple(left))
+        left = [*finished, *self._absent(entries, rules, present | {item.effect_id for item in finished})]
+        notes = {item.sub_id: item.text for item in left if item.kind == LAUNCH}
+        rules = tuple(replace(rule, row=notes.get(rule.sub_id, "")) for rule in rules)
+        explanation = replace(explanation, drained=drained, rules=rules, left=tuple(left))
         if entry is None:
-            text = "the log has no entry under this number, and the cursor has passed it; `outbox audit` looks into it"
-            return replace(told, verdict=text, text=text)
-        verdict = of_drained(drained, rules, stories, left, self._skip_said(drained))
-        if known.unreadable and not stories and not left:
-            verdict += f"; a rule that cannot be read matches nothing: {known.unreadable[0]}"
-        return replace(told, verdict=verdict + self._below_cursor(), text=self._how_drained(drained))
+            text = "the cursor has passed this sequence number, but the log has no entry for it; run `outbox audit`"
+            return replace(explanation, verdict=text, text=text)
+        verdict = of_drained(drained, rules, effects, left, self._skip_reason(drained))
+        if context.unreadable and not effects and not left:
+            verdict += f"; an unreadable subscription matches nothing: {context.unreadable[0]}"
+        return replace(explanation, verdict=verdict + self._below_cursor(), text=self._how_drained(drained))
 
-    def _told(self) -> EventTold:
+    def _describe_event(self) -> EventTold:
         if not isinstance(self.entry, Event):
             return EventTold(attributes=None)
         return EventTold(
@@ -152,12 +154,12 @@ class _Number:
         return Drained(
             entry_id=last.entry_id,
             at=last.drained_at,
-            rules_known=any(self.known.rules_of(entry) is not None for entry in entries),
+            rules_known=any(self.context.rules_of(entry) is not None for entry in entries),
             skip=dict(last.skips).get(self.seq, ""),
             times=len(entries),
         )
 
-    def _skip_said(self, drained: Drained | None) -> str:
+    def _skip_reason(self, drained: Drained | None) -> str:
         if drained is None or not drained.skip:
             return ""
         error = f" ({self.entry.error})" if isinstance(self.entry, Undecodable) else ""
@@ -165,147 +167,150 @@ class _Number:
 
     def _how_drained(self, drained: Drained | None) -> str:
         if drained is None:
-            told = "the cursor has passed it, and no entry of the journal tells of it; `outbox audit` looks into it"
-            return told + self._below_cursor()
-        again = f", the last of {drained.times} times" if drained.times > 1 else ""
-        by = "" if drained.rules_known else "; the rules of then are not kept, so those of now were asked"
-        skip = self._skip_said(drained)
-        told = f"drained at {moment(drained.at)}{again}{by}" + (f"; {skip}" if skip else "")
-        return told + self._below_cursor()
+            explanation = "the cursor has passed this event, but no journal entry covers it; run `outbox audit`"
+            return explanation + self._below_cursor()
+        again = f" (latest of {drained.times} drains)" if drained.times > 1 else ""
+        by = "" if drained.rules_known else "; no subscription snapshot was stored, so current versions are shown"
+        skip = self._skip_reason(drained)
+        explanation = f"drained at {moment(drained.at)}{again}{by}" + (f"; {skip}" if skip else "")
+        return explanation + self._below_cursor()
 
     def _below_cursor(self) -> str:
-        """Say so where numbers are given again that were drained: whatever was told of this one may be of another."""
-        known = self.known
-        if known.head >= known.cursor.seq:
+        """Warn if drained sequence numbers are being reused, since the journal may describe a different event."""
+        context = self.context
+        if context.head >= context.cursor.seq:
             return ""
         return (
-            f"; the counter stands at {known.head}, below the cursor at {known.cursor.seq}, so nothing is drained, and"
-            " an event that is newer than its batch was never seen; `outbox audit` looks into it"
+            f"; the sequence counter ({context.head}) is below the cursor ({context.cursor.seq}), so draining stopped"
+            " and events that reuse a drained sequence number are missed; run `outbox audit`"
         )
 
     # Before the drain.
 
     def _why_waiting(self) -> str:
-        """Say what a number above the cursor waits for: the first thing in its way."""
-        known, cursor = self.known, self.known.cursor
-        if paused := known.tenant_paused():
-            return f"waits for a drain: {paused}"
+        """Return the first reason why a sequence number above the cursor is not drained yet."""
+        context, cursor = self.context, self.context.cursor
+        if paused := context.tenant_paused():
+            return f"waiting for a drain: {paused}"
         if self._card_is_gone():
-            return "waits for a drain, which will pass it: its card is gone, so it launches nothing"
-        ahead = known.ahead
-        reached = cursor.seq + contiguous_length(cursor.seq, [one.seq for one in ahead])
+            return "waiting for a drain, which will skip it because its card no longer exists"
+        ahead = context.ahead
+        reached = cursor.seq + contiguous_length(cursor.seq, [item.seq for item in ahead])
         failing = min((seq for seq in cursor.poison.counts if cursor.seq < seq <= self.seq), default=None)
         if failing is not None and failing <= reached + 1:
-            which = "it fails" if failing == self.seq else f"the event number {failing} before it fails"
-            times = f"{cursor.poison.counts[failing]} of {known.limits.poison_ticks} times"
-            return f"waits for a drain: {which} each time, {times} so far; then it is parked, and the rest goes on"
-        whole = len(ahead) < known.limits.event_batch
-        if reached < self.seq and (whole or reached < ahead[-1].seq):
-            hole = reached + 1
-            since = min((mark.at for mark in cursor.marks if mark.last_seq >= hole), default=None)
-            seen = f"since {moment(since)}" if since else "no drain has met it yet"
-            grace = f"{known.limits.gap_grace.total_seconds():g} s"
-            which = "nothing is stored under it" if hole == self.seq else f"nothing is stored under number {hole}"
-            return f"waits: {which} ({seen}); a writer may be under way, and after {grace} a drain goes past it"
+            which = "it" if failing == self.seq else f"the earlier event at sequence {failing}"
+            times = f"{cursor.poison.counts[failing]} of {context.limits.poison_ticks} attempts"
+            return f"waiting for a drain: {which} has failed {times}; at the limit it is dead-lettered and skipped"
+        at_end = len(ahead) < context.limits.event_batch
+        if reached < self.seq and (at_end or reached < ahead[-1].seq):
+            gap = reached + 1
+            since = min((mark.at for mark in cursor.marks if mark.last_seq >= gap), default=None)
+            detected = f"since {moment(since)}" if since else "not yet seen by a drain"
+            grace = f"{context.limits.gap_grace.total_seconds():g} s"
+            which = "this sequence number" if gap == self.seq else f"sequence {gap}"
+            return f"waiting on a gap at {which} ({detected}); a drain skips it after {grace} unless its writer commits"
         before = self.seq - cursor.seq - 1
-        ahead_of_it = "1 number" if before == 1 else f"{before} numbers"
-        return f"waits for a drain, with {ahead_of_it} before it; a worker and its ticks see to that"
+        ahead_of_it = "1 event" if before == 1 else f"{before} events"
+        return f"waiting for a drain, with {ahead_of_it} ahead of it; if this persists, check the worker and beat"
 
     def _card_is_gone(self) -> bool:
-        seen = self.entry.attributes if isinstance(self.entry, Event) else None
-        if seen is None or not seen.concerns_card or seen.tells_of_deletion:
+        attributes = self.entry.attributes if isinstance(self.entry, Event) else None
+        if attributes is None or not attributes.concerns_card or attributes.tells_of_deletion:
             return False
-        return not self.known.stands(seen.subject)
+        return not self.context.stands(attributes.subject)
 
-    # The rules.
+    # Subscriptions.
 
-    def _rules_of_now(self) -> tuple[RuleVerdict, ...]:
-        """Ask the rules of now about what was not drained yet."""
+    def _current_verdicts(self) -> tuple[RuleVerdict, ...]:
+        """Match an undrained event against the current subscriptions."""
         if not isinstance(self.entry, Event) or self._card_is_gone():
             return ()
-        seen = self.entry.attributes
-        enabled = [rule for rule in self.known.rules.values() if rule.enabled]
-        return tuple(judged(rule, seen, self.seq, then=False) for rule in enabled)
+        attributes = self.entry.attributes
+        enabled = [rule for rule in self.context.rules.values() if rule.enabled]
+        return tuple(judged(rule, attributes, self.seq, then=False) for rule in enabled)
 
     def _rules(self, entries: Sequence[JournalEntry], drained: Drained | None) -> tuple[RuleVerdict, ...]:
-        """Ask the rules of then, and say of those of now that were not among them why not."""
+        """Match the subscriptions that were enabled at drain time, and explain why the others were not evaluated."""
         if not isinstance(self.entry, Event) or (drained is not None and drained.skip not in BY_RULES):
             return ()
-        then = self._rules_then(entries)
-        now = self.known.rules
-        asked = {key: rule for key, rule in now.items() if rule.enabled} if then is None else then
-        verdicts = [judged(rule, self.entry.attributes, self.seq, then=True) for rule in asked.values()]
+        then = self._subscriptions_at_drain(entries)
+        now = self.context.rules
+        evaluated = {key: rule for key, rule in now.items() if rule.enabled} if then is None else then
+        verdicts = [judged(rule, self.entry.attributes, self.seq, then=True) for rule in evaluated.values()]
         if then is not None:
-            verdicts = [replace(one, since=_since(then[one.sub_id], now.get(one.sub_id))) for one in verdicts]
-        verdicts += [self._not_asked(rule, drained) for key, rule in now.items() if key not in asked]
+            verdicts = [
+                replace(item, since=_changes_since(then[item.sub_id], now.get(item.sub_id))) for item in verdicts
+            ]
+        verdicts += [self._not_evaluated(rule, drained) for key, rule in now.items() if key not in evaluated]
         return tuple(verdicts)
 
-    def _rules_then(self, entries: Sequence[JournalEntry]) -> Mapping[str, Subscription] | None:
-        """Return the rules that were asked, of several batches each as it matched, else as it was last."""
-        sets = [rules for entry in entries if (rules := self.known.rules_of(entry)) is not None]
-        asked: dict[str, Subscription] = {}
+    def _subscriptions_at_drain(self, entries: Sequence[JournalEntry]) -> Mapping[str, Subscription] | None:
+        """Return the subscriptions evaluated, each in the version that matched in any batch, or else the latest."""
+        sets = [rules for entry in entries if (rules := self.context.rules_of(entry)) is not None]
+        evaluated: dict[str, Subscription] = {}
         for rules in sets:
             for sub_id, rule in rules.items():
-                before = asked.get(sub_id)
+                before = evaluated.get(sub_id)
                 if before is None or not self._matches(before):
-                    asked[sub_id] = rule
-        return asked if sets else None
+                    evaluated[sub_id] = rule
+        return evaluated if sets else None
 
     def _matches(self, rule: Subscription) -> bool:
-        seen = self.entry.attributes if isinstance(self.entry, Event) else None
-        return seen is not None and judged(rule, seen, self.seq, then=True).verdict is Verdict.MATCHED
+        attributes = self.entry.attributes if isinstance(self.entry, Event) else None
+        return attributes is not None and judged(rule, attributes, self.seq, then=True).verdict is Verdict.MATCHED
 
-    def _not_asked(self, rule: Subscription, drained: Drained | None) -> RuleVerdict:
-        """Say why a rule of now was not asked then."""
+    def _not_evaluated(self, rule: Subscription, drained: Drained | None) -> RuleVerdict:
+        """Explain why a current subscription was not evaluated at drain time."""
         at = None if drained is None else drained.at
         later = rule.created_at is not None and at is not None and rule.created_at >= at
         verdict = Verdict.LATER if later else Verdict.DISABLED
-        when = f"was made at {moment(rule.created_at)}, after the event was drained"
-        text = when if later else "was not enabled, or could not be read, when the event was drained"
+        when = f"was created at {moment(rule.created_at)}, after the event was drained"
+        text = when if later else "was disabled or unreadable when the event was drained"
         return RuleVerdict(sub_id=rule.sub_id, bot_id=rule.bot_id, verdict=verdict, text=text, version=rule.version)
 
     def _absent(
-        self, entries: Sequence[JournalEntry], rules: Sequence[RuleVerdict], known_of: Container[str]
+        self, entries: Sequence[JournalEntry], rules: Sequence[RuleVerdict], present: Container[str]
     ) -> Iterator[LeftRow]:
-        """Yield the rows that the event was owed, and of which nothing is there."""
+        """Yield the expected effects that have neither a document nor a run record."""
         event = self.entry
         if not isinstance(event, Event):
             return
-        tenant, seen = self.known.store.tenant_id, event.attributes
-        left = f"its row may have left: done rows stay for {DONE_TTL.days} days"
-        old = self.known.now - event.recorded_at >= DONE_TTL
-        text = left if old else "its row is missing; `outbox audit` looks into it"
-        owed = [(LAUNCH, one.sub_id, launch_key(tenant, event.event_id, one.sub_id)) for one in _matched(rules)]
+        tenant, attributes = self.context.store.tenant_id, event.attributes
+        left = f"effect may have expired: done effects are kept for {DONE_TTL.days} days"
+        old = self.context.now - event.recorded_at >= DONE_TTL
+        text = left if old else "effect is missing; run `outbox audit`"
+        expected = [(LAUNCH, item.sub_id, launch_key(tenant, event.event_id, item.sub_id)) for item in _matched(rules)]
         bound = any(
-            seen.snapshot.board in entry.boards and dict(entry.skips).get(self.seq, "") in BY_RULES for entry in entries
+            attributes.snapshot.board in entry.boards and dict(entry.skips).get(self.seq, "") in BY_RULES
+            for entry in entries
         )
-        if seen.tells_of_move and bound:
-            owed.append((PROJECTION, "", projection_key(tenant, event.event_id)))
-        for kind, sub_id, effect_id in owed:
-            if effect_id not in known_of:
+        if attributes.tells_of_move and bound:
+            expected.append((PROJECTION, "", projection_key(tenant, event.event_id)))
+        for kind, sub_id, effect_id in expected:
+            if effect_id not in present:
                 yield LeftRow(effect_id=effect_id, kind=kind, sub_id=sub_id, text=text)
 
-    # The rows.
+    # Effects.
 
     def _waits(self, row: Mapping[str, Any]) -> list[str]:
-        """Return what keeps a row waiting that its document does not tell of."""
-        known = self.known
+        """Return the reasons for an effect's delay that its document does not record."""
+        context = self.context
         if row.get("state") not in {State.PENDING, State.PAUSED}:
             return []
         waits = []
-        if tenant := known.tenant_paused():
+        if tenant := context.tenant_paused():
             waits.append(tenant)
         sub_id, bot_id = str(row.get("sub_id") or ""), str(row.get("bot_id") or "")
-        rule = known.rule(sub_id)
-        if paused := known.paused(sub_id, rule.bot_id if isinstance(rule, Subscription) else bot_id):
+        rule = context.rule(sub_id)
+        if paused := context.paused(sub_id, rule.bot_id if isinstance(rule, Subscription) else bot_id):
             waits.append(paused)
         if row.get("kind") == LAUNCH and row.get("state") == State.PENDING:
             if isinstance(rule, str):
-                waits.append(f"its rule cannot be read, and each try fails until that is mended: {rule}")
+                waits.append(f"its subscription is unreadable, so every attempt fails until it is fixed: {rule}")
             elif rule is None and not paused:
-                waits.append("its rule is gone: it will be dropped")
+                waits.append("it will be dropped because its subscription was removed")
             elif rule is not None and not rule.enabled:
-                waits.append("its rule is disabled: it will be dropped")
+                waits.append("it will be dropped because its subscription is disabled")
         return waits
 
 
@@ -313,19 +318,19 @@ def _matched(rules: Iterable[RuleVerdict]) -> list[RuleVerdict]:
     return [rule for rule in rules if rule.verdict is Verdict.MATCHED]
 
 
-def _ran(effect_id: str, run: Mapping[str, Any]) -> LeftRow:
-    """Tell of a row that has left by its run."""
-    told = ran(run)
-    text = "its bot had finished" if told.error is None else f"the last run of its bot had failed: {told.error}"
+def _expired_effect(effect_id: str, run: Mapping[str, Any]) -> LeftRow:
+    """Describe an expired effect from its run record."""
+    summary = ran(run)
+    text = "its bot finished" if summary.error is None else f"its last run failed: {summary.error}"
     sub_id = split_key(effect_id)[-1]
-    return LeftRow(effect_id=effect_id, kind=LAUNCH, sub_id=sub_id, text=f"its row has left; {text}", run=told)
+    return LeftRow(effect_id=effect_id, kind=LAUNCH, sub_id=sub_id, text=f"effect expired; {text}", run=summary)
 
 
-def _since(then: Subscription, now: Subscription | None) -> tuple[str, ...]:
-    """Return what is different about a rule by now."""
+def _changes_since(then: Subscription, now: Subscription | None) -> tuple[str, ...]:
+    """Return how a subscription has changed since the drain."""
     if now is None:
         return ("removed since",)
-    told = [f"edited since: {one}" for one in differences(then, now)]
+    changes = [f"edited since: {item}" for item in differences(then, now)]
     if not now.enabled:
-        told.append("disabled since")
-    return tuple(told)
+        changes.append("disabled since")
+    return tuple(changes)

@@ -1,4 +1,4 @@
-"""Explain an event, a card, a rule or a row: one question, by what it is about."""
+"""Explain an event, card, subscription or effect."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 Explanation: TypeAlias = EventExplanation | CardExplanation | SubscriptionExplanation | EffectExplanation
 
 MOST = 1_000
-"""How many events one explanation looks at."""
+"""Maximum events per explanation."""
 
 _LAUNCH_PARTS = 3
-_MOST_AUDITED = 100
+_MAX_AUDIT_RECORDS = 100
 _AUDITED = {
     AUDIT_REPLAYED: "replayed",
     AUDIT_DISCARDED: "discarded",
@@ -46,7 +46,7 @@ _AUDITED = {
 }
 
 
-def explain(  # noqa: PLR0913 - what may be asked about
+def explain(  # noqa: PLR0913 - one keyword per target
     store: TenantStore,
     limits: Limits,
     pauses: Sequence[Pause],
@@ -59,9 +59,9 @@ def explain(  # noqa: PLR0913 - what may be asked about
     limit: int | None = None,
     data: bool = False,
 ) -> Explanation:
-    """Explain one of these; raise InvalidInputError where none, or more than one, is named, or a limit is none."""
-    if sum(one is not None for one in (event, card, subscription, effect)) != 1:
-        raise InvalidInputError("explain: name one of event, card, subscription and effect")
+    """Explain one target. Raises InvalidInputError unless exactly one is given and `limit` is in range."""
+    if sum(item is not None for item in (event, card, subscription, effect)) != 1:
+        raise InvalidInputError("explain: pass exactly one of event, card, subscription or effect")
     if limit is not None and not 1 <= limit <= MOST:
         raise InvalidInputError(f"limit: {limit} is not between 1 and {MOST}")
     if event is not None:
@@ -83,11 +83,11 @@ def explain_card(
     limit: int = 20,
     data: bool = False,
 ) -> CardExplanation:
-    """Explain a card, and up to `limit` of its board events below the number `before`, the newest first.
+    """Explain a card and up to `limit` of its board events below sequence number `before`, newest first.
 
-    Raises CardNotFoundError where there is neither a card nor an event of one; changes nothing.
+    Read-only. Raises CardNotFoundError if there is neither a card nor an event for it.
     """
-    known = ExplainContext(store, limits, pauses)
+    context = ExplainContext(store, limits, pauses)
     try:
         card = store.cards.get(card_id)
     except CardNotFoundError:
@@ -95,8 +95,8 @@ def explain_card(
     found = store.log.of_card(card_id, before=before, limit=limit + 1)
     entries = found[:limit]
     if card is None and not entries and (before is None or not store.log.of_card(card_id, limit=1)):
-        raise CardNotFoundError(f"tenant {store.tenant_id} has no card {card_id[:100]!r}, and no event of one")
-    events = tuple(explain_entries(known, entries, data=data))
+        raise CardNotFoundError(f"tenant {store.tenant_id} has no card {card_id[:100]!r} and no events for it")
+    events = tuple(explain_entries(context, entries, data=data))
     return CardExplanation(
         tenant_id=store.tenant_id,
         card_id=card_id,
@@ -109,75 +109,78 @@ def explain_card(
 
 def _verdict(card: Card | None, verdicts: Sequence[str]) -> str:
     if card is None:
-        is_now = "there is no such card"
+        status = "there is no such card"
     elif card.deleted_at is not None:
-        is_now = f"deleted at {moment(card.deleted_at)}"
+        status = f"deleted at {moment(card.deleted_at)}"
     else:
         archived = f", archived at {moment(card.archived_at)}" if card.archived_at else ""
         labels = f", labels [{', '.join(card.labels)}]" if card.labels else ""
-        is_now = f"in {card.state or 'no column'}{labels}{archived}"
-    return f"{is_now}; its newest event {verdicts[0]}" if verdicts else f"{is_now}; no event of it is here"
+        status = f"in {card.state or 'no column'}{labels}{archived}"
+    return f"{status}; its newest event {verdicts[0]}" if verdicts else f"{status}; no events found"
 
 
 def explain_effect(
     store: TenantStore, limits: Limits, pauses: Sequence[Pause], effect_id: str, *, data: bool = False
 ) -> EffectExplanation:
-    """Explain the row of this id, which names its run too: that may have stayed where the row has left.
+    """Explain an effect, or only its run record if the effect has expired.
 
-    Raises EffectNotFoundError where there is neither; changes nothing.
+    Read-only. Raises EffectNotFoundError if neither exists.
     """
-    known = ExplainContext(store, limits, pauses)
+    context = ExplainContext(store, limits, pauses)
     row = store.effects.rows([effect_id]).get(effect_id)
     run = store.effects.runs([effect_id]).get(effect_id)
     if row is None and run is None:
         raise EffectNotFoundError(
-            f"tenant {store.tenant_id} has neither an effect {effect_id[:200]!r} nor a run of one;"
-            " `outbox effects list` prints their ids, quote them for the shell"
+            f"tenant {store.tenant_id} has no effect or run {effect_id[:200]!r};"
+            " find the id with `outbox effects list` and quote it in the shell"
         )
-    event = _event(known, effect_id, row, data=data)
-    story = next((one for one in event.rows if one.effect_id == effect_id), None) if event is not None else None
-    if story is None and row is not None:
-        story = describe_effect({**row, "run": run}, known.now)
+    event = _event(context, effect_id, row, data=data)
+    effect = next((item for item in event.rows if item.effect_id == effect_id), None) if event is not None else None
+    if effect is None and row is not None:
+        effect = describe_effect({**row, "run": run}, context.now)
     parts = split_key(effect_id)
     sub_id = parts[2] if len(parts) == _LAUNCH_PARTS else ""
-    told = None if run is None else ran(run)
+    run_summary = None if run is None else ran(run)
     return EffectExplanation(
         tenant_id=store.tenant_id,
         effect_id=effect_id,
-        verdict=_effect_verdict(story, told),
-        row=story,
-        run=told,
-        rule=next((one for one in event.rules if one.sub_id == sub_id), None) if event is not None else None,
+        verdict=_effect_verdict(effect, run_summary),
+        row=effect,
+        run=run_summary,
+        rule=next((item for item in event.rules if item.sub_id == sub_id), None) if event is not None else None,
         event=None if event is None else replace(event, rules=(), rows=(), left=()),
         card=_card(store, event),
-        asked=tuple(_asked(audited) for audited in reversed(store.audit.rows(subject=effect_id, limit=_MOST_AUDITED))),
+        asked=tuple(
+            _operator_action(audited)
+            for audited in reversed(store.audit.rows(subject=effect_id, limit=_MAX_AUDIT_RECORDS))
+        ),
     )
 
 
-def _asked(row: AuditRow) -> Asked:
+def _operator_action(row: AuditRow) -> Asked:
     what = _AUDITED.get(row.code, row.code)
     return Asked(what=what, at=row.at, by=row.by, why=row.why, operation=str(row.detail.get("operation", "")))
 
 
 def _event(
-    known: ExplainContext, effect_id: str, row: Mapping[str, Any] | None, *, data: bool
+    context: ExplainContext, effect_id: str, row: Mapping[str, Any] | None, *, data: bool
 ) -> EventExplanation | None:
-    """Explain the event that a row's key names, or its number where the key names none; None where it is not there."""
-    # The last part of a dead event's key, the second of any other.
+    """Explain an effect's event, found by the id in its key or else by sequence number. None if it is missing."""
+    # The event id is the last part of a dead event's key and the second part of any other key.
     parts = split_key(effect_id)
     event_id = parts[-1] if len(parts) > _LAUNCH_PARTS else parts[1] if len(parts) > 1 else ""
-    seq = known.store.log.find([event_id]).get(event_id) if is_event_id(event_id) else (row or {}).get("seq")
-    if not isinstance(seq, int) or not 1 <= seq <= known.head:
+    seq = context.store.log.find([event_id]).get(event_id) if is_event_id(event_id) else (row or {}).get("seq")
+    if not isinstance(seq, int) or not 1 <= seq <= context.head:
         return None
-    return explain_number(known, seq, data=data)
+    return explain_number(context, seq, data=data)
 
 
 def _card(store: TenantStore, event: EventExplanation | None) -> Card | None:
-    seen = None if event is None else event.event.attributes
-    if seen is None or not seen.concerns_card:
+    attributes = None if event is None else event.event.attributes
+    if attributes is None or not attributes.concerns_card:
         return None
     try:
-        card = store.cards.get(seen.subject)
+        card = store.cards.get(attributes.subject)
     except CardNotFoundError:
         return None
     return replace(card, bot_args=names_alone(card.bot_args))
@@ -186,7 +189,7 @@ def _card(store: TenantStore, event: EventExplanation | None) -> Card | None:
 def _effect_verdict(row: RowStory | None, run: Ran | None) -> str:
     if row is not None:
         claims = f"claimed {row.claims} times" if row.claims != 1 else "claimed once"
-        return f"{row.state}: {row.text} ({claims}, {row.attempts} tries spent)"
+        return f"{row.state}: {row.text} ({claims}, attempts used: {row.attempts})"
     if run is not None and run.error is None:
-        return f"its row has left; its bot finished at {moment(run.finished_at)}"
-    return f"its row has left; the last run of its bot failed: {run.error if run is not None else ''}"
+        return f"effect expired; its bot finished at {moment(run.finished_at)}"
+    return f"effect expired; its last run failed: {run.error if run is not None else ''}"

@@ -1,4 +1,4 @@
-"""The story of a row: what its stored document tells a person, damaged ones included."""
+"""Describe an effect's state and history from its stored document, which may be malformed."""
 
 from __future__ import annotations
 
@@ -15,34 +15,34 @@ if TYPE_CHECKING:
 
 OUTCOMES = {
     "delivered": "its bot finished",
-    "promoted": "its bot was stamped on the card",
-    "subscription_not_found": "dropped: its rule was gone when it was to run",
-    "subscription_disabled": "dropped: its rule was disabled when it was to run",
-    "subscription_no_longer_matches": "dropped: its rule had been edited, and did not match it any more",
-    "label_spent_by_another": "dropped: another launch had spent the label",
-    "card_gone": "dropped: its card was gone when it was to run",
+    "promoted": "its bot was assigned to the card",
+    "subscription_not_found": "dropped: its subscription was removed before it ran",
+    "subscription_disabled": "dropped: its subscription was disabled before it ran",
+    "subscription_no_longer_matches": "dropped: its subscription was edited and no longer matched",
+    "label_spent_by_another": "dropped: another launch consumed the label",
+    "card_gone": "dropped: its card was deleted before it ran",
     "discarded": "discarded by an operator",
-    "rematched": "its event was matched again, and has rows of its own",
+    "rematched": "its event was replayed and matched again",
 }
-"""What a done row came to, in words."""
+"""Descriptions of the outcomes of done effects."""
 
 _OPERATORS = {"replay": "replayed", "discard": "discarded", "rematch": "matched again"}
 _ENDS = {
-    "reclaim": "never came back: its lease ended, and another took the row",
-    "retry": "failed, to be retried",
-    "fail": "failed, and parked",
-    "park_hung": "parked unrun: its budget had gone to claims that never came back",
-    "refuse": "refused: the row names another tenant",
-    "park_malformed": "parked: the row is malformed",
+    "reclaim": "lease expired; the effect was reclaimed",
+    "retry": "failed; retry scheduled",
+    "fail": "failed; dead-lettered",
+    "park_hung": "dead-lettered without running: expired leases used up its attempts",
+    "refuse": "refused: the effect belongs to another tenant",
+    "park_malformed": "dead-lettered: the effect is malformed",
     "done": "finished",
-    "drop": "dropped it",
+    "drop": "dropped",
 }
 
 
 def describe_effect(row: Mapping[str, Any], now: datetime, waits: Iterable[str] = ()) -> RowStory:
-    """Tell a stored row, with its run where that is under `run`.
+    """Describe a stored effect, including its run record if the document has a `run` key.
 
-    `now` is the server's time; `waits` are reasons, known from elsewhere, for which a row that is not settled waits.
+    `now` is server time. `waits` lists external reasons why an unsettled effect is waiting.
     """
     history = [entry for entry in _list(row.get("history")) if isinstance(entry, Mapping)]
     run = row.get("run")
@@ -55,18 +55,18 @@ def describe_effect(row: Mapping[str, Any], now: datetime, waits: Iterable[str] 
         outcome=_text(row, "outcome") if row.get("state") == State.DONE else "",
         attempts=_count(row, "attempts"),
         claims=_count(row, "claims"),
-        text=_said(row, now, list(waits)),
+        text=_status_text(row, now, list(waits)),
         created_at=_time(row, "created_at"),
         due_at=_time(row, "not_before") if row.get("state") in {*_LIVE, State.PAUSED} else None,
-        tries=tuple(_tries(row, history, now)),
-        asked=tuple(_asked(entry) for entry in history if _is_asked(entry)),
+        tries=tuple(_attempts(row, history, now)),
+        asked=tuple(_operator_action(entry) for entry in history if _is_operator_action(entry)),
         run=ran(run) if isinstance(run, Mapping) else None,
         traceback=_text(row, "traceback"),
     )
 
 
 def ran(run: Mapping[str, Any]) -> Ran:
-    """Tell a run record; of the arguments the names alone, since a rule's are among them."""
+    """Describe a run record. Argument values are omitted because they include subscription variables."""
     arguments = run.get("args")
     error = run.get("error")
     return Ran(
@@ -82,74 +82,74 @@ def ran(run: Mapping[str, Any]) -> Ran:
 
 
 def moment(value: datetime | None) -> str:
-    """Return a time as a person reads it, in UTC, to the second."""
+    """Format a UTC time to the second."""
     return "an unknown time" if value is None else value.strftime("%Y-%m-%d %H:%M:%SZ")
 
 
 _LIVE = (State.PENDING, State.CLAIMED)
 
 
-def _said(  # noqa: PLR0911 - a line a state
+def _status_text(  # noqa: PLR0911 - one return per state
     row: Mapping[str, Any], now: datetime, waits: Sequence[str]
 ) -> str:
-    """Return one line on where a row stands, and what it waits for."""
-    error, failed_with = _text(row, "last_error"), _text(row, "error_class")
+    """Return one line with an effect's state and what it is waiting for."""
+    error, error_class = _text(row, "last_error"), _text(row, "error_class")
     due, worker = _time(row, "not_before"), _text(row, "claimed_by")
     match row.get("state"):
         case State.DONE:
-            told = OUTCOMES.get(_text(row, "outcome"), f"done: {_text(row, 'outcome') or 'no outcome is stored'}")
+            outcome = OUTCOMES.get(_text(row, "outcome"), f"done: {_text(row, 'outcome') or 'no outcome is stored'}")
             if row.get("kind") == PROJECTION and row.get("outcome") == "delivered":
-                told = "its projector finished"
-            return f"{told}, at {moment(_time(row, 'done_at'))}"
+                outcome = "its projector finished"
+            return f"{outcome}, at {moment(_time(row, 'done_at'))}"
         case State.FAILED:
             what = "a dead event" if row.get("kind") == DEAD_EVENT else "a dead letter"
             return f"{what} since {moment(_time(row, 'updated_at'))}: {error or 'no error is stored'}"
         case State.CLAIMED if due is not None and due > now:
-            return f"in hand of {worker} since {moment(_time(row, 'claimed_at'))}, its lease ends at {moment(due)}"
+            return f"claimed by {worker} at {moment(_time(row, 'claimed_at'))}; lease expires at {moment(due)}"
         case State.CLAIMED:
-            return f"its worker {worker} never came back: its lease ended at {moment(due)}, the next claim takes it"
+            return f"the lease of worker {worker} expired at {moment(due)}; waiting to be reclaimed"
         case State.PAUSED:
-            return "paused" + _because(waits or ["nothing pauses it any more: the next sweep lets it go on"])
+            return "paused" + _because(waits or ["no pause is active, so the next sweep will resume it"])
         case State.PENDING:
             if due is None:
-                return "it has no time at which it is due; the next sweep parks it"
-            why = _why_again(error, failed_with)
+                return "it has no due time; the next sweep will dead-letter it"
+            why = _retry_reason(error, error_class)
             if due > now:
-                return f"waits until {moment(due)}{why}" + _because(waits)
-            return f"due since {moment(due)}{why}" + _because(waits or ["it waits for a worker"])
+                return f"waiting until {moment(due)}{why}" + _because(waits)
+            return f"due since {moment(due)}{why}" + _because(waits or ["waiting for a worker"])
         case unknown:
-            return f"in no state of this version: {unknown!r:.80}"
+            return f"unknown state: {unknown!r:.80}"
 
 
-def _why_again(error: str, failed_with: str) -> str:
+def _retry_reason(error: str, error_class: str) -> str:
     if not error:
         return ""
-    asked = {"RetryLater": "its bot asked to be retried", "Unknown": "no worker knew how to run it"}
-    return f"; {asked.get(failed_with, 'it failed before')}: {error}"
+    reasons = {"RetryLater": "its bot requested a retry", "Unknown": "the worker had no handler for it"}
+    return f"; {reasons.get(error_class, 'last error')}: {error}"
 
 
 def _because(waits: Sequence[str]) -> str:
     return "".join(f"; {why}" for why in waits)
 
 
-def _tries(row: Mapping[str, Any], history: Sequence[Mapping[str, Any]], now: datetime) -> list[Try]:
-    """Return each claim that the row tells of: those in its history, and the last one."""
-    tries = [_try(entry) for entry in history if not _is_asked(entry) and entry.get("claim_id")]
+def _attempts(row: Mapping[str, Any], history: Sequence[Mapping[str, Any]], now: datetime) -> list[Try]:
+    """Return the claims in the effect's history, followed by the latest claim."""
+    attempts = [_attempt(entry) for entry in history if not _is_operator_action(entry) and entry.get("claim_id")]
     last = _text(row, "claim_id")
-    if not last or any(one.claim_id == last for one in tries):
-        return tries
-    tries.extend(_last_try(row, last, now))
-    return tries
+    if not last or any(attempt.claim_id == last for attempt in attempts):
+        return attempts
+    attempts.extend(_last_attempt(row, last, now))
+    return attempts
 
 
-def _last_try(row: Mapping[str, Any], claim_id: str, now: datetime) -> list[Try]:
-    """Return the claim that no edge of the history has ended."""
-    error, failed_with = _text(row, "last_error"), _text(row, "error_class")
+def _last_attempt(row: Mapping[str, Any], claim_id: str, now: datetime) -> list[Try]:
+    """Describe the latest claim, which has no history entry."""
+    error, error_class = _text(row, "last_error"), _text(row, "error_class")
     due, ended_at = _time(row, "not_before"), _time(row, "updated_at")
     match row.get("state"):
         case State.CLAIMED:
             ended, ended_at, error = "in hand", None, ""
-            text = "has it in hand" if due is not None and due > now else "never came back: its lease is over"
+            text = "holds the lease" if due is not None and due > now else "lease expired without an outcome"
         case State.DONE if row.get("outcome") in {"discarded", "rematched"}:
             return []
         case State.DONE:
@@ -158,11 +158,11 @@ def _last_try(row: Mapping[str, Any], claim_id: str, now: datetime) -> list[Try]
         case State.FAILED:
             ended, text = "fail", _ENDS["fail"]
         case _:
-            # No edge that gives a row back leaves a trace of its own, but a later due time and an error.
-            told = {"RetryLater": "was asked to retry it later", "Unknown": "did not know how to run it"}
-            put_off = failed_with in told and due != row.get("due_at")
-            ended, text = "given back", told[failed_with] if put_off else "gave it back unrun"
-            error = error if put_off else ""
+            # A release writes no history entry, so infer its cause from the due time and error.
+            reasons = {"RetryLater": "deferred by RetryLater", "Unknown": "had no handler for it"}
+            deferred = error_class in reasons and due != row.get("due_at")
+            ended, text = "given back", reasons[error_class] if deferred else "released without running"
+            error = error if deferred else ""
     return [
         Try(
             worker=_text(row, "claimed_by"),
@@ -172,12 +172,12 @@ def _last_try(row: Mapping[str, Any], claim_id: str, now: datetime) -> list[Try]
             ended=ended,
             text=text,
             error=error,
-            error_class=failed_with if error else "",
+            error_class=error_class if error else "",
         )
     ]
 
 
-def _try(entry: Mapping[str, Any]) -> Try:
+def _attempt(entry: Mapping[str, Any]) -> Try:
     edge = _text(entry, "edge")
     return Try(
         worker=_text(entry, "claimed_by"),
@@ -191,12 +191,12 @@ def _try(entry: Mapping[str, Any]) -> Try:
     )
 
 
-def _is_asked(entry: Mapping[str, Any]) -> bool:
-    """Say whether an operator did it: a replay, a discard, or a repair that made the row again."""
+def _is_operator_action(entry: Mapping[str, Any]) -> bool:
+    """Return whether a history entry records an operator's replay, discard or repair."""
     return entry.get("edge") in _OPERATORS or bool(entry.get("by"))
 
 
-def _asked(entry: Mapping[str, Any]) -> Asked:
+def _operator_action(entry: Mapping[str, Any]) -> Asked:
     edge = _text(entry, "edge")
     return Asked(
         what=_OPERATORS.get(edge, "made again"),
@@ -218,7 +218,7 @@ def _text(document: Mapping[str, Any], name: str) -> str:
 
 def _count(document: Mapping[str, Any], name: str) -> int:
     value = document.get(name)
-    return int(value) if isinstance(value, int | float) and value == value and abs(value) < 2**53 else 0  # noqa: PLR0124 - not a number is not itself
+    return int(value) if isinstance(value, int | float) and value == value and abs(value) < 2**53 else 0  # noqa: PLR0124 - NaN check
 
 
 def _time(document: Mapping[str, Any], name: str) -> datetime | None:

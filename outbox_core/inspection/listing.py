@@ -1,4 +1,4 @@
-"""List a tenant's rows for people: by an index, page by page, however many there are."""
+"""List a tenant's effects with indexed pagination."""
 
 from __future__ import annotations
 
@@ -16,84 +16,84 @@ if TYPE_CHECKING:
     from outbox_core.ports.store import TenantStore
 
 MOST_LOOKED_AT = 10_000
-"""How many rows, or events, one call looks at where few of them are asked for."""
+"""Maximum effects or events that one call scans."""
 
-_EVENTS_AT_ONCE = 200
-_ABOVE_ALL = 2**62
+_EVENT_BATCH = 200
+_MAX_SEQ = 2**62
 
 
 def list_effects(
     store: TenantStore, *, state: str | None = None, sub_id: str | None = None, after: str = "", limit: int = 100
 ) -> RowPage:
-    """Return up to `limit` rows: of a state in that state's own order, else those of the newest events first.
+    """Return up to `limit` effects, in the index order of `state` if given, otherwise newest event first.
 
-    Those of one event stand in the order of their ids. Where few rows are asked for a page may have fewer than `limit`,
-    and a next, since a call looks at MOST_LOOKED_AT at most. Raises InvalidInputError for an `after` of another list.
+    Effects of one event are ordered by id. A call scans at most MOST_LOOKED_AT, so a short page may not be the last.
+    Raises InvalidInputError if `after` comes from a different listing.
     """
     return _by_event(store, sub_id, after, limit) if state is None else _of_state(store, state, sub_id, after, limit)
 
 
 def _of_state(store: TenantStore, state: str, sub_id: str | None, after: str, limit: int) -> RowPage:
     rows: list[Mapping[str, Any]] = []
-    looked = 0
+    scanned = 0
     while True:
         page = store.effects.page(state, sub_id=sub_id, after=after, limit=limit - len(rows))
         rows += page.rows
-        looked, after = looked + page.looked, page.next_after
-        if len(rows) == limit or not after or looked >= MOST_LOOKED_AT:
-            return RowPage(rows, after, looked)
+        scanned, after = scanned + page.looked, page.next_after
+        if len(rows) == limit or not after or scanned >= MOST_LOOKED_AT:
+            return RowPage(rows, after, scanned)
 
 
 def _by_event(store: TenantStore, sub_id: str | None, after: str, limit: int) -> RowPage:
-    place = place_of(after, BY_EVENT)
-    below, skip = (_ABOVE_ALL, 0) if place is None else (min(place.number, _ABOVE_ALL) + 1, place.skip)
+    cursor = place_of(after, BY_EVENT)
+    below, skip = (_MAX_SEQ, 0) if cursor is None else (min(cursor.number, _MAX_SEQ) + 1, cursor.skip)
     rows: list[Mapping[str, Any]] = []
-    # Few at first: each event may have many rows, and a page should not read ten times what it shows.
-    looked, at_once = 0, max(1, limit // 10)
-    while looked < MOST_LOOKED_AT:
-        entries = store.log.read_before(below, at_once if sub_id is None else _EVENTS_AT_ONCE, bare=True)
+    # Start small: an event may have many effects, and a page should not read far more than it returns.
+    scanned, batch_size = 0, max(1, limit // 10)
+    while scanned < MOST_LOOKED_AT:
+        entries = store.log.read_before(below, batch_size if sub_id is None else _EVENT_BATCH, bare=True)
         if not entries:
-            return RowPage(rows, "", looked)
+            return RowPage(rows, "", scanned)
         found = _rows_of(store, entries, sub_id)
         for entry in entries:
-            looked += 1
+            scanned += 1
             shown = found.get(entry.seq, ())[skip : skip + limit - len(rows)]
             rows += shown
             if len(rows) == limit:
-                return RowPage(rows, place_text(RowPlace(BY_EVENT, entry.seq, skip + len(shown))), looked)
+                return RowPage(rows, place_text(RowPlace(BY_EVENT, entry.seq, skip + len(shown))), scanned)
             skip = 0
-        below, at_once = entries[-1].seq, min(2 * at_once, _EVENTS_AT_ONCE)
-    return RowPage(rows, place_text(RowPlace(BY_EVENT, below - 1, 0)), looked)
+        below, batch_size = entries[-1].seq, min(2 * batch_size, _EVENT_BATCH)
+    return RowPage(rows, place_text(RowPlace(BY_EVENT, below - 1, 0)), scanned)
 
 
 def _rows_of(
     store: TenantStore, entries: Sequence[LogEntry], sub_id: str | None
 ) -> Mapping[int, Sequence[Mapping[str, Any]]]:
-    """Return the rows of each entry by its number, in the order of their ids."""
+    """Return the entries' effects, keyed by sequence number and ordered by id."""
     tenant = store.tenant_id
-    named = {event_id: entry.seq for entry in entries if (event_id := event_id_of(tenant, entry))}
+    seq_by_event = {event_id: entry.seq for entry in entries if (event_id := event_id_of(tenant, entry))}
     if sub_id is not None:
-        keys = {launch_key(tenant, event_id, sub_id): seq for event_id, seq in named.items()}
+        keys = {launch_key(tenant, event_id, sub_id): seq for event_id, seq in seq_by_event.items()}
         return {keys[key]: [row] for key, row in store.effects.rows(keys).items()}
     return rows_of(store, entries)
 
 
 def rows_of(store: TenantStore, entries: Sequence[LogEntry]) -> Mapping[int, Sequence[Mapping[str, Any]]]:
-    """Return the rows of entries, read together, by the number of each."""
+    """Read the entries' effects in bulk, keyed by sequence number."""
     tenant = store.tenant_id
-    named = {event_id: entry.seq for entry in entries if (event_id := event_id_of(tenant, entry))}
+    seq_by_event = {event_id: entry.seq for entry in entries if (event_id := event_id_of(tenant, entry))}
     broken = {entry.document_id: entry.seq for entry in entries if isinstance(entry, Undecodable)}
     dead = {dead_event_key(tenant, document): seq for document, seq in broken.items()}
-    dead |= {dead_event_key(tenant, join_key(tenant, event_id)): seq for event_id, seq in named.items()}
+    dead |= {dead_event_key(tenant, join_key(tenant, event_id)): seq for event_id, seq in seq_by_event.items()}
     found: dict[int, list[Mapping[str, Any]]] = {}
-    for row in store.effects.history_of(named, broken):
-        seq = dead[row["_id"]] if row["_id"] in dead else named[split_key(row["_id"])[1]]
+    for row in store.effects.history_of(seq_by_event, broken):
+        seq = dead[row["_id"]] if row["_id"] in dead else seq_by_event[split_key(row["_id"])[1]]
         found.setdefault(seq, []).append(row)
     return found
 
 
 def event_id_of(tenant_id: str, entry: LogEntry) -> str:
-    """Return the id of an event, and of one that does not decode by the key that it stands under; "" for another."""
+    """Return an entry's event id, or "" if it has none. For an undecodable event, use its document key."""
     if isinstance(entry, Event):
         return entry.event_id
     if isinstance(entry, Undecodable):

@@ -1,4 +1,4 @@
-"""How far a tenant's work has come: its log, its cursor, its rows and its rules."""
+"""Statistics on a tenant's log, cursor, effects and subscriptions."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TenantStats:
-    """`last_seq` is the highest number given out, `drained_seq` the cursor; `now` is the server's time.
+    """A tenant's progress. `last_seq` is the highest allocated sequence number and `drained_seq` is the cursor.
 
-    `rows` counts rows by state, done ones by outcome as `done:<outcome>`; `next_due` is when the next live one is due.
+    `rows` counts effects by state, with done effects under `done:<outcome>`. `next_due` is the earliest due time of a
+    live effect. `now` is server time.
     """
 
     tenant_id: str
@@ -32,22 +33,22 @@ class TenantStats:
 
     @property
     def undrained(self) -> int:
-        """How many numbers no drain has passed yet."""
+        """The count of sequence numbers not yet drained."""
         return self.last_seq - self.drained_seq
 
     @property
     def live(self) -> int:
-        """How many rows are not settled yet."""
+        """The count of pending and claimed effects."""
         return sum(self.rows.get(state.value, 0) for state in LIVE)
 
 
 def tenant_stats(store: TenantStore) -> TenantStats:
-    """Return what the tenant's store says now, read one after the other; raise TransientError."""
-    # Rows after the cursor, the cursor after the head: what a reader is told is drained has its rows counted.
+    """Read a tenant's statistics. The reads are not atomic. Raises TransientError."""
+    # Read the head, then the cursor, then the effects, so every event reported as drained has its effects counted.
     head = store.log.head()
     cursor = store.progress.look()
     drained_seq = 0 if cursor is None else cursor.seq
-    rules = store.subscriptions.all()
+    subscriptions = store.subscriptions.all()
     return TenantStats(
         tenant_id=store.tenant_id,
         now=head.now,
@@ -55,6 +56,6 @@ def tenant_stats(store: TenantStore) -> TenantStats:
         drained_seq=drained_seq,
         rows=store.effects.counts(),
         next_due=store.effects.next_due(),
-        subscriptions=len(rules),
-        enabled=sum(rule.enabled for rule in rules),
+        subscriptions=len(subscriptions),
+        enabled=sum(subscription.enabled for subscription in subscriptions),
     )

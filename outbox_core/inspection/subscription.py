@@ -1,4 +1,4 @@
-"""Explain a rule: what it is now, and what it made of the last events that were drained."""
+"""Explain a subscription's current state and how it matched recently drained events."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 GONE = "gone"
 _BATCHES_EACH = 10
-"""How many batches there may be for each number, on average: a cursor that was set back drains again."""
+"""Average batches read per sequence number. An event is drained again if the cursor is rewound."""
 
 _NOT_ASKED = "not asked"
 _UNKNOWN = "unknown"
@@ -36,22 +36,22 @@ _UNKNOWN = "unknown"
 def explain_subscription(
     store: TenantStore, limits: Limits, pauses: Sequence[Pause], sub_id: str, *, limit: int = 100
 ) -> SubscriptionExplanation:
-    """Explain a rule by the last `limit` numbers below the cursor, each as its batch was matched then.
+    """Explain how a subscription matched the last `limit` drained sequence numbers at the time.
 
-    Raises SubscriptionNotFoundError where no such rule was ever kept; changes nothing.
+    Read-only. Raises SubscriptionNotFoundError if no version of the subscription is stored.
     """
-    known = ExplainContext(store, limits, pauses)
-    rule = known.rules.get(sub_id)
+    context = ExplainContext(store, limits, pauses)
+    rule = context.rules.get(sub_id)
     if rule is None and not store.subscriptions.versions(sub_id):
         unreadable = store.subscriptions.get([sub_id]).get(sub_id)
         why = f": it cannot be read: {unreadable}" if isinstance(unreadable, str) else ""
         raise SubscriptionNotFoundError(f"tenant {store.tenant_id} has no subscription {sub_id[:100]!r}{why}")
-    entries = store.log.read_before(known.cursor.seq + 1, limit, bare=True) if known.head else ()
+    entries = store.log.read_before(context.cursor.seq + 1, limit, bare=True) if context.head else ()
     journal = store.progress.journal(entries[-1].seq - 1, entries[0].seq, _BATCHES_EACH * limit) if entries else ()
     matched: list[Event] = []
     reasons: dict[str, Reason] = {}
     for entry in entries:
-        name, text = _came_of_all(known, sub_id, entry, journal)
+        name, text = _match_result(context, sub_id, entry, journal)
         if not name and isinstance(entry, Event):
             matched.append(entry)
             continue
@@ -62,54 +62,56 @@ def explain_subscription(
             if before is None
             else Reason(name=name, count=before.count + 1, text=before.text, seq=before.seq, event_id=before.event_id)
         )
-    rows = _rows(store, sub_id, matched)
-    most_first = tuple(sorted(reasons.values(), key=lambda reason: (-reason.count, reason.name)))
-    paused = "" if rule is None else known.tenant_paused() or known.paused(sub_id, rule.bot_id)
+    rows = _effect_counts(store, sub_id, matched)
+    by_frequency = tuple(sorted(reasons.values(), key=lambda reason: (-reason.count, reason.name)))
+    paused = "" if rule is None else context.tenant_paused() or context.paused(sub_id, rule.bot_id)
     return SubscriptionExplanation(
         tenant_id=store.tenant_id,
         sub_id=sub_id,
-        verdict=_verdict(rule, paused, len(entries), len(matched), most_first, rows),
+        verdict=_verdict(rule, paused, len(entries), len(matched), by_frequency, rows),
         rule=None if rule is None else replace(rule, vars=names_alone(rule.vars)),
         paused=paused,
         first_seq=entries[-1].seq if entries else 0,
         last_seq=entries[0].seq if entries else 0,
         matched=len(matched),
-        reasons=most_first,
+        reasons=by_frequency,
         rows=rows,
     )
 
 
-def _came_of_all(
-    known: ExplainContext, sub_id: str, entry: LogEntry, journal: Sequence[JournalEntry]
+def _match_result(
+    context: ExplainContext, sub_id: str, entry: LogEntry, journal: Sequence[JournalEntry]
 ) -> tuple[str, str]:
-    """Return what came of one number: that it matched, where it did in any of its batches, else what the last says."""
-    covering = [one for one in journal if one.first_seq <= entry.seq <= one.last_seq]
-    covering.sort(key=lambda one: (one.drained_at is not None, one.drained_at or known.now))
+    """Return a match if the entry matched in any batch, otherwise the result of its latest batch."""
+    covering = [item for item in journal if item.first_seq <= entry.seq <= item.last_seq]
+    covering.sort(key=lambda item: (item.drained_at is not None, item.drained_at or context.now))
     batches: Sequence[JournalEntry | None] = covering or [None]
-    came = [_came_of(known, sub_id, entry, one) for one in batches]
-    return next((one for one in came if not one[0]), came[-1])
+    results = [_batch_result(context, sub_id, entry, item) for item in batches]
+    return next((item for item in results if not item[0]), results[-1])
 
 
-def _came_of(known: ExplainContext, sub_id: str, entry: LogEntry, drained: JournalEntry | None) -> tuple[str, str]:
-    """Return why the rule did not match one number, by a short name and in words; "" where it did."""
+def _batch_result(
+    context: ExplainContext, sub_id: str, entry: LogEntry, drained: JournalEntry | None
+) -> tuple[str, str]:
+    """Return the name and description of the reason for a mismatch, or empty strings for a match."""
     skip = "" if drained is None else dict(drained.skips).get(entry.seq, "")
     if not isinstance(entry, Event) or skip not in BY_RULES:
-        return skip or _UNKNOWN, skip_text(skip) if skip else "no entry of the journal tells of it"
-    then = None if drained is None else known.rules_of(drained)
-    if then is None:
-        rule = known.rules.get(sub_id)
+        return skip or _UNKNOWN, skip_text(skip) if skip else "no journal entry covers the event"
+    snapshot = None if drained is None else context.rules_of(drained)
+    if snapshot is None:
+        rule = context.rules.get(sub_id)
         rule = rule if rule is not None and rule.enabled else None
     else:
-        rule = then.get(sub_id)
+        rule = snapshot.get(sub_id)
     if rule is None:
-        return _NOT_ASKED, "the rule was not there, or not enabled"
+        return _NOT_ASKED, "the subscription did not exist or was disabled"
     verdict = judged(rule, entry.attributes, entry.seq, then=True)
     if verdict.verdict is Verdict.MATCHED:
         return "", ""
-    return verdict.term or verdict.verdict.value, f"the rule {verdict.text}"
+    return verdict.term or verdict.verdict.value, f"the subscription {verdict.text}"
 
 
-def _rows(store: TenantStore, sub_id: str, matched: Sequence[Event]) -> Mapping[str, int]:
+def _effect_counts(store: TenantStore, sub_id: str, matched: Sequence[Event]) -> Mapping[str, int]:
     keys = [launch_key(store.tenant_id, event.event_id, sub_id) for event in matched]
     found = store.effects.rows(keys)
     counted = Counter(
@@ -124,22 +126,22 @@ def _rows(store: TenantStore, sub_id: str, matched: Sequence[Event]) -> Mapping[
 def _verdict(
     rule: Subscription | None,
     paused: str,
-    looked: int,
+    scanned: int,
     matched: int,
     reasons: Sequence[Reason],
     rows: Mapping[str, int],
 ) -> str:
     if rule is None:
-        is_now = "is removed"
+        status = "was removed"
     elif not rule.enabled:
-        is_now = "is disabled"
+        status = "is disabled"
     else:
-        is_now = f"is enabled, but {paused}" if paused else "is enabled"
-    if not looked:
-        return f"{is_now}; no event was drained yet"
-    told = f"{is_now}; matched {matched} of the last {looked} events"
+        status = f"is enabled, but {paused}" if paused else "is enabled"
+    if not scanned:
+        return f"{status}; no events have been drained yet"
+    text = f"{status}; matched {matched} of the last {scanned} events"
     if rows:
-        told += " (" + ", ".join(f"{count} {name}" for name, count in rows.items()) + ")"
+        text += " (" + ", ".join(f"{count} {name}" for name, count in rows.items()) + ")"
     if reasons and not matched:
-        told += f"; most often: {reasons[0].text}"
-    return told
+        text += f"; most common reason: {reasons[0].text}"
+    return text

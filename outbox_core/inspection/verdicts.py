@@ -1,4 +1,4 @@
-"""The one line at the top of an explanation: what a person most wants to know."""
+"""The one-line summary at the top of an explanation."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ if TYPE_CHECKING:
 
     from outbox_core.domain.explanation import Drained, LeftRow, RowStory, RuleVerdict
 
-_MOST_NAMED = 3
+_MAX_LISTED = 3
 _WORST_FIRST = (State.FAILED, State.PAUSED, State.PENDING, State.CLAIMED, State.DONE)
 
 
 def of_waiting(
     why: str, rules: Sequence[RuleVerdict], rows: Sequence[RowStory] = (), left: Sequence[LeftRow] = ()
 ) -> str:
-    """Return the line of an event that the cursor has not passed; a drain that died may have made its rows."""
+    """Summarize an undrained event. It may already have effects if a drain crashed after creating them."""
     if fired := _fired(rows, left):
-        return f"{fired}; its log is not drained up to it yet: {why}"
+        return f"{fired}; the cursor has not reached it yet: {why}"
     matching = [rule.sub_id for rule in rules if rule.verdict is Verdict.MATCHED]
     if not matching:
         return f"has not fired: {why}"
-    return f"has not fired: {why}; as the rules are now, {_named(matching)} will match"
+    return f"has not fired: {why}; currently matches {_join_names(matching)}"
 
 
 def of_drained(
@@ -36,62 +36,66 @@ def of_drained(
     left: Sequence[LeftRow],
     skip_said: str,
 ) -> str:
-    """Return the line of an event that a drain has passed."""
+    """Summarize a drained event."""
     if fired := _fired(rows, left):
-        return fired + _besides(rules)
+        return fired + _near_miss(rules)
     dead = [row for row in rows if row.kind == DEAD_EVENT]
     if dead:
         return f"did not fire: {skip_said or dead[0].text}" + (f"; {dead[0].text}" if skip_said else "")
     if skip_said:
         return f"did not fire: {skip_said}"
     if drained is None:
-        return "did not fire, as far as is known: no entry of the journal tells of it; `outbox audit` looks into it"
+        return "did not fire, as far as is known: no journal entry covers the event; run `outbox audit`"
     return _unmatched(rules)
 
 
 def _fired(rows: Sequence[RowStory], left: Sequence[LeftRow]) -> str:
-    """Return what came of the rows that were made, "" where there were none; a dead event's own is none of them."""
-    owed = _worst_first([row for row in rows if row.kind != DEAD_EVENT])
-    told = [_row_said(row) for row in owed] + [_left_said(one) for one in left]
-    more = f"; and {len(told) - _MOST_NAMED} more" if len(told) > _MOST_NAMED else ""
-    return f"fired: {'; '.join(told[:_MOST_NAMED])}{more}" if told else ""
+    """Summarize the event's effects, excluding dead-event records. Return "" if there are none."""
+    effects = _worst_first([row for row in rows if row.kind != DEAD_EVENT])
+    parts = [_effect_text(row) for row in effects] + [_absent_text(absent) for absent in left]
+    more = f"; and {len(parts) - _MAX_LISTED} more" if len(parts) > _MAX_LISTED else ""
+    return f"fired: {'; '.join(parts[:_MAX_LISTED])}{more}" if parts else ""
 
 
-def _besides(rules: Sequence[RuleVerdict]) -> str:
-    """Return which rule did not match an event that another one took: somebody may be asking for that one."""
+def _near_miss(rules: Sequence[RuleVerdict]) -> str:
+    """Describe the closest subscription that did not match, which may be the one the operator is looking for."""
     others = [rule for rule in rules if rule.verdict in {Verdict.TERM, Verdict.HORIZON}]
     if not others:
         return ""
     nearest = max(others, key=nearness)
     if len(others) == 1:
-        return f"; rule {nearest.sub_id} did not match: it {nearest.text}"
-    return f"; {len(others)} rules did not match, the nearest, {nearest.sub_id}: it {nearest.text}"
+        return f"; subscription {nearest.sub_id} did not match: it {nearest.text}"
+    return f"; {len(others)} subscriptions did not match; the closest, {nearest.sub_id}, {nearest.text}"
 
 
 def _unmatched(rules: Sequence[RuleVerdict]) -> str:
     if not rules:
-        return "did not fire: there was no rule"
+        return "did not fire: there were no subscriptions"
     nearest = max(rules, key=nearness)
     if len(rules) == 1:
-        return f"did not fire: rule {nearest.sub_id} {nearest.text}"
-    return f"did not fire: none of {len(rules)} rules matched; the nearest, {nearest.sub_id}, {nearest.text}"
+        return f"did not fire: subscription {nearest.sub_id} {nearest.text}"
+    return f"did not fire: none of {len(rules)} subscriptions matched; the closest, {nearest.sub_id}, {nearest.text}"
 
 
-def _row_said(row: RowStory) -> str:
+def _effect_text(row: RowStory) -> str:
     if row.kind == PROJECTION:
         return f"the board's projection: {row.text}"
-    return f"rule {row.sub_id}, bot {row.bot_id}: {row.text}"
+    return f"subscription {row.sub_id}, bot {row.bot_id}: {row.text}"
 
 
-def _left_said(left: LeftRow) -> str:
-    return f"the board's projection: {left.text}" if left.kind == PROJECTION else f"rule {left.sub_id}: {left.text}"
+def _absent_text(left: LeftRow) -> str:
+    return (
+        f"the board's projection: {left.text}"
+        if left.kind == PROJECTION
+        else f"subscription {left.sub_id}: {left.text}"
+    )
 
 
 def _worst_first(rows: Sequence[RowStory]) -> list[RowStory]:
-    order = {state.value: place for place, state in enumerate(_WORST_FIRST)}
+    order = {state.value: rank for rank, state in enumerate(_WORST_FIRST)}
     return sorted(rows, key=lambda row: (order.get(row.state, -1), row.outcome == "delivered", row.effect_id))
 
 
-def _named(names: Sequence[str]) -> str:
-    more = f" and {len(names) - _MOST_NAMED} more" if len(names) > _MOST_NAMED else ""
-    return ", ".join(names[:_MOST_NAMED]) + more
+def _join_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    return ", ".join(names[:_MAX_LISTED]) + more

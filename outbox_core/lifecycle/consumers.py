@@ -1,4 +1,4 @@
-"""The consumers of one tenant's lifecycle stream, as operators and applications see and change them."""
+"""The public API for inspecting and managing a tenant's lifecycle consumers."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ _MAX_WHY_CHARS = 300
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamState:
-    """A tenant's stream: its head, its lowest stored number, how far it may be pruned, and each consumer's lag.
+    """A stream's head, lowest stored sequence number, pruning limit and consumer lags.
 
-    `waiting_since` is when the event occurred before which a consumer stands.
+    `waiting_since` holds the time of each consumer's oldest unacknowledged event.
     """
 
     head: int
@@ -37,20 +37,20 @@ class StreamState:
 
 
 class Consumers:
-    """What `Outbox.consumers(tenant)` returns.
+    """A tenant's consumers, returned by `Outbox.consumers(tenant)`.
 
-    Every call may raise TransientError, and may then be made again. `by` says who asks and `why`: both are audited.
-    InvalidInputError, ConsumerNotFoundError, ConsumerRetiredError and LetterNotFoundError leave everything as it was.
+    Any call may raise TransientError and is safe to retry. `by` (who) and `why` are written to the audit log. Nothing
+    changes if a call raises InvalidInputError, ConsumerNotFoundError, ConsumerRetiredError or LetterNotFoundError.
     """
 
     def __init__(self, store: TenantStore) -> None:
         self._store = store
 
     def register(self, consumer_id: str, *, start: str, by: str = "") -> Consumer:
-        """Register a consumer; from now on the stream keeps what it has not acknowledged (L22).
+        """Register a consumer. The stream then retains the events that it has not acknowledged (L22).
 
-        `start` is "beginning" or "latest". One that is registered is left as it is, its start too; one that was retired
-        comes back, and reconciles first. The id must be the same after each restart (see `require_consumer_id`).
+        `start` is "beginning" or "latest". An existing consumer is unchanged, including its start. A retired one is
+        reactivated and reconciles first. The id must be stable across restarts (see `require_consumer_id`).
         """
         host, process_id = socket.gethostname(), os.getpid()
         wanted = require_consumer_id(consumer_id, host=host, process_id=process_id)
@@ -60,43 +60,43 @@ class Consumers:
         return self._store.consumers.register(wanted, Start(start), _text(by, "by", _MAX_BY_CHARS))
 
     def all(self) -> Sequence[Consumer]:
-        """Return all of them, retired ones too."""
+        """Return all consumers, including retired ones."""
         return self._store.consumers.all()
 
     def get(self, consumer_id: str) -> Consumer:
-        """Return one; ConsumerNotFoundError where it is not registered."""
+        """Return a consumer. Raises ConsumerNotFoundError if it is not registered."""
         found = self._store.consumers.look(consumer_id).consumer
         if found is None:
             raise ConsumerNotFoundError(f"tenant {self._store.tenant_id} has no consumer {consumer_id!r}")
         return found
 
     def state(self) -> StreamState:
-        """Return how far the stream has come, how far it may go, and who holds it."""
-        # The rows first: a cursor that has moved since then would lie above the head, as one that cannot be.
-        rows = self.all()
+        """Return the stream's position, its pruning limit and the consumers that hold back pruning."""
+        # Read consumers first, or a cursor that advances in between would be above the head and look invalid.
+        consumers = self.all()
         head = self._store.stream.head()
         return StreamState(
             head=head,
             floor=self._store.stream.floor(),
-            prunable=floor_of(rows, head),
+            prunable=floor_of(consumers, head),
             lags=self._store.consumers.lags(),
             waiting_since=self._store.consumers.oldest_unacknowledged(),
         )
 
     def retire(self, consumer_id: str, *, by: str = "", why: str = "") -> bool:
-        """Let a consumer go for good; say whether it was not retired yet (L14)."""
+        """Retire a consumer. Return False if it is already retired (L14)."""
         forbid_in_observer("retire a consumer")
-        return self._store.consumers.retire(consumer_id, *_said(by, why))
+        return self._store.consumers.retire(consumer_id, *_audit_fields(by, why))
 
     def reconcile(self, consumer_id: str, *, by: str = "", why: str = "") -> None:
         """Have the consumer reconcile at its next poll."""
         forbid_in_observer("have a consumer reconcile")
-        self._store.consumers.require_reconcile(consumer_id, *_said(by, why))
+        self._store.consumers.require_reconcile(consumer_id, *_audit_fields(by, why))
 
     def skip(self, consumer_id: str, *, by: str = "", why: str = "") -> int:
-        """Go on from the head without reconciling, and return it: you answer for what was missed."""
+        """Move the cursor to the head without reconciling, and return the head. Skipped events are never delivered."""
         forbid_in_observer("skip events")
-        return self._store.consumers.skip(consumer_id, *_said(by, why))
+        return self._store.consumers.skip(consumer_id, *_audit_fields(by, why))
 
     def letters(
         self, *, consumer_id: str | None = None, state: str | None = None, after: str = "", limit: int = 100
@@ -114,21 +114,21 @@ class Consumers:
         return self._store.consumers.letter(consumer_id, event_id)
 
     def replay(self, consumer_id: str, event_id: str, *, by: str = "", why: str = "") -> bool:
-        """Have a dead letter observed again, alone, by the consumer's next poll; False where that is asked already."""
+        """Redeliver one dead letter at the consumer's next poll. Return False if this is already requested."""
         forbid_in_observer("replay a dead letter")
-        return self._store.consumers.ask_replay(consumer_id, event_id, *_said(by, why))
+        return self._store.consumers.ask_replay(consumer_id, event_id, *_audit_fields(by, why))
 
     def resolve(self, consumer_id: str, event_id: str, *, by: str = "", why: str = "") -> bool:
-        """Settle a dead letter without observing it; False where it was settled."""
+        """Settle a dead letter without delivering it. Return False if it is already settled."""
         forbid_in_observer("resolve a dead letter")
-        return self._store.consumers.resolve(consumer_id, event_id, *_said(by, why))
+        return self._store.consumers.resolve(consumer_id, event_id, *_audit_fields(by, why))
 
 
-def _said(by: str, why: str) -> tuple[str, str]:
+def _audit_fields(by: str, why: str) -> tuple[str, str]:
     return _text(by, "by", _MAX_BY_CHARS), _text(why, "why", _MAX_WHY_CHARS)
 
 
-def _text(text: object, name: str, most: int) -> str:
-    if not isinstance(text, str) or len(text) > most or not text.isprintable():
-        raise InvalidInputError(f"{name}: one line of text, up to {most} characters, not {text!r:.80}")
+def _text(text: object, name: str, max_chars: int) -> str:
+    if not isinstance(text, str) or len(text) > max_chars or not text.isprintable():
+        raise InvalidInputError(f"{name}: must be one line of text, up to {max_chars} characters, not {text!r:.80}")
     return text

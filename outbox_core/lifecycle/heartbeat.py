@@ -1,4 +1,4 @@
-"""What keeps a consumer's lease while its observer works."""
+"""Renew a consumer's lease while its observer runs."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ _log = logging.getLogger("outbox.lifecycle")
 
 
 class ConsumerHeartbeat(Heartbeat):
-    """Renews a lease every third of it while its block is open, but for a call that overstays its own limit.
+    """A context manager that renews a lease every third of its duration, unless a call has timed out.
 
-    `ends` is until when the lease is surely ours, on the clock's monotonic time: nothing is begun after that.
+    `_held_until` is the monotonic time until which the lease is known to be held. No work starts after it.
     """
 
     def __init__(self, store: TenantStore, runtime: Runtime, lease: Lease, sent_at: float) -> None:
@@ -32,38 +32,38 @@ class ConsumerHeartbeat(Heartbeat):
         self._lease = lease
         self._duration = runtime.limits.consumer_lease
         self._lock = threading.Lock()
-        self._ends = sent_at + self._duration.total_seconds()
-        self._until: float | None = None
-        self._quiet = False
+        self._held_until = sent_at + self._duration.total_seconds()
+        self._call_deadline: float | None = None
+        self._suspended = False
         super().__init__("outbox-lease-heart")
 
     @property
     def holds(self) -> bool:
-        """Whether the lease is surely ours now."""
-        return self._runtime.clock.monotonic() < self._ends
+        """Whether the lease is known to be held."""
+        return self._runtime.clock.monotonic() < self._held_until
 
     @contextmanager
     def call(self, limit: timedelta) -> Iterator[None]:
-        """Mark a call of foreign code: beyond its limit the lease is renewed no more, and the fence does the rest."""
-        self._until = self._runtime.clock.monotonic() + limit.total_seconds()
+        """Wrap a call to user code. Renewal stops after `limit`, and the fence rejects stale writes."""
+        self._call_deadline = self._runtime.clock.monotonic() + limit.total_seconds()
         try:
             yield
         finally:
-            self._until = None
+            self._call_deadline = None
 
     @contextmanager
     def quiet(self, duration: timedelta) -> Iterator[bool]:
-        """Renew once for `duration`, then not within the block: a renewal would undo the transaction that acks in it.
+        """Renew once for `duration`, then suspend renewals, which would abort the acknowledging transaction.
 
-        Yields whether the lease was still ours.
+        Yields whether the lease was still held.
         """
-        # No beat is on its way once the lock is taken.
+        # Taking the lock waits for any renewal in progress.
         with self._lock:
-            self._quiet = True
+            self._suspended = True
         try:
             yield self._renew(duration)
         finally:
-            self._quiet = False
+            self._suspended = False
 
     def _beat(self) -> None:
         clock = self._runtime.clock
@@ -76,19 +76,19 @@ class ConsumerHeartbeat(Heartbeat):
             renew_at = now + period
             try:
                 with self._lock:
-                    if not self._quiet and not self._overstays(now):
+                    if not self._suspended and not self._timed_out(now):
                         self._renew(self._duration)
-            except Exception:  # noqa: BLE001 - the named edge: the heart
-                # A beat that fails must not stop the heart; the lease's end does what it left undone.
+            except Exception:  # noqa: BLE001 - the heartbeat must survive a failed renewal
+                # If renewals keep failing, the lease expires.
                 _log.exception("tenant %s: a lease could not be renewed", self._store.tenant_id)
 
-    def _overstays(self, now: float) -> bool:
-        until = self._until
-        return until is not None and now >= until
+    def _timed_out(self, now: float) -> bool:
+        deadline = self._call_deadline
+        return deadline is not None and now >= deadline
 
     def _renew(self, duration: timedelta) -> bool:
         sent_at = self._runtime.clock.monotonic()
         held = self._store.consumers.renew(self._lease, duration)
-        # Refused once, the lease is another's, or an operator has taken it away: nothing is begun under it any more.
-        self._ends = max(self._ends, sent_at + duration.total_seconds()) if held else float("-inf")
+        # A rejected renewal means that the lease was taken over or revoked, so no more work may start.
+        self._held_until = max(self._held_until, sent_at + duration.total_seconds()) if held else float("-inf")
         return held

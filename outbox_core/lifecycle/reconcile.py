@@ -1,4 +1,4 @@
-"""Bring a consumer that the stream cannot tell everything to what is live now, then let it go on from there."""
+"""Resynchronize a consumer from the live cards when the stream cannot supply every event that it missed."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
     from outbox_core.ports.store import TenantStore
 
 RECONCILING = "#reconcile"
-"""Stands in the place of an event id where it is the reconciliation that failed."""
+"""Placeholder event id for a failed reconciliation."""
 
 _PAGE = 1_000
 _log = logging.getLogger("outbox.lifecycle")
 
 
 def why_reconcile(consumer: Consumer, head: int) -> str:
-    """Return why the stream cannot tell a consumer everything, by its row alone; "" where it may (L12)."""
+    """Return why the consumer's stored state requires reconciliation, or "" if it does not (L12)."""
     if consumer.must_reconcile:
-        return "it was told to"
+        return "reconciliation was requested"
     if consumer.cursor is None:
         return "it starts at the latest event" if consumer.start is Start.LATEST else ""
     if consumer.cursor < 0:
-        return "its cursor is no number"
+        return "its cursor is invalid"
     return f"its cursor {consumer.cursor} is above the head {head}" if consumer.cursor > head else ""
 
 
@@ -51,27 +51,28 @@ def reconcile_consumer(
     head: int,
     why: str,
 ) -> tuple[Poll, timedelta | None]:
-    """Give the observer every live card, then set the cursor to `head`, which was read before the cards.
+    """Pass every live card to the observer, then set the cursor to `head`, which was read before the cards.
 
-    A change that commits meanwhile stands above that head, and is observed afterwards. One that fails is tried again,
-    after the times of an event's retries, and never given up. Where the
-    observer has no `reconcile` the consumer stops and waits for an operator. Returns what it came to, and when to try
-    again. Never raises for what foreign code does.
+    Concurrent changes commit above that head and are delivered afterwards. Failures are retried indefinitely with the
+    same backoff as events. If the observer has no `reconcile`, the consumer stops until an operator intervenes. Returns
+    the result and the retry delay. Errors from user code are not propagated.
     """
-    named = f"tenant {store.tenant_id}: consumer {observer.consumer_id}"
+    prefix = f"tenant {store.tenant_id}: consumer {observer.consumer_id}"
     if observer.reconcile is None:
-        runtime.meters.alarm(Alarm.CONSUMER_STOPPED, named, why)
+        runtime.meters.alarm(Alarm.CONSUMER_STOPPED, prefix, why)
         if not lease.consumer.stopped_for:
             _log.error(
                 "%s must reconcile (%s) and its observer has no reconcile=; give it one, or accept the loss with "
                 "`outbox consumers reconcile --tenant %s %s --skip`",
-                named,
+                prefix,
                 why,
                 store.tenant_id,
                 observer.consumer_id,
             )
         return (Poll.STOPPED if store.consumers.stop(lease, why) else Poll.LOST), None
-    given = Reconciliation(tenant=store.tenant_id, consumer_id=observer.consumer_id, why=why, cards=_live_cards(store))
+    reconciliation = Reconciliation(
+        tenant=store.tenant_id, consumer_id=observer.consumer_id, why=why, cards=_live_cards(store)
+    )
     limit = runtime.limits.max_time_limit
     try:
         with (
@@ -80,18 +81,20 @@ def reconcile_consumer(
             heart.call(limit),
             runtime.interrupt.limit(limit),
         ):
-            require_finished(observer.reconcile(given), "reconcile")
-    except BaseException as error:  # noqa: BLE001 - the named edge: an observer's call
+            require_finished(observer.reconcile(reconciliation), "reconcile")
+    except BaseException as error:  # noqa: BLE001 - user code may raise anything
         reraise_shutdown(error)
         failing = lease.consumer.failing
         attempts = 1 + (failing.attempts if failing and failing.event_id == RECONCILING else 0)
-        log_failure(_log, error, "%s could not reconcile (%s), try %d: %s", named, why, attempts, type(error).__name__)
+        log_failure(
+            _log, error, "%s could not reconcile (%s), attempt %d: %s", prefix, why, attempts, type(error).__name__
+        )
         delay, kind = retry_delay(attempts), failure_class(error)
-        noted = store.consumers.fail(lease, event_id=RECONCILING, attempts=attempts, delay=delay, failure_class=kind)
-        return (Poll.RETRYING, delay) if noted else (Poll.LOST, None)
+        recorded = store.consumers.fail(lease, event_id=RECONCILING, attempts=attempts, delay=delay, failure_class=kind)
+        return (Poll.RETRYING, delay) if recorded else (Poll.LOST, None)
     if not store.consumers.reconciled(lease, head=head, why=why):
         return Poll.LOST, None
-    _log.info("%s reconciled (%s), and goes on after event %d", named, why, head)
+    _log.info("%s reconciled (%s) and continues after event %d", prefix, why, head)
     return Poll.OBSERVED, None
 
 

@@ -1,4 +1,4 @@
-"""Pausing and resuming a tenant, a subscription, a bot or a consumer, for whoever runs an outbox."""
+"""The public API for pausing and resuming tenants, subscriptions, bots and consumers."""
 
 from __future__ import annotations
 
@@ -19,60 +19,60 @@ if TYPE_CHECKING:
 
 
 class Pausing(Wiring):
-    """What is paused loses nothing and costs nothing, and goes on where it stood; each change is audited (O09).
+    """Pause and resume work. Paused work is kept, uses no worker time, and resumes where it stopped (O09).
 
-    `by` and `why` are one line each. A pause returns False where it stands already. A resumption says whether there was
-    one, and how many rows it made due. Every call may raise TransientError, and may then be made again.
+    Each change is audited with `by` and `why`, one line each. Pausing returns False if already paused. Resuming reports
+    whether a pause was lifted and how many effects became due. Any call may raise TransientError and is safe to retry.
     """
 
     def pause_tenant(self, tenant: str, *, by: str, why: str) -> bool:
-        """Neither drain nor run anything of a tenant; appends go on, and its consumers do."""
+        """Stop draining a tenant's events and running its effects. Appends and consumers continue."""
         return self.pause(Scope(Paused.TENANT, tenant), by=by, why=why)
 
     def resume_tenant(self, tenant: str, *, by: str, why: str) -> Resumed:
-        """Let a tenant go on; its events are drained and its rows run in the order in which they stand."""
+        """Resume draining a tenant's events and running its effects, in their original order."""
         return self.resume(Scope(Paused.TENANT, tenant), by=by, why=why)
 
     def pause_subscription(self, tenant: str, sub_id: str, *, by: str, why: str) -> bool:
-        """Let what a rule owes wait: its rows are made. Raises SubscriptionNotFoundError.
+        """Keep creating a subscription's effects, but do not run them. Raises SubscriptionNotFoundError.
 
-        Disabled, it would miss what comes and drop what is queued.
+        Disabling the subscription would instead skip new events and drop queued effects.
         """
         return self.pause(Scope(Paused.SUBSCRIPTION, tenant, sub_id), by=by, why=why)
 
     def resume_subscription(self, tenant: str, sub_id: str, *, by: str, why: str) -> Resumed:
-        """Let a rule's rows go on, the longest due first."""
+        """Resume a subscription's effects, earliest due first."""
         return self.resume(Scope(Paused.SUBSCRIPTION, tenant, sub_id), by=by, why=why)
 
     def pause_bot(self, bot_id: str, tenant: str | None = None, *, by: str, why: str) -> bool:
-        """Let all wait that a bot is to run, of one tenant, or of all: by rules that are made later too."""
+        """Pause a bot's effects for one tenant or all tenants, including those of subscriptions created later."""
         return self.pause(scope_of_bot(bot_id, tenant), by=by, why=why)
 
     def resume_bot(self, bot_id: str, tenant: str | None = None, *, by: str, why: str) -> Resumed:
-        """Lift the pause of a bot for one tenant, or the one for all; of the two neither lifts the other."""
+        """Lift a bot's pause for one tenant, or its global pause. The two are independent."""
         return self.resume(scope_of_bot(bot_id, tenant), by=by, why=why)
 
     def pause_consumer(self, tenant: str, consumer_id: str, *, by: str, why: str) -> bool:
-        """Keep a consumer in its place. Raises ConsumerNotFoundError, ConsumerRetiredError."""
+        """Pause a consumer at its cursor. Raises ConsumerNotFoundError or ConsumerRetiredError."""
         return self.pause(Scope(Paused.CONSUMER, tenant, consumer_id), by=by, why=why)
 
     def resume_consumer(self, tenant: str, consumer_id: str, *, by: str, why: str) -> Resumed:
-        """Let a consumer go on after the last event that it has acknowledged."""
+        """Resume a consumer after its last acknowledged event."""
         return self.resume(Scope(Paused.CONSUMER, tenant, consumer_id), by=by, why=why)
 
     def paused(self) -> Sequence[Pause]:
-        """Return every pause that stands: what, since when, by whom and why."""
+        """Return all active pauses."""
         return self.store.pauses.all()
 
     def pause(self, scope: Scope, *, by: str, why: str) -> bool:
-        """Pause what a scope names; see `pausing.operations`."""
+        """Pause a scope; see `pausing.operations`."""
         forbid_in_observer("pause")
-        said = operator_request(by, why, self.runtime.entropy.token())
-        return pause_work(self.store, self.runtime, scope, said)
+        request = operator_request(by, why, self.runtime.entropy.token())
+        return pause_work(self.store, self.runtime, scope, request)
 
     def resume(self, scope: Scope, *, by: str, why: str, tell: Callable[[int], object] | None = None) -> Resumed:
-        """Resume what a scope names; see `pausing.operations`."""
+        """Resume a scope; see `pausing.operations`."""
         forbid_in_observer("resume")
         require_callbacks(tell=tell)
-        said = operator_request(by, why, self.runtime.entropy.token())
-        return resume_work(self.store, self.runtime, scope, said, tell=tell)
+        request = operator_request(by, why, self.runtime.entropy.token())
+        return resume_work(self.store, self.runtime, scope, request, tell=tell)

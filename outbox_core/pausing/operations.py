@@ -1,4 +1,4 @@
-"""Hold a tenant, a subscription, a bot or a consumer still, until somebody resumes it."""
+"""Record and lift pauses of tenants, subscriptions, bots and consumers."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ _log = logging.getLogger("outbox.pause")
 
 
 def pause_work(store: Store, runtime: Runtime, scope: Scope, said: OperatorRequest) -> bool:
-    """Pause it, audited; False where it is paused already (O09).
+    """Pause a scope and write an audit record. Return False if it is already paused (O09).
 
-    Nothing is lost: events are appended and kept, and rows wait in their place. What is in hand ends as it would have:
-    a slice or a drain that runs goes on for about a second, a bot to its end. Raises SubscriptionNotFoundError,
-    ConsumerNotFoundError, ConsumerRetiredError; TransientError where the store did not answer for GAP_GRACE.
+    Events are still appended and effects keep their order. A running slice or drain continues for about a second, and a
+    running bot finishes. Raises SubscriptionNotFoundError, ConsumerNotFoundError, ConsumerRetiredError, or
+    TransientError if the store is unavailable for GAP_GRACE.
     """
-    give_up = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
     if scope.kind is Paused.CONSUMER:
-        changed = retry_transient(runtime.clock, give_up, lambda: set_consumer_paused(store, scope, said, paused=True))
+        changed = retry_transient(runtime.clock, deadline, lambda: set_consumer_paused(store, scope, said, paused=True))
     else:
-        changed = retry_transient(runtime.clock, give_up, lambda: store.pauses.pause(scope, said))
+        changed = retry_transient(runtime.clock, deadline, lambda: store.pauses.pause(scope, said))
     if changed:
         _log.warning("%s is paused by %s: %s", scope, said.by, said.why)
     return changed
 
 
 def set_consumer_paused(store: Store, scope: Scope, said: OperatorRequest, *, paused: bool) -> bool:
-    """Pause or resume a consumer; raise where there is none, or it is retired."""
+    """Pause or resume a consumer. Raises ConsumerNotFoundError or ConsumerRetiredError."""
     consumers = store.tenant(scope.tenant_id).consumers
     found = consumers.look(scope.name).consumer
     if found is None:
@@ -53,7 +53,7 @@ def set_consumer_paused(store: Store, scope: Scope, said: OperatorRequest, *, pa
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """What a resumption came to: whether there was a pause to lift, and how many rows it made due by itself."""
+    """Whether a pause was lifted, and how many effects this call made due."""
 
     changed: bool
     rows: int = 0
@@ -62,33 +62,39 @@ class Resumed:
 def resume_work(
     store: Store, runtime: Runtime, scope: Scope, said: OperatorRequest, *, tell: Callable[[int], object] | None = None
 ) -> Resumed:
-    """Lift a pause, audited, and let the rows that waited for it go on in their old order (O09).
+    """Lift a pause, write an audit record, and resume the paused effects in their original order (O09).
 
-    `tell` is called with how many rows go on so far. Whoever dies on the way, and a drain or a slice that had read the
-    rule as paused, leave rows to a sweep. A repeat finds nothing to lift. Raises as `pause_work`.
+    `tell` receives the count resumed so far. A sweep resumes effects left behind by a crash, or by a drain or slice
+    that still saw the pause. Idempotent. Raises the same errors as `pause_work`.
     """
-    patience = runtime.limits.gap_grace
-    give_up = runtime.clock.monotonic() + patience.total_seconds()
+    timeout = runtime.limits.gap_grace
+    deadline = runtime.clock.monotonic() + timeout.total_seconds()
     if scope.kind is Paused.CONSUMER:
-        changed = retry_transient(runtime.clock, give_up, lambda: set_consumer_paused(store, scope, said, paused=False))
+        changed = retry_transient(
+            runtime.clock, deadline, lambda: set_consumer_paused(store, scope, said, paused=False)
+        )
         if changed:
             runtime.hints.wake(scope.tenant_id)
     else:
-        changed = retry_transient(runtime.clock, give_up, lambda: store.pauses.resume(scope, said))
+        changed = retry_transient(runtime.clock, deadline, lambda: store.pauses.resume(scope, said))
     if not changed:
         return Resumed(changed=False)
     _log.warning("%s is resumed by %s: %s", scope, said.by, said.why)
     match scope.kind:
         case Paused.TENANT:
-            # Whoever died before this has left it to the ticks.
+            # If the process dies before this, the ticks dispatch the work.
             runtime.hints.turn(scope.tenant_id)
             dispatch_slice(store.tenant(scope.tenant_id), runtime)
         case Paused.SUBSCRIPTION:
-            own = [(scope.tenant_id, scope.name)]
-            return Resumed(changed=True, rows=release_paused(store, runtime, own, patience=patience, tell=tell).rows)
+            subscription = [(scope.tenant_id, scope.name)]
+            return Resumed(
+                changed=True, rows=release_paused(store, runtime, subscription, patience=timeout, tell=tell).rows
+            )
         case Paused.BOT:
-            rules = free_rules(store, runtime, [scope], patience=patience)
-            return Resumed(changed=True, rows=release_paused(store, runtime, rules, patience=patience, tell=tell).rows)
+            subscriptions = free_rules(store, runtime, [scope], patience=timeout)
+            return Resumed(
+                changed=True, rows=release_paused(store, runtime, subscriptions, patience=timeout, tell=tell).rows
+            )
         case Paused.CONSUMER:
             pass
     return Resumed(changed=True)

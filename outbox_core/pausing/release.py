@@ -1,4 +1,4 @@
-"""Let paused rows go on whose rule is not paused any more."""
+"""Resume paused effects whose subscription is no longer paused."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 ROWS_AT_ONCE = 1_000
-"""Rows of one write."""
+"""Effects resumed per write."""
 
-_TENANTS_AT_ONCE = 1_000
+_TENANT_PAGE = 1_000
 _WATCHED_LEASES = 2
-"""For how many leases a sweep looks for rows of a pause that was lifted: none is in hand for longer than one."""
+"""Lease durations for which sweeps watch a lifted pause. No effect is held for longer than one."""
 
-_AT_ONCE = timedelta(0)
+_NO_RETRY = timedelta(0)
 
 _log = logging.getLogger("outbox.pause")
 
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """How many rows go on; `whole` says that none was left for a later look."""
+    """The count of resumed effects. `whole` means that none remain to be resumed."""
 
     rows: int
     whole: bool
@@ -49,78 +49,78 @@ def release_paused(
     runtime: Runtime,
     rules: Iterable[tuple[str, str]],
     *,
-    patience: timedelta = _AT_ONCE,
+    patience: timedelta = _NO_RETRY,
     within: timedelta | None = None,
     tell: Callable[[int], object] | None = None,
 ) -> Released:
-    """Make paused rows of these rules due, each given by tenant and id, as far as nothing pauses them.
+    """Resume the effects of these (tenant id, subscription id) pairs, unless another pause applies.
 
-    Ends `within` a time, or where the process is to stop. A repeat goes on with what is left. Raises TransientError
-    where the store does not answer one call for `patience`.
+    Stops after `within` or at shutdown; call again to continue. Raises TransientError if a store call keeps failing for
+    `patience`.
     """
-    ends = None if within is None else runtime.clock.monotonic() + within.total_seconds()
+    deadline = None if within is None else runtime.clock.monotonic() + within.total_seconds()
     rows = 0
-    for tenant_id, own in groupby(rules, key=lambda rule: rule[0]):
+    for tenant_id, group in groupby(rules, key=lambda rule: rule[0]):
         handle = store.tenant(tenant_id)
-        freed = 0
-        for _, sub_id in own:
-            while moved := _patiently(runtime, patience, partial(_release_some, handle, sub_id)):
-                freed += moved
+        resumed = 0
+        for _, sub_id in group:
+            while moved := _with_retries(runtime, patience, partial(_release_some, handle, sub_id)):
+                resumed += moved
                 if tell is not None:
-                    tell(rows + freed)
-                if runtime.stopping() or (ends is not None and runtime.clock.monotonic() >= ends):
+                    tell(rows + resumed)
+                if runtime.stopping() or (deadline is not None and runtime.clock.monotonic() >= deadline):
                     dispatch_slice(handle, runtime)
-                    return Released(rows + freed, whole=False)
-        if freed:
-            _log.info("tenant %s: %d paused rows go on", tenant_id, freed)
+                    return Released(rows + resumed, whole=False)
+        if resumed:
+            _log.info("tenant %s: resumed %d paused effects", tenant_id, resumed)
             dispatch_slice(handle, runtime)
-        rows += freed
+        rows += resumed
     return Released(rows, whole=True)
 
 
 def _release_some(store: TenantStore, sub_id: str) -> int:
-    """Make some rows of a rule due; 0 where none is left, or it is paused: it may be so again since the last look.
+    """Resume a batch of a subscription's effects. Return 0 if none remain or it has been paused again.
 
-    A rule that is gone may come back under its id, mended, so its rows wait for a pause of the id or of their bot. When
-    none stands they go on, and are dropped. A rule that cannot be read may be paused.
+    A removed subscription may be recreated under the same id, so its effects wait while that id or their bot is paused.
+    Otherwise they resume and are dropped. An unreadable subscription is treated as paused.
     """
     rule = store.subscriptions.get([sub_id]).get(sub_id)
     if rule is None:
         pauses = store.subscriptions.pauses()
         if holds(pauses, sub_id, bot_id=""):
             return 0
-        return store.effects.resume(sub_id, ROWS_AT_ONCE, [one.name for one in pauses if one.kind is Paused.BOT])
+        return store.effects.resume(sub_id, ROWS_AT_ONCE, [pause.name for pause in pauses if pause.kind is Paused.BOT])
     if not isinstance(rule, Subscription) or rule.paused:
         return 0
     return store.effects.resume(sub_id, ROWS_AT_ONCE)
 
 
 def sweep_lifted(store: Store, runtime: Runtime) -> int:
-    """Look after pauses that were lifted a short time ago; return how many rows go on. One read where there is none.
+    """Resume effects left over from recently lifted pauses and return the count. Costs one read if none was lifted.
 
-    A drain or a slice may have read the rule as paused just before, and whoever resumed it may have died.
+    A drain or slice may have seen the pause just before it was lifted, or the resuming process may have crashed.
     """
     watched = store.pauses.lifted(runtime.limits.effect_lease * _WATCHED_LEASES)
     if not watched:
         return 0
-    rules = free_rules(store, runtime, [one.scope for one in watched])
+    rules = free_rules(store, runtime, [pause.scope for pause in watched])
     released = release_paused(store, runtime, rules, within=runtime.limits.slice_time)
     if released.whole:
-        for one in watched:
-            if one.over:
-                store.pauses.forget(one)
+        for pause in watched:
+            if pause.over:
+                store.pauses.forget(pause)
     return released.rows
 
 
 def free_rules(
-    store: Store, runtime: Runtime, scopes: Collection[Scope] = (), *, patience: timedelta = _AT_ONCE
+    store: Store, runtime: Runtime, scopes: Collection[Scope] = (), *, patience: timedelta = _NO_RETRY
 ) -> Iterator[tuple[str, str]]:
-    """Yield every rule that has paused rows and is not paused, by tenant and id; see `Pauses.free`."""
+    """Yield (tenant id, subscription id) for each unpaused subscription with paused effects; see `Pauses.free`."""
     after = ""
-    while page := _patiently(runtime, patience, partial(store.pauses.holding, after, _TENANTS_AT_ONCE)):
-        yield from _patiently(runtime, patience, partial(store.pauses.free, list(filter(is_id, page)), scopes))
+    while page := _with_retries(runtime, patience, partial(store.pauses.holding, after, _TENANT_PAGE)):
+        yield from _with_retries(runtime, patience, partial(store.pauses.free, list(filter(is_id, page)), scopes))
         after = page[-1]
 
 
-def _patiently(runtime: Runtime, patience: timedelta, call: Callable[[], _T]) -> _T:
-    return retry_transient(runtime.clock, runtime.clock.monotonic() + patience.total_seconds(), call)
+def _with_retries(runtime: Runtime, timeout: timedelta, call: Callable[[], _T]) -> _T:
+    return retry_transient(runtime.clock, runtime.clock.monotonic() + timeout.total_seconds(), call)
