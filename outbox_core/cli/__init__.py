@@ -1,6 +1,6 @@
-"""The `outbox` command: a script of its own, and `celery -A tasks outbox`.
+"""The `outbox` command, also available as `celery -A tasks outbox`.
 
-Every celery process imports this package as a plug-in: it imports click alone, each command when it is asked for.
+Every Celery process imports this package as a plugin, so commands are imported lazily.
 """
 
 from outbox_core.cli.group import main, outbox

@@ -1,4 +1,4 @@
-"""`outbox audit`: prove that every event below the cursor has its rows or a recorded reason for none, and mend."""
+"""`outbox audit`: check that every drained event has its expected effects, and recreate missing ones."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ if TYPE_CHECKING:
     from outbox_core.domain.audit_report import AuditReport, Finding
 
 
-@click.command(short_help="Prove that every event has its rows; find what was lost or changed by hand.")
-@click.option("--tenant", metavar="TENANT", help="Only this tenant; without it, every tenant.")
-@click.option("--from", "first_seq", type=int, metavar="SEQ", help="The first number; needs --tenant.")
-@click.option("--to", "last_seq", type=int, metavar="SEQ", help="The last number; needs --tenant.")
-@click.option("--repair", is_flag=True, help="Make missing rows again; needs --by and --why.")
-@click.option("--dry-run", is_flag=True, help="With --repair: only tell what it would make.")
+@click.command(short_help="Check for missing or modified events and effects.")
+@click.option("--tenant", metavar="TENANT", help="Tenant to audit.  [default: all]")
+@click.option("--from", "first_seq", type=int, metavar="SEQ", help="First sequence number; requires --tenant.")
+@click.option("--to", "last_seq", type=int, metavar="SEQ", help="Last sequence number; requires --tenant.")
+@click.option("--repair", is_flag=True, help="Recreate missing effects; requires --by and --why.")
+@click.option("--dry-run", is_flag=True, help="With --repair, only report what would be recreated.")
 @said_options
 @json_option
 @click.pass_context
-def audit(  # noqa: PLR0913 - the options of a command
+def audit(  # noqa: PLR0913 - command options
     ctx: click.Context,
     *,
     tenant: str | None,
@@ -46,15 +46,18 @@ def audit(  # noqa: PLR0913 - the options of a command
     why: str,
     as_json: bool,
 ) -> None:
-    """Prove a tenant's log up to its cursor, or a range of it: nothing is written without --repair.
+    """Check that every processed event has the effects its subscriptions required.
 
-    For each number: the log has its event or its tombstone, the journal of the drain tells of it, and each row that
-    the rules of then owed it stands as it was made, has run, or has left by its time to live; or a skip is recorded.
-    The other way round, each row has its event and its rule. What the tenant does meanwhile is no finding.
+    Each sequence number up to the tenant's cursor must have an event (or a tombstone, if the number was never used) and
+    a journal entry showing it was matched. Each expected effect must be intact, have run, have expired, or have a
+    recorded skip. Each effect must have an event and a subscription. Safe to run on an active tenant.
 
-    A missing row is made again by --repair: due, or paused, as its rule is now, and audited. A launch whose run had
-    finished is not repeated. All else is for a person; each finding says what to do. The exit code is 0 if no fault
-    remains ("consistent"), otherwise 1. "proven" also requires that no event is unproven.
+    Nothing is written without --repair, which recreates missing effects (paused if the subscription is paused) and
+    records this in the audit log. A bot run that already finished is not repeated. Other findings include instructions
+    for a manual fix.
+
+    Exits with 0 if no fault remains ("consistent"), otherwise 1. "proven" also requires that every event could be
+    verified.
 
     \b
     JSON: {"proven": BOOL, "consistent": BOOL, "unreadable": {TENANT: TEXT},
@@ -65,35 +68,37 @@ def audit(  # noqa: PLR0913 - the options of a command
       "text", "to_do", "repairable"}], "more": N,
       "repairs": {EFFECT_ID: "made_again" or "there_already" or "key_taken"
       or "card_gone" or "event_gone"}, "mended": N}]}
-    "unreadable" are tenants whose cursor is damaged: nothing of them can be
-    proven. "findings" and "repairs" are the first thousand; "more" counts
-    the rest of the findings, "mended" all rows that stand again.
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    "unreadable" lists tenants that cannot be audited (damaged cursor).
+    "findings" and "repairs" hold the first 1,000 entries. "more" counts the
+    remaining findings; "mended" counts all repaired effects.
+    """  # noqa: D301 - click's no-wrap marker
     if tenant is None and (first_seq is not None or last_seq is not None):
-        raise InvalidInputError("--from and --to are numbers of one tenant: name it with --tenant")
+        raise InvalidInputError("--from and --to require --tenant: sequence numbers are per tenant")
     if dry_run and not repair:
-        raise InvalidInputError("--dry-run goes with --repair; without either nothing is written anyway")
+        raise InvalidInputError("--dry-run requires --repair; a plain audit is already read-only")
     if not repair and (by or why):
-        raise InvalidInputError("--by and --why go with --repair: nothing else is audited")
+        raise InvalidInputError("--by and --why require --repair: only repairs are recorded in the audit log")
     reports: list[AuditReport] = []
     unreadable: dict[str, str] = {}
-    made = repair and not dry_run
+    repairing = repair and not dry_run
     with opened() as outbox:
-        for named in outbox.tenants() if tenant is None else (tenant,):
+        for tenant_id in outbox.tenants() if tenant is None else (tenant,):
             try:
-                with _bar(named, hidden=as_json) as tell:
-                    asked: dict[str, Any] = {"first_seq": 1 if first_seq is None else first_seq, "last_seq": last_seq}
-                    asked |= {"by": by, "why": why} if made else {}
-                    reports.append((outbox.repair if made else outbox.audit)(named, tell=tell, **asked))
+                with _bar(tenant_id, hidden=as_json) as on_progress:
+                    options: dict[str, Any] = {"first_seq": 1 if first_seq is None else first_seq, "last_seq": last_seq}
+                    options |= {"by": by, "why": why} if repairing else {}
+                    reports.append(
+                        (outbox.repair if repairing else outbox.audit)(tenant_id, tell=on_progress, **options)
+                    )
             except InvariantError as error:
-                # The tenants after it are to be proven all the same.
-                unreadable[named] = str(error)
+                # Continue with the remaining tenants.
+                unreadable[tenant_id] = str(error)
                 say(f"outbox: {error}")
                 continue
             if not as_json:
-                _print(outbox, reports[-1], repaired=made)
+                _print(outbox, reports[-1], repaired=repairing)
     if repair and not as_json:
-        _say_what_runs(reports, dry_run=dry_run)
+        _print_repair_summary(reports, dry_run=dry_run)
     proven = not unreadable and all(report.proven for report in reports)
     consistent = not unreadable and all(report.consistent for report in reports)
     if as_json:
@@ -106,7 +111,7 @@ def audit(  # noqa: PLR0913 - the options of a command
             }
         )
     elif not reports and not unreadable:
-        say("no tenant has a log yet")
+        say("no tenant has events yet")
     ctx.exit(Exit.OK if consistent else Exit.REFUSED)
 
 
@@ -117,11 +122,11 @@ def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:
         ("", ""),
         [
             ("tenant", report.tenant_id),
-            ("numbers", f"{report.first_seq} to {report.last_seq}, the cursor at {report.cursor_seq}"),
-            *((f"numbers {name}", count) for name, count in sorted(report.numbers.items())),
-            *((f"rows {name}", count) for name, count in sorted(report.rows.items())),
+            ("sequence numbers", f"{report.first_seq} to {report.last_seq}, cursor at {report.cursor_seq}"),
+            *((f"sequence numbers: {name}", count) for name, count in sorted(report.numbers.items())),
+            *((f"effects {name}", count) for name, count in sorted(report.rows.items())),
             *((f"found {fault}", count) for fault, count in sorted(report.found.items())),
-            *([("mended", report.mended)] if repaired else []),
+            *([("repaired", report.mended)] if repaired else []),
             ("proven", _proven(report)),
         ],
     )
@@ -131,12 +136,12 @@ def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:
         say(f"and {report.more} more findings: audit shorter ranges with --from and --to")
 
 
-def _say_what_runs(reports: Sequence[AuditReport], *, dry_run: bool) -> None:
+def _print_repair_summary(reports: Sequence[AuditReport], *, dry_run: bool) -> None:
     if dry_run:
         missing = sum(report.found.get(Fault.ROW_MISSING, 0) for report in reports)
-        say(f"nothing was written; a repair would make {missing} rows again, and what they owe would run")
+        say(f"nothing was written; a repair would recreate and run {missing} effects")
     elif mended := sum(report.mended for report in reports):
-        say(f"{mended} rows stand again, and what they owe runs now")
+        say(f"{mended} effects were recreated and will run")
 
 
 def _proven(report: AuditReport) -> str:
@@ -146,19 +151,19 @@ def _proven(report: AuditReport) -> str:
     return f"no: no fault was found, but {unproven} events predate stored subscription versions" if unproven else "yes"
 
 
-def _line(finding: Finding, became: str | None) -> str:
-    """Return a finding on one line, with what to do about it, or what was done."""
+def _line(finding: Finding, repair_result: str | None) -> str:
+    """Format a finding on one line, with its repair result or suggested fix."""
     first, last = finding.first_seq, finding.last_seq
     where = f"{first}" if first == last else f"{first} to {last}"
-    named = f" {finding.effect_id}" if finding.effect_id else ""
-    done = became.replace("_", " ") if became is not None else finding.to_do
-    return " ".join(f"{finding.fault} at {where}{named}: {finding.text}; {done}".split())
+    suffix = f" {finding.effect_id}" if finding.effect_id else ""
+    done = repair_result.replace("_", " ") if repair_result is not None else finding.to_do
+    return " ".join(f"{finding.fault} at {where}{suffix}: {finding.text}; {done}".split())
 
 
 def _document(report: AuditReport) -> Mapping[str, Any]:
-    told = {field.name: getattr(report, field.name) for field in dataclasses.fields(report)}
+    fields = {field.name: getattr(report, field.name) for field in dataclasses.fields(report)}
     return {
-        **told,
+        **fields,
         "proven": report.proven,
         "consistent": report.consistent,
         "more": report.more,
@@ -176,19 +181,19 @@ def _findings(findings: Sequence[Finding]) -> Sequence[Mapping[str, Any]]:
 
 @contextlib.contextmanager
 def _bar(tenant: str, *, hidden: bool) -> Iterator[Tell | None]:
-    """Show how far an audit is, on a terminal alone."""
+    """Show a progress bar if stderr is a terminal."""
     if hidden or not sys.stderr.isatty():
         yield None
         return
-    from rich.console import Console  # noqa: PLC0415 - celery's processes import this package and need no bars
+    from rich.console import Console  # noqa: PLC0415 - keep Celery startup fast
     from rich.progress import Progress  # noqa: PLC0415 - as above
 
     with Progress(console=Console(stderr=True), transient=True) as progress:
-        numbers = progress.add_task(f"{tenant}: numbers", total=None)
-        rows = progress.add_task(f"{tenant}: rows", total=None, visible=False)
+        numbers = progress.add_task(f"{tenant}: events", total=None)
+        rows = progress.add_task(f"{tenant}: effects", total=None, visible=False)
 
-        def tell(what: str, seen: int, of: int) -> None:
-            task = rows if what == ROWS else numbers
-            progress.update(task, completed=seen, total=of or None, visible=True)
+        def on_progress(phase: str, seen: int, total: int) -> None:
+            task = rows if phase == ROWS else numbers
+            progress.update(task, completed=seen, total=total or None, visible=True)
 
-        yield tell
+        yield on_progress

@@ -1,4 +1,4 @@
-"""`outbox boards`: the boards of a tenant, their columns and what they are bound to."""
+"""`outbox boards`: manage boards, their columns and their projector bindings."""
 
 from __future__ import annotations
 
@@ -17,25 +17,29 @@ if TYPE_CHECKING:
     from outbox_core.domain.board import Board
 
 _board_id = click.argument("board_id", metavar="BOARD")
-_author = click.option("--author", default="", metavar="WHO", help="Who does it; the cards' events tell.")
+_author = click.option("--author", default="", metavar="WHO", help="Author to record in the cards' events.")
 
 
-@click.group(short_help="Add, list, show and bind boards; change their columns.")
+@click.group(short_help="Manage boards and their columns.")
 def boards() -> None:
-    """Add, list, show and bind boards: columns, in which cards stand, and a projector that their moves are told."""
+    """Manage boards and their columns.
+
+    A board holds cards in ordered columns. Bind it to a projector, a function of yours, to mirror card moves to another
+    system.
+    """
 
 
 @boards.command("add")
 @tenant_option
 @_board_id
-@click.option("--column", "columns", multiple=True, required=True, metavar="NAME", help="A column; several, in order.")
+@click.option("--column", "columns", multiple=True, required=True, metavar="NAME", help="Column name. Repeat in order.")
 @json_option
 def add(*, tenant: str, board_id: str, columns: tuple[str, ...], as_json: bool) -> None:
-    """Make a board; the same one again is left as it is.
+    """Create a board. Does nothing if an identical board exists.
 
     \b
     JSON: {"board": {"id", "columns", "binding": {"kind", "target"} or null}}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         board = outbox.boards(tenant).create_board(board_id, columns)
     _print_board(board, f"board {board.board_id} has the columns {', '.join(board.columns)}", as_json=as_json)
@@ -45,11 +49,11 @@ def add(*, tenant: str, board_id: str, columns: tuple[str, ...], as_json: bool) 
 @tenant_option
 @json_option
 def list_boards(*, tenant: str, as_json: bool) -> None:
-    """List the boards, by id.
+    """List a tenant's boards, ordered by id.
 
     \b
-    JSON: {"boards": [as `add` prints one, ...]}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    JSON: {"boards": [same as `add`, ...]}
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         found = outbox.tenant(tenant).boards.all()
         if not found:
@@ -72,8 +76,8 @@ def show(*, tenant: str, board_id: str, as_json: bool) -> None:
     """Show a board.
 
     \b
-    JSON: {"board": as `add` prints it}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    JSON: {"board": same as `add`}
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         board = outbox.boards(tenant).board(board_id)
     if as_json:
@@ -89,21 +93,25 @@ def show(*, tenant: str, board_id: str, as_json: bool) -> None:
 @boards.command("bind")
 @tenant_option
 @_board_id
-@click.option("--kind", required=True, metavar="KIND", help="The projector that is told of each move.")
-@click.option("--target", required=True, metavar="TARGET", help="What the projector is told to reflect to.")
+@click.option("--kind", required=True, metavar="KIND", help="Name under which the projector is registered.")
+@click.option("--target", required=True, metavar="TARGET", help="External destination, passed to the projector.")
 @json_option
 def bind(*, tenant: str, board_id: str, kind: str, target: str, as_json: bool) -> None:
-    """Bind a board: each move of its cards is told to a projector from now on.
+    """Send future card moves to a projector.
+
+    A projector is a function of yours that mirrors card moves to another system.
 
     \b
-    JSON: {"board": as `add` prints it}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    JSON: {"board": same as `add`}
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         load_bots(outbox.settings.bots)
         board = outbox.boards(tenant).bind(board_id, kind, target)
     if projectors.get(kind) is None:
-        known = ", ".join(sorted(one.kind for one in projectors)) or "none"
-        say(f"no module in OUTBOX_BOTS has a projector of kind {kind!r}, known here: {known}; moves wait for one")
+        available = ", ".join(sorted(projector.kind for projector in projectors)) or "none"
+        say(
+            f"no projector of kind {kind!r} in OUTBOX_BOTS (available: {available}); moves wait until one is registered"
+        )
     _print_board(board, f"board {board.board_id} is bound to {_bound_to(board)}", as_json=as_json)
 
 
@@ -112,14 +120,14 @@ def bind(*, tenant: str, board_id: str, kind: str, target: str, as_json: bool) -
 @_board_id
 @json_option
 def unbind(*, tenant: str, board_id: str, as_json: bool) -> None:
-    """Bind a board to nothing; projections that wait already then fail, since they have nowhere to go.
+    """Stop sending card moves to a projector. Queued projections will fail.
 
     \b
-    JSON: {"board": as `add` prints it}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    JSON: {"board": same as `add`}
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         board = outbox.boards(tenant).unbind(board_id)
-    _print_board(board, f"board {board.board_id} is bound to nothing", as_json=as_json)
+    _print_board(board, f"board {board.board_id} is unbound", as_json=as_json)
 
 
 @boards.command("rename-column")
@@ -130,11 +138,11 @@ def unbind(*, tenant: str, board_id: str, as_json: bool) -> None:
 @_author
 @json_option
 def rename_column(*, tenant: str, board_id: str, column: str, name: str, author: str, as_json: bool) -> None:
-    """Rename a column; its cards move along in the same transaction, and launch nothing.
+    """Rename COLUMN to NAME. Its cards are updated in the same transaction and trigger no bots.
 
     \b
-    JSON: {"board": as `add` prints it, "cards": how many moved along}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    JSON: {"board": same as `add`, "cards": number of cards moved}
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         changed = outbox.boards(tenant).rename_column(board_id, column, name, author=author)
     _print_changed(changed, as_json=as_json)
@@ -144,15 +152,15 @@ def rename_column(*, tenant: str, board_id: str, column: str, name: str, author:
 @tenant_option
 @_board_id
 @click.argument("column")
-@click.option("--into", default="", metavar="COLUMN", help="The column that takes its cards; needed if it has any.")
+@click.option("--into", default="", metavar="COLUMN", help="Destination column; required if there are cards.")
 @_author
 @json_option
 def remove_column(*, tenant: str, board_id: str, column: str, into: str, author: str, as_json: bool) -> None:
-    """Remove a column; its cards move to another one in the same transaction, and launch nothing.
+    """Remove a column. Its cards move to --into in the same transaction and trigger no bots.
 
     \b
-    JSON: {"board": as `add` prints it, "cards": how many moved along}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    JSON: {"board": same as `add`, "cards": number of cards moved}
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         changed = outbox.boards(tenant).remove_column(board_id, column, into=into, author=author)
     _print_changed(changed, as_json=as_json)
@@ -185,4 +193,4 @@ def _print_changed(changed: ColumnChanged, *, as_json: bool) -> None:
     else:
         columns = ", ".join(changed.board.columns)
         cards = "1 card" if changed.cards == 1 else f"{changed.cards} cards"
-        echo(f"board {changed.board.board_id} has the columns {columns}; {cards} moved along")
+        echo(f"board {changed.board.board_id} has the columns {columns}; {cards} moved")

@@ -1,4 +1,4 @@
-"""`outbox consumers`: who observes a tenant's lifecycle stream, and how far each has come."""
+"""`outbox consumers`: manage the readers of a tenant's lifecycle stream."""
 
 from __future__ import annotations
 
@@ -20,18 +20,22 @@ consumer_id = click.argument("consumer_id", metavar="CONSUMER")
 
 
 def said_options(command: _Command) -> _Command:
-    """Add the options that say who asks and why; both are audited."""
+    """Add the --by and --why options for the audit log."""
     for option in (
-        click.option("--why", default="", metavar="TEXT", help="Why; it is audited."),
-        click.option("--by", default="", metavar="WHO", help="Who asks; it is audited."),
+        click.option("--why", default="", metavar="TEXT", help="Reason for the audit log."),
+        click.option("--by", default="", metavar="WHO", help="Your name for the audit log."),
     ):
         command = option(command)
     return command
 
 
-@click.group(short_help="Register, list, show, retire and reconcile consumers, and their lag.")
+@click.group(short_help="Manage consumers of card deletions and restores.")
 def consumers() -> None:
-    """Register and watch consumers: each reads a tenant's committed deletions and restores from its own cursor."""
+    """Manage consumers of card deletions and restores.
+
+    A tenant's lifecycle stream records every committed deletion and restore. A consumer passes these events to an
+    observer, a handler of yours, and stores its own position (cursor) in the stream.
+    """
 
 
 @consumers.command("register")
@@ -41,65 +45,65 @@ def consumers() -> None:
     "--start",
     type=click.Choice([start.value for start in Start]),
     required=True,
-    help="Where it begins: at the first event that is kept, or by reconciling with what is live now.",
+    help="Start at the oldest retained event, or reconcile with the current cards and then read only new events.",
 )
-@click.option("--by", default="", metavar="WHO", help="Who asks; it is audited.")
+@click.option("--by", default="", metavar="WHO", help="Your name for the audit log.")
 @json_option
 def register(*, tenant: str, consumer_id: str, start: str, by: str, as_json: bool) -> None:
-    """Register a consumer; one that is registered is left as it is, its start too.
+    """Register a consumer. An existing consumer is unchanged, including its --start.
 
-    From now on the stream keeps what it has not acknowledged. Its id must be the same after each restart: a host's
-    name, a process id or a random id is refused. A retired one comes back, and reconciles first.
+    The stream retains events until the consumer acknowledges them. The id must be stable across restarts, so host
+    names, process ids and random ids are rejected. A retired consumer is reactivated and reconciles first.
 
     \b
     JSON: {"consumer": {"consumer_id", "start", "cursor", "state", "failing",
       "stopped_for", "must_reconcile", "lease_owner", "lease_until",
       "heartbeat_at", "registered_at", "retired_at", "paused_at",
       "next_poll_at"}}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         stored = outbox.consumers(tenant).register(consumer_id, start=start, by=by)
     if as_json:
         print_json({"consumer": consumer_document(stored)})
         return
-    echo(f"{consumer_id} is registered, and {_goes_on(stored)}")
+    echo(f"{consumer_id} is registered, and {_next_step(stored)}")
     if stored.start != start:
-        say(f"it was registered before, with start {stored.start.value}: that is left as it is")
+        say(f"already registered with start {stored.start.value}; --start was ignored")
 
 
 @consumers.command("list")
 @tenant_option
-@click.option("--all", "with_retired", is_flag=True, help="Show retired ones too.")
+@click.option("--all", "with_retired", is_flag=True, help="Include retired consumers.")
 @json_option
 def list_consumers(*, tenant: str, with_retired: bool, as_json: bool) -> None:
-    """List consumers, by id, with how far each has come.
+    """List consumers with their position and lag.
 
     \b
-    JSON: {"consumers": [as `register` prints it, with "lag" and
+    JSON: {"consumers": [same as `register`, with "lag" and
       "waiting_since", ...]}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         found, state = outbox.consumers(tenant).all(), outbox.consumers(tenant).state()
-    shown = [one for one in found if with_retired or one.retired_at is None]
+    shown = [consumer for consumer in found if with_retired or consumer.retired_at is None]
     if as_json:
-        print_json({"consumers": [_with_lag(one, state.lags, state.waiting_since) for one in shown]})
+        print_json({"consumers": [_with_lag(consumer, state.lags, state.waiting_since) for consumer in shown]})
         return
     if not shown:
-        say(f"tenant {tenant} has no consumers; `outbox consumers register` makes one")
+        say(f"tenant {tenant} has no consumers; `outbox consumers register` creates one")
     print_table(
         ("consumer", "state", "cursor", "lag", "waiting since", "failing", "heartbeat", "owner"),
         (
             (
-                one.consumer_id,
-                state_of(one),
-                one.cursor,
-                state.lags.get(one.consumer_id),
-                state.waiting_since.get(one.consumer_id),
-                _failing_text(one),
-                one.heartbeat_at,
-                one.lease_owner,
+                consumer.consumer_id,
+                state_of(consumer),
+                consumer.cursor,
+                state.lags.get(consumer.consumer_id),
+                state.waiting_since.get(consumer.consumer_id),
+                _failing_text(consumer),
+                consumer.heartbeat_at,
+                consumer.lease_owner,
             )
-            for one in shown
+            for consumer in shown
         ),
         folds=("consumer", "failing", "owner"),
     )
@@ -113,8 +117,8 @@ def show(*, tenant: str, consumer_id: str, as_json: bool) -> None:
     """Show one consumer.
 
     \b
-    JSON: {"consumer": as `list` prints it}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    JSON: {"consumer": same as `list`}
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         found, state = outbox.consumers(tenant).get(consumer_id), outbox.consumers(tenant).state()
     document = _with_lag(found, state.lags, state.waiting_since)
@@ -122,21 +126,21 @@ def show(*, tenant: str, consumer_id: str, as_json: bool) -> None:
         print_json({"consumer": document})
         return
     failing = {f"failing.{name}": value for name, value in (document["failing"] or {}).items()}
-    told = {**document, "failing": None, **failing}
-    print_table(("field", "value"), ((n, v) for n, v in told.items() if v not in (None, "")), folds=("value",))
+    fields = {**document, "failing": None, **failing}
+    print_table(("field", "value"), ((n, v) for n, v in fields.items() if v not in (None, "")), folds=("value",))
 
 
 @consumers.command("lag")
 @tenant_option
 @json_option
 def lag(*, tenant: str, as_json: bool) -> None:
-    """Show how far each consumer is behind, how far back the stream reaches, and why its rows are kept.
+    """Show consumer lag and which events are retained.
 
     \b
     JSON: {"head", "floor", "acknowledged_by_all", "held_by": [CONSUMER],
-      "why", "lags": {CONSUMER: events}, "waiting_since": {CONSUMER: instant}}
-    The floor is the lowest number that is kept.
-    """  # noqa: D301 - click's mark for text that it must not wrap
+      "why", "lags": {CONSUMER: events}, "waiting_since": {CONSUMER: time}}
+    "head" is the newest sequence number, "floor" the oldest retained one.
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         state = outbox.consumers(tenant).state()
     prunable = state.prunable
@@ -157,12 +161,12 @@ def lag(*, tenant: str, as_json: bool) -> None:
     if not state.head:
         echo(f"tenant {tenant} has no lifecycle events yet")
     elif not kept:
-        echo(f"head {state.head}, no events kept")
+        echo(f"latest event {state.head}, no events retained")
     else:
-        echo(f"head {state.head}, {kept} events kept from {state.floor} on: {prunable.why}")
+        echo(f"latest event {state.head}, {kept} events retained starting at {state.floor}: {prunable.why}")
     print_table(
         ("consumer", "lag", "waiting since"),
-        ((one, behind, state.waiting_since.get(one)) for one, behind in sorted(state.lags.items())),
+        ((consumer, behind, state.waiting_since.get(consumer)) for consumer, behind in sorted(state.lags.items())),
     )
 
 
@@ -172,11 +176,11 @@ def lag(*, tenant: str, as_json: bool) -> None:
 @said_options
 @json_option
 def retire(*, tenant: str, consumer_id: str, by: str, why: str, as_json: bool) -> None:
-    """Let a consumer go for good: it keeps no event any more, and its dead letters are resolved.
+    """Retire a consumer. Events are no longer retained for it, and its dead letters are resolved.
 
     \b
     JSON: {"consumer_id", "changed": true or false}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         changed = outbox.consumers(tenant).retire(consumer_id, by=by, why=why)
     print_changed({"consumer_id": consumer_id}, f"{consumer_id} is retired", changed=changed, as_json=as_json)
@@ -185,15 +189,19 @@ def retire(*, tenant: str, consumer_id: str, by: str, why: str, as_json: bool) -
 @consumers.command("reconcile")
 @tenant_option
 @consumer_id
-@click.option("--skip", is_flag=True, help="Go on from the head without reconciling: what was missed stays missed.")
+@click.option(
+    "--skip", is_flag=True, help="Jump to the latest event without reconciling. Skipped events are never delivered."
+)
 @said_options
 @json_option
 def reconcile(*, tenant: str, consumer_id: str, skip: bool, by: str, why: str, as_json: bool) -> None:
-    """Have a consumer compare all it knows with the live cards at its next poll, then go on from the head.
+    """Resynchronize a consumer with the current cards.
+
+    At its next poll, the consumer compares its own state with the current cards, then continues after the latest event.
 
     \b
-    JSON: {"consumer_id", "head": NUMBER where it was skipped to, else null}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    JSON: {"consumer_id", "head": the new cursor with --skip, else null}
+    """  # noqa: D301 - click's no-wrap marker
     head: int | None = None
     with opened() as outbox:
         if skip:
@@ -203,13 +211,13 @@ def reconcile(*, tenant: str, consumer_id: str, skip: bool, by: str, why: str, a
     if as_json:
         print_json({"consumer_id": consumer_id, "head": head})
     elif skip:
-        echo(f"{consumer_id} goes on after event {head}; what came before is skipped")
+        echo(f"{consumer_id} continues after event {head}; earlier events are skipped")
     else:
         echo(f"{consumer_id} reconciles at its next poll")
 
 
 def state_of(one: Consumer) -> str:
-    """Return what a person calls a consumer's state."""
+    """Return the consumer's display state."""
     if one.retired_at is not None:
         return "retired"
     if one.paused_at is not None:
@@ -249,23 +257,23 @@ def print_changed(named: Mapping[str, Any], text: str, *, changed: bool, as_json
         echo(text if changed else f"nothing to do: {text} already")
 
 
-def _with_lag(one: Consumer, lags: Mapping[str, int], since: Mapping[str, Any]) -> Mapping[str, Any]:
-    place = {"lag": lags.get(one.consumer_id), "waiting_since": since.get(one.consumer_id)}
-    return {**consumer_document(one), **place}
+def _with_lag(consumer: Consumer, lags: Mapping[str, int], since: Mapping[str, Any]) -> Mapping[str, Any]:
+    lag_fields = {"lag": lags.get(consumer.consumer_id), "waiting_since": since.get(consumer.consumer_id)}
+    return {**consumer_document(consumer), **lag_fields}
 
 
-def _goes_on(one: Consumer) -> str:
-    if one.must_reconcile:
+def _next_step(consumer: Consumer) -> str:
+    if consumer.must_reconcile:
         return "reconciles first"
-    if one.cursor is not None:
-        return f"goes on after event {one.cursor}"
-    if one.start is Start.LATEST:
+    if consumer.cursor is not None:
+        return f"continues after event {consumer.cursor}"
+    if consumer.start is Start.LATEST:
         return "begins by reconciling with the live cards"
     return "begins at the first event"
 
 
-def _failing_text(one: Consumer) -> str:
-    failing = one.failing
-    if one.stopped_for:
-        return f"must reconcile: {one.stopped_for}"
-    return f"{failing.failure_class}, try {failing.attempts}: {failing.event_id}" if failing else ""
+def _failing_text(consumer: Consumer) -> str:
+    failing = consumer.failing
+    if consumer.stopped_for:
+        return f"must reconcile: {consumer.stopped_for}"
+    return f"{failing.failure_class}, attempt {failing.attempts}: {failing.event_id}" if failing else ""

@@ -1,4 +1,4 @@
-"""`outbox dead`: what was given up and waits for an operator, of every kind."""
+"""`outbox dead`: inspect, replay and discard dead letters."""
 
 from __future__ import annotations
 
@@ -35,78 +35,80 @@ _FIELDS = (
     "replays",
 )
 _ARGUMENTS = "args"
-"""A rule's fixed arguments may be secrets; they are left out wherever a letter is printed."""
+"""Omitted from all output, because a subscription's fixed arguments may contain secrets."""
 
 
-@click.group(short_help="List, show, replay and discard dead letters.")
+@click.group(short_help="Inspect, replay and discard failed work (dead letters).")
 def dead() -> None:
-    """List, show, replay and discard dead letters: what was given up, and waits for an operator.
+    """Inspect, replay and discard dead letters: failed work that is no longer retried.
 
-    An effect's tries failed, an event could not be read or matched, or a consumer's observer failed an event ten times.
+    There are three kinds: an "effect" whose attempts failed, an "event" that could not be read or matched, and a
+    "delivery" of an event that a consumer failed to handle ten times.
     """
 
 
 @dead.command("list")
 @filter_options
-@click.option("--after", default="", metavar="PLACE", help="Only those that come after this place; see next_after.")
-@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="How many at most.")
+@click.option("--after", default="", metavar="CURSOR", help="Pagination cursor: next_after from the previous page.")
+@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Maximum results.")
 @json_option
-def list_letters(*, after: str, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 - the filter's
-    """List dead letters, tenant by tenant, the longest dead first.
+def list_letters(*, after: str, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 - filter options
+    """List dead letters by tenant, oldest first.
 
     \b
     JSON: {"letters": [{"letter_id", "kind": "effect", "event" or
       "delivery", "tenant_id", "event_id", "seq", "parked_at", "attempts",
       "error_class", "error", "bot_id", "sub_id", "consumer_id",
-      "replays"}, ...], "next_after": PLACE or null}
-    What a letter does not have is "", or 0. "seq" is the event's number in
-    its log, or in the lifecycle stream.
-    """  # noqa: D301 - click's mark for text that it must not wrap
-    asked = LetterTerms(**terms)
+      "replays"}, ...], "next_after": CURSOR or null}
+    Fields that do not apply are "" or 0. "seq" is the event's sequence
+    number. "parked_at" is when the work became a dead letter.
+    """  # noqa: D301 - click's no-wrap marker
+    filters = LetterTerms(**terms)
     with opened() as outbox:
-        page = asked.letters(outbox).page(after=after, limit=limit)
+        page = filters.letters(outbox).page(after=after, limit=limit)
     if as_json:
-        print_json({"letters": [_listed(one) for one in page.letters], "next_after": page.next_after or None})
+        print_json({"letters": [_listed(item) for item in page.letters], "next_after": page.next_after or None})
         return
     if not page.letters:
-        say("there are no such dead letters")
+        say("no dead letters found")
     print_table(
-        ("tenant", "kind", "bot or consumer", "tries", "parked", "failed with", "error", "letter"),
+        ("tenant", "kind", "bot or consumer", "attempts", "failed at", "error class", "error", "id"),
         (
             (
-                one.tenant_id,
-                one.kind.value,
-                one.bot_id or one.consumer_id,
-                one.attempts,
-                one.parked_at,
-                one.error_class,
-                one.error,
-                one.letter_id,
+                item.tenant_id,
+                item.kind.value,
+                item.bot_id or item.consumer_id,
+                item.attempts,
+                item.parked_at,
+                item.error_class,
+                item.error,
+                item.letter_id,
             )
-            for one in page.letters
+            for item in page.letters
         ),
-        folds=("bot or consumer", "failed with", "error", "letter"),
+        folds=("bot or consumer", "error class", "error", "id"),
     )
     if page.next_after:
-        say(f"there may be more: {asked.command('list', after=page.next_after, limit=limit)}")
+        say(f"there may be more: {filters.command('list', after=page.next_after, limit=limit)}")
 
 
 @dead.command("show")
 @click.argument("letter_id", metavar="LETTER")
 @json_option
 def show(*, letter_id: str, as_json: bool) -> None:
-    """Show one letter whole: its row with each try and its run, or its delivery with its own copy of the event.
+    """Show a dead letter in full.
 
-    Quote the id for the shell: it holds bars. The arguments of a run are left out.
+    Includes an effect's attempts and bot run (without arguments), or a delivery's copy of the event. LETTER is an id
+    from `outbox dead list`. Quote it in the shell, because it contains "|".
 
     \b
-    JSON: {"letter": as `list` prints it, "dead": BOOL, "state",
-      "row": the stored row with its "history" and "run", or null,
+    JSON: {"letter": same as `list`, "dead": BOOL, "state",
+      "row": the stored effect with its "history" and "run", or null,
       "delivery": {"consumer_id", "event_id", "state", "settled_at",
       "settled_by", "settled_why", "traceback",
       "event": {...} or null}, or null}
-    One that was settled is shown as long as it is there; "dead" is false.
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    After a replay or discard, "dead" is false until the record is removed.
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         found = outbox.dead_letter(letter_id)
     row, delivery = _row(found), _delivery(found)
@@ -114,9 +116,9 @@ def show(*, letter_id: str, as_json: bool) -> None:
         document = {"letter": _listed(found.letter), "dead": found.dead, "state": found.state}
         print_json({**document, "row": row, "delivery": delivery})
         return
-    told = {**_listed(found.letter), "state": found.state, **(row or {}), **(delivery or {})}
-    traceback = told.pop("traceback", None)
-    print_table(("field", "value"), ((n, v) for n, v in _flat(told) if v not in (None, "")), folds=("value",))
+    fields = {**_listed(found.letter), "state": found.state, **(row or {}), **(delivery or {})}
+    traceback = fields.pop("traceback", None)
+    print_table(("field", "value"), ((n, v) for n, v in _flat(fields) if v not in (None, "")), folds=("value",))
     print_traceback(traceback)
 
 
@@ -124,16 +126,16 @@ dead.add_command(settling_command(Settling.REPLAY))
 dead.add_command(settling_command(Settling.DISCARD))
 
 
-def _listed(one: DeadLetter) -> dict[str, Any]:
-    return {name: getattr(one, name) for name in _FIELDS}
+def _listed(item: DeadLetter) -> dict[str, Any]:
+    return {name: getattr(item, name) for name in _FIELDS}
 
 
 def _row(found: WholeLetter) -> dict[str, Any] | None:
     if found.row is None:
         return None
     run = found.row.get("run")
-    told = None if run is None else {name: value for name, value in run.items() if name != _ARGUMENTS}
-    return {**found.row, "run": told}
+    fields = None if run is None else {name: value for name, value in run.items() if name != _ARGUMENTS}
+    return {**found.row, "run": fields}
 
 
 def _delivery(found: WholeLetter) -> dict[str, Any] | None:
@@ -154,12 +156,12 @@ def _delivery(found: WholeLetter) -> dict[str, Any] | None:
 
 
 def _flat(document: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
-    """Yield the fields of a document, those of nested ones and of lists by their path."""
+    """Yield the fields of a nested document as (dotted path, value)."""
     for name, value in document.items():
         path = f"{prefix}{name}"
         if isinstance(value, dict):
             yield from _flat(value, f"{path}.")
-        elif isinstance(value, list) and any(isinstance(one, dict) for one in value):
-            yield from _flat({str(place): one for place, one in enumerate(value, 1)}, f"{path}.")
+        elif isinstance(value, list) and any(isinstance(item, dict) for item in value):
+            yield from _flat({str(index): item for index, item in enumerate(value, 1)}, f"{path}.")
         else:
             yield path, value

@@ -1,4 +1,4 @@
-"""Which dead letters a command is about: its options, the letters, and the same command again as text."""
+"""Filter options shared by the `outbox dead` commands."""
 
 from __future__ import annotations
 
@@ -21,24 +21,27 @@ if TYPE_CHECKING:
 
 _Command = TypeVar("_Command", bound="Callable[..., Any]")
 
-_NEXT_MOMENT = timedelta(milliseconds=1)
+_ONE_MS = timedelta(milliseconds=1)
 
 _OPTIONS = {
-    "tenant": click.option("--tenant", metavar="TENANT", help="Only this tenant's."),
+    "tenant": click.option("--tenant", metavar="TENANT", help="Filter by tenant."),
     "kind": click.option(
-        "--kind", type=click.Choice([kind.value for kind in LetterKind]), multiple=True, help="Only of this kind."
+        "--kind",
+        type=click.Choice([kind.value for kind in LetterKind]),
+        multiple=True,
+        help="Filter by kind. Repeatable.",
     ),
-    "bot": click.option("--bot", metavar="BOT", help="Only launches of this bot."),
-    "subscription": click.option("--subscription", metavar="ID", help="Only of this subscription."),
-    "consumer": click.option("--consumer", metavar="CONSUMER", help="Only deliveries of this consumer."),
-    "error_class": click.option("--error-class", metavar="NAME", help="Only those that failed with this."),
-    "since": click.option("--since", metavar="TIME", help="Only those parked then or later: ISO 8601, or 2h ago."),
-    "until": click.option("--until", metavar="TIME", help="Only those parked before: ISO 8601, or 2h ago."),
+    "bot": click.option("--bot", metavar="BOT", help="Filter by bot."),
+    "subscription": click.option("--subscription", metavar="ID", help="Filter by subscription."),
+    "consumer": click.option("--consumer", metavar="CONSUMER", help="Filter by consumer."),
+    "error_class": click.option("--error-class", metavar="NAME", help="Filter by exception class name."),
+    "since": click.option("--since", metavar="TIME", help="Failed at or after TIME: ISO 8601, or an age such as 2h."),
+    "until": click.option("--until", metavar="TIME", help="Failed before TIME: ISO 8601, or an age such as 2h."),
 }
 
 
 def filter_options(command: _Command) -> _Command:
-    """Add the options of a filter."""
+    """Add the filter options to a command."""
     for option in reversed(_OPTIONS.values()):
         command = option(command)
     return command
@@ -46,7 +49,7 @@ def filter_options(command: _Command) -> _Command:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LetterTerms:
-    """A filter as it was typed."""
+    """A dead letter filter as given on the command line."""
 
     tenant: str | None = None
     kind: tuple[str, ...] = ()
@@ -58,7 +61,7 @@ class LetterTerms:
     until: str | None = None
 
     def __post_init__(self) -> None:
-        """Refuse a term that is none before any store is asked: an empty one would be all letters."""
+        """Validate before connecting: an empty value would otherwise match every dead letter."""
         dead_filter(
             kind=self.kind,
             bot=self.bot,
@@ -69,21 +72,21 @@ class LetterTerms:
 
     @property
     def given(self) -> bool:
-        """Whether anything was asked for at all."""
+        """Whether any filter option was given."""
         return any(getattr(self, name) not in (None, ()) for name in _OPTIONS)
 
     def fixed(self, outbox: Outbox) -> LetterTerms:
-        """Return the same with times that do not move: ages as instants, and until now where it says no such time."""
+        """Return a copy with absolute times and `until` capped at the current time."""
         now = outbox.store.maintenance.now()
         since, until = parse_time("--since", self.since, now), parse_time("--until", self.until, now)
-        # A letter of this very moment is one of them.
-        ends = now + _NEXT_MOMENT
+        # `until` is exclusive; include the current millisecond.
+        ends = now + _ONE_MS
         return replace(
             self, since=None if since is None else format_time(since), until=format_time(min(until or ends, ends))
         )
 
     def letters(self, outbox: Outbox) -> DeadLetters:
-        """Return the letters that it finds; raise InvalidInputError where a term is none."""
+        """Return the matching dead letters. Raises InvalidInputError for an invalid value."""
         now = outbox.store.maintenance.now()
         return outbox.dead_letters(
             self.tenant,
@@ -97,16 +100,16 @@ class LetterTerms:
         )
 
     def command(self, name: str, **more: object) -> str:
-        """Return the command line that asks for the same; `more` are options by their names, over the filter's."""
-        words = ["outbox", "dead", name]
-        for option, value in self._said(more).items():
-            for one in value if isinstance(value, tuple) else (value,):
-                if one is True:
-                    words.append(option)
-                elif one not in (None, "", False):
-                    words += [option, shlex.quote(str(one))]
-        return " ".join(words)
+        """Return a command line with this filter; `more` adds or overrides options."""
+        argv = ["outbox", "dead", name]
+        for option, value in self._as_options(more).items():
+            for item in value if isinstance(value, tuple) else (value,):
+                if item is True:
+                    argv.append(option)
+                elif item not in (None, "", False):
+                    argv += [option, shlex.quote(str(item))]
+        return " ".join(argv)
 
-    def _said(self, more: Mapping[str, object]) -> dict[str, object]:
-        said = {**{name: getattr(self, name) for name in _OPTIONS}, **more}
-        return {f"--{name.replace('_', '-')}": value for name, value in said.items()}
+    def _as_options(self, more: Mapping[str, object]) -> dict[str, object]:
+        options = {**{name: getattr(self, name) for name in _OPTIONS}, **more}
+        return {f"--{name.replace('_', '-')}": value for name, value in options.items()}

@@ -1,4 +1,4 @@
-"""`outbox dead replay` and `outbox dead discard`: the letters that are named, or all that a filter finds."""
+"""`outbox dead replay` and `outbox dead discard`, by id or by filter."""
 
 from __future__ import annotations
 
@@ -30,47 +30,47 @@ _RATE = re.compile(r"([0-9]{1,6})(?:/s)?", re.ASCII)
 _DONE = {Settling.REPLAY: "replayed", Settling.DISCARD: "discarded"}
 
 _HELP = {
-    Settling.REPLAY: """Replay dead letters: those that are named, or all that the options find.
+    Settling.REPLAY: """Retry dead letters, selected by id or by filter.
 
-    An effect is due again at once with a fresh budget of tries; a dead event is matched again by the rules of now; a
-    delivery is observed again, alone, by its consumer's next poll. Each keeps its history.""",
-    Settling.DISCARD: """Discard dead letters: those that are named, or all that the options find.
+    An effect is queued again with its attempts reset. An event is matched against the current subscriptions. A
+    delivery is retried on its own at the consumer's next poll. History is kept.""",
+    Settling.DISCARD: """Discard dead letters, selected by id or by filter.
 
-    Nothing is run: each is settled as it is, for good.""",
+    They are closed permanently without being run.""",
 }
-_HELP_OF_BOTH = """
-    What is parked after the command began is left alone, so what fails again is not {done} twice. Two operators
-    at once have each letter once. Ctrl-C ends it between two pages; the line that it then prints goes on with the
-    rest. Each letter is audited with who asked and why. The exit code is 1 where a letter failed.
+_SHARED_HELP = """
+    Each dead letter is {done} once, even by concurrent commands, and recorded in the audit log. Those created after
+    the command starts are ignored. Ctrl-C stops after the current batch and prints how to continue. Exits with 1 if
+    interrupted or if any could not be {done}.
 
     \b
     JSON: {{"settling": "{name}", "dry_run": BOOL, "settled": N, "taken": N,
       "failed": N, "rows": N, "failures": {{LETTER: WHY}}, "until", "ended",
       "found": [{{"tenant_id", "kind", "name", "error_class", "letters"}}]}}
-    "taken" ones had somebody else settled meanwhile, "rows" were made for
-    events that were matched again. With --dry-run "settled" is how many it
-    would be, and "found" says which; without, it is null.
+    "settled" counts those {done}, "taken" those already handled elsewhere,
+    and "rows" the effects created for replayed events. With --dry-run,
+    "settled" is the number selected and "found" (otherwise null) groups them.
     """
 
 
 def settling_command(settling: Settling) -> click.Command:
-    """Return the command that replays, or the one that discards."""
+    """Build the `replay` or `discard` command."""
 
     @click.command(
-        settling.value, help=_HELP[settling] + "\n" + _HELP_OF_BOTH.format(name=settling.value, done=_DONE[settling])
+        settling.value, help=_HELP[settling] + "\n" + _SHARED_HELP.format(name=settling.value, done=_DONE[settling])
     )
     @click.argument("letter_ids", metavar="[LETTER]...", nargs=-1)
     @filter_options
-    @click.option("--all", "every", is_flag=True, help="All dead letters; needed where no option says which.")
-    @click.option("--why", default="", metavar="TEXT", help="Why; it is audited. Needed, but for a dry run.")
-    @click.option("--by", default="", metavar="WHO", help="Who asks; it is audited.  [default: the login name]")
+    @click.option("--all", "every", is_flag=True, help="Select every dead letter of every tenant.")
+    @click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required unless --dry-run.")
+    @click.option("--by", default="", metavar="WHO", help="Your name for the audit log.  [default: login name]")
     @click.option(
-        "--rate", default=f"{DEFAULT_RATE}/s", metavar="N/s", show_default=True, help="How many become due a second."
+        "--rate", default=f"{DEFAULT_RATE}/s", metavar="N/s", show_default=True, help="Maximum dead letters per second."
     )
-    @click.option("--dry-run", is_flag=True, help="Only tell how many, by tenant, bot and error class.")
+    @click.option("--dry-run", is_flag=True, help="Only print counts by tenant, bot and error class.")
     @json_option
     @click.pass_context
-    def command(  # noqa: PLR0913 - the options of a command
+    def command(  # noqa: PLR0913 - command options
         ctx: click.Context,
         /,
         *,
@@ -81,69 +81,69 @@ def settling_command(settling: Settling) -> click.Command:
         rate: str,
         dry_run: bool,
         as_json: bool,
-        **terms: Any,  # noqa: ANN401 - the filter's
+        **terms: Any,  # noqa: ANN401 - filter options
     ) -> None:
-        asked, paced = LetterTerms(**terms), _rate(rate)
-        _require_which(settling, letter_ids, asked, every=every)
+        filters, per_second = LetterTerms(**terms), _rate(rate)
+        _require_selection(settling, letter_ids, filters, every=every)
         if not why and not dry_run:
-            raise InvalidInputError("--why: say the reason in one line; it is audited")
-        said = {"by": by or login(), "why": why or "a dry run", "rate": paced}
+            raise InvalidInputError("--why is required: give a one-line reason for the audit log")
+        options = {"by": by or login(), "why": why or "a dry run", "rate": per_second}
         with opened() as outbox:
             if letter_ids:
-                report, found = _named(outbox, settling, letter_ids, said, dry_run=dry_run)
+                report, found = _settle_by_id(outbox, settling, letter_ids, options, dry_run=dry_run)
             else:
-                report, found = _filtered(outbox, settling, asked, said, dry_run=dry_run, hidden=as_json)
+                report, found = _settle_by_filter(outbox, settling, filters, options, dry_run=dry_run, hidden=as_json)
         _print(settling, report, found, as_json=as_json)
         ctx.exit(Exit.REFUSED if report.failed or not report.ended else Exit.OK)
 
     return command
 
 
-def _require_which(settling: Settling, letter_ids: tuple[str, ...], asked: LetterTerms, *, every: bool) -> None:
-    if letter_ids and (asked.given or every):
-        raise InvalidInputError("name letters, or say by options which they are, not both")
-    if every and asked.given:
-        raise InvalidInputError("--all goes with no other option that says which")
-    if not (letter_ids or asked.given or every):
+def _require_selection(settling: Settling, letter_ids: tuple[str, ...], filters: LetterTerms, *, every: bool) -> None:
+    if letter_ids and (filters.given or every):
+        raise InvalidInputError("give either dead letter ids or options that select them, not both")
+    if every and filters.given:
+        raise InvalidInputError("--all cannot be combined with a filter")
+    if not (letter_ids or filters.given or every):
         raise InvalidInputError(
-            f"which? name letters, or say by --tenant, --bot and the like which they are; "
-            f"`outbox dead {settling.value} --all` is for all of every tenant"
+            f"no dead letters selected: give ids or a filter such as --tenant or --bot; "
+            f"`outbox dead {settling.value} --all` selects all of them in every tenant"
         )
 
 
 _Found = list[dict[str, Any]]
 
 
-def _named(
-    outbox: Outbox, settling: Settling, letter_ids: tuple[str, ...], said: Mapping[str, Any], *, dry_run: bool
+def _settle_by_id(
+    outbox: Outbox, settling: Settling, letter_ids: tuple[str, ...], options: Mapping[str, Any], *, dry_run: bool
 ) -> tuple[SettleReport, _Found | None]:
     if not dry_run:
         settle = outbox.replay_letters if settling is Settling.REPLAY else outbox.discard_letters
         with _ctrl_c() as stopping:
-            report = settle(*letter_ids, **said, stopping=stopping)
+            report = settle(*letter_ids, **options, stopping=stopping)
         if not report.ended:
-            say(f"stopped after {report.seen} letters; the same command goes on with the rest")
+            say(f"stopped after {report.seen} dead letters; run the same command to continue")
         return report, None
-    whole = [outbox.dead_letter(letter_id) for letter_id in dict.fromkeys(letter_ids)]
-    # One whose replay is asked for can still be discarded.
-    open_too = {LetterState.REPLAYING.value} if settling is Settling.DISCARD else set()
-    letters = [one.letter for one in whole if one.dead or one.state in open_too]
-    groups = Counter((one.tenant_id, one.kind, one.bot_id or one.consumer_id, one.error_class) for one in letters)
+    details = [outbox.dead_letter(letter_id) for letter_id in dict.fromkeys(letter_ids)]
+    # A delivery that is waiting for its replay can still be discarded.
+    extra_states = {LetterState.REPLAYING.value} if settling is Settling.DISCARD else set()
+    letters = [item.letter for item in details if item.dead or item.state in extra_states]
+    groups = Counter((item.tenant_id, item.kind, item.bot_id or item.consumer_id, item.error_class) for item in letters)
     found = [_group(*group, letters=count) for group, count in groups.items()]
-    return SettleReport(settled=len(letters), taken=len(whole) - len(letters)), found
+    return SettleReport(settled=len(letters), taken=len(details) - len(letters)), found
 
 
-def _filtered(
+def _settle_by_filter(
     outbox: Outbox,
     settling: Settling,
-    asked: LetterTerms,
-    said: Mapping[str, Any],
+    filters: LetterTerms,
+    options: Mapping[str, Any],
     *,
     dry_run: bool,
     hidden: bool,
 ) -> tuple[SettleReport, _Found | None]:
-    # Fixed before anything is done: whoever goes on with the rest must mean the same letters.
-    fixed = asked.fixed(outbox)
+    # Fix the time range first, so that the resume command selects the same dead letters.
+    fixed = filters.fixed(outbox)
     letters = fixed.letters(outbox)
     if dry_run:
         found = [
@@ -151,58 +151,58 @@ def _filtered(
             for tenant, groups in letters.count().items()
             for group, count in groups.items()
         ]
-        return SettleReport(settled=sum(one["letters"] for one in found), until=letters.until), found
+        return SettleReport(settled=sum(item["letters"] for item in found), until=letters.until), found
     settle = letters.replay if settling is Settling.REPLAY else letters.discard
-    again = fixed.command(settling.value, **said)
+    resume_command = fixed.command(settling.value, **options)
     reports = [SettleReport(until=letters.until)]
     with _bar(letters, settling, hidden=hidden) as progress, _ctrl_c() as stopping:
 
-        def tell(report: SettleReport) -> None:
+        def on_progress(report: SettleReport) -> None:
             reports.append(report)
             progress(report)
 
         try:
-            report = settle(**said, progress=tell, stopping=stopping)
+            report = settle(**options, progress=on_progress, stopping=stopping)
         except (TransientError, KeyboardInterrupt):
-            say(f"ended after {reports[-1].seen} letters at least; to go on with the rest: {again}")
+            say(f"stopped after at least {reports[-1].seen} dead letters; to continue, run: {resume_command}")
             raise
     if not report.ended:
-        say(f"stopped after {report.seen} letters; to go on with the rest: {again}")
+        say(f"stopped after {report.seen} dead letters; to continue, run: {resume_command}")
     return report, None
 
 
 @contextlib.contextmanager
 def _ctrl_c() -> Iterator[Callable[[], bool]]:
-    """Yield what says whether somebody has asked this to end; a second Ctrl-C ends it at once."""
-    asked: list[int] = []
+    """Yield a function that returns whether a stop was requested. A second signal interrupts immediately."""
+    received: list[int] = []
 
     def on_signal(number: int, frame: FrameType | None) -> None:
         del frame
-        if asked:
+        if received:
             raise KeyboardInterrupt
-        asked.append(number)
+        received.append(number)
 
-    former = {number: signal.signal(number, on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
+    previous = {number: signal.signal(number, on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
-        yield lambda: bool(asked)
+        yield lambda: bool(received)
     finally:
-        for number, theirs in former.items():
-            signal.signal(number, theirs)
+        for number, handler in previous.items():
+            signal.signal(number, handler)
 
 
 def _print(settling: Settling, report: SettleReport, found: _Found | None, *, as_json: bool) -> None:
     if as_json:
-        told = ("settled", "taken", "failed", "rows", "failures", "until", "ended")
+        fields = ("settled", "taken", "failed", "rows", "failures", "until", "ended")
         document = {"settling": settling.value, "dry_run": found is not None}
-        print_json({**document, **{name: getattr(report, name) for name in told}, "found": found})
+        print_json({**document, **{name: getattr(report, name) for name in fields}, "found": found})
         return
     if found is not None:
-        print_table(("tenant", "kind", "bot or consumer", "failed with", "letters"), (tuple(o.values()) for o in found))
+        print_table(("tenant", "kind", "bot or consumer", "error class", "count"), (tuple(o.values()) for o in found))
         echo(f"{report.settled} dead letters would be {_DONE[settling]}")
         return
     parts = [f"{report.settled} dead letters {_DONE[settling]}"]
-    parts += [f"{report.rows} rows made for events that were matched again"] * bool(report.rows)
-    parts += [f"{report.taken} were settled already, or by somebody else meanwhile"] * bool(report.taken)
+    parts += [f"{report.rows} effects created for replayed events"] * bool(report.rows)
+    parts += [f"{report.taken} were already replayed or discarded"] * bool(report.taken)
     parts += [f"{report.failed} failed"] * bool(report.failed)
     echo("; ".join(parts))
     for letter_id, why in report.failures.items():
@@ -216,17 +216,17 @@ def _group(tenant: str, kind: str, name: str, error_class: str, *, letters: int)
 def _rate(text: str) -> int:
     read = _RATE.fullmatch(text.strip())
     if read is None or not 1 <= int(read[1]) <= MAX_RATE:
-        raise InvalidInputError(f"--rate: {text[:40]!r} must be letters a second from 1 to {MAX_RATE}, as 50 or 50/s")
+        raise InvalidInputError(f"--rate: {text[:40]!r} must be from 1 to {MAX_RATE} per second, such as 50 or 50/s")
     return int(read[1])
 
 
 @contextlib.contextmanager
 def _bar(letters: DeadLetters, settling: Settling, *, hidden: bool) -> Iterator[Callable[[SettleReport], None]]:
-    """Show how far it is, on a terminal alone."""
+    """Show a progress bar if stderr is a terminal."""
     if hidden or not sys.stderr.isatty():
         yield lambda _report: None
         return
-    from rich.console import Console  # noqa: PLC0415 - celery's processes import this package and need no bars
+    from rich.console import Console  # noqa: PLC0415 - keep Celery startup fast
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
 
     total = sum(sum(groups.values()) for groups in letters.count().values())

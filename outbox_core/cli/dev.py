@@ -1,4 +1,4 @@
-"""`outbox dev`: the whole stack on one machine, until it is told to stop."""
+"""`outbox dev`: run a local development stack."""
 
 from __future__ import annotations
 
@@ -19,37 +19,40 @@ if TYPE_CHECKING:
 
     from outbox_core.cli.stack import Stack
 
-_TEND_S = 0.5
+_MONITOR_INTERVAL_S = 0.5
 
 
-@click.command(short_help="Run the whole stack here.")
+@click.command(short_help="Run MongoDB, Redis and Celery locally for development.")
 @click.option(
     "--folder",
     type=click.Path(path_type=Path, file_okay=False),
     default=Path(".outbox-dev"),
     show_default=True,
-    help="Where its data and logs lie; a second start finds them.",
+    help="Directory for data and logs, kept between runs.",
 )
-@click.option("--workers", type=click.IntRange(1, 64), default=2, show_default=True, help="Processes of the pool.")
-@click.option("--flower/--no-flower", default=True, help="Whether Flower runs.")
-@click.option("--flower-port", type=click.IntRange(1, 65535), help="Flower's port; else 5555 or the next free one.")
-@click.option("--bots", metavar="MODULES", help="Modules of bots to import, joined by commas; else OUTBOX_BOTS.")
+@click.option("--workers", type=click.IntRange(1, 64), default=2, show_default=True, help="Worker processes.")
+@click.option("--flower/--no-flower", default=True, help="Run Flower.  [default: on]")
+@click.option("--flower-port", type=click.IntRange(1, 65535), help="Flower port.  [default: first free from 5555]")
+@click.option(
+    "--bots", metavar="MODULES", help="Comma-separated modules that define your bots.  [default: OUTBOX_BOTS]"
+)
 @json_option
 def dev(*, folder: Path, workers: int, flower: bool, flower_port: int | None, bots: str | None, as_json: bool) -> None:
-    """Run a replica set, a broker, a worker pool, a beat and Flower, until Ctrl-C or SIGTERM.
+    """Run MongoDB, Redis, a Celery worker, beat and Flower until Ctrl-C or SIGTERM.
 
-    OUTBOX_MONGO_URL and OUTBOX_BROKER_URL, where set, take the place of the private servers. A part that dies is
-    started again after a pause; one that dies five times in a row ends the stack with exit code 1. No process is
-    left behind, not even after a kill -9 of this one. A stop waits for the bots in hand; a second Ctrl-C or SIGTERM
-    stops at once.
+    Set OUTBOX_MONGO_URL or OUTBOX_BROKER_URL to use an existing server. A process that crashes is restarted after a
+    delay; five crashes in a row stop everything with exit code 1.
+
+    Shutdown waits for running bots; a second Ctrl-C or SIGTERM stops immediately. Child processes are cleaned up even
+    after kill -9.
 
     \b
-    JSON, one line when all of it works:
+    JSON, one line when everything is ready:
       {"folder", "environment": {"OUTBOX_MONGO_URL", ...},
        "flower_url": URL or null,
        "parts": [{"name", "address", "log", "pid"}]}
-    "environment" is what a shell needs beside its own variables.
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    "environment" holds the variables to export in another shell.
+    """  # noqa: D301 - click's no-wrap marker
     from outbox_core.cli.opening import checked_environment  # noqa: PLC0415 - other commands need no servers
     from outbox_core.cli.stack import Stack  # noqa: PLC0415 - as above
 
@@ -59,7 +62,7 @@ def dev(*, folder: Path, workers: int, flower: bool, flower_port: int | None, bo
         with stop_signals():
             _run(stack, as_json=as_json)
     except StopRequested:
-        say("stopped; the data stays in " + str(folder))
+        say("stopped; data is kept in " + str(folder))
 
 
 def _run(stack: Stack, *, as_json: bool) -> None:
@@ -72,9 +75,9 @@ def _run(stack: Stack, *, as_json: bool) -> None:
             print_json(stack_document(stack))
         else:
             print_stack(stack)
-            say("\nCtrl-C stops all of it.")
+            say("\nPress Ctrl-C to stop.")
         while True:
-            time.sleep(_TEND_S)
+            time.sleep(_MONITOR_INTERVAL_S)
             stack.tend()
     except StopRequested:
         say("\nstopping …")
@@ -90,37 +93,37 @@ def stack_document(stack: Stack) -> Mapping[str, object]:
         "environment": _to_export(stack),
         "flower_url": stack.flower_url,
         "parts": [
-            {"name": place.what, "address": place.address, "log": place.log and str(place.log), "pid": place.pid}
-            for place in stack.places
+            {"name": entry.what, "address": entry.address, "log": entry.log and str(entry.log), "pid": entry.pid}
+            for entry in stack.places
         ],
     }
 
 
 def print_stack(stack: Stack) -> None:
-    """Print where each part is, and how to point a shell at it."""
-    rows = [(place.what, place.address, place.pid, place.log and _short(place.log)) for place in stack.places]
-    print_table(("part", "where", "process", "log"), rows, folds=("where", "log"))
-    click.echo("\nPoint a shell at it:")
+    """Print the running services and the variables needed to connect to them."""
+    rows = [(entry.what, entry.address, entry.pid, entry.log and _short(entry.log)) for entry in stack.places]
+    print_table(("service", "details", "pid", "log"), rows, folds=("details", "log"))
+    click.echo("\nTo connect from another shell, run:")
     for name, value in _to_export(stack).items():
         click.echo(f"export {name}={shlex.quote(value)}")
 
 
 def _to_export(stack: Stack) -> Mapping[str, str]:
-    """Return what the caller's shell does not have; so nothing that it holds, a secret above all, is printed.
+    """Return only the variables that differ from the caller's environment, so its secrets are never printed.
 
-    PYTHONPATH is no secret: it comes wherever another folder or another shell would not find the bots without it.
+    PYTHONPATH is included whenever another shell would need it to import the bots.
     """
-    own = {name: value for name, value in sorted(stack.environment.items()) if os.environ.get(name) != value}
-    places = _import_path(stack.environment.get("OUTBOX_BOTS", ""))
-    return {**own, "PYTHONPATH": os.pathsep.join(places)} if places else own
+    changed = {name: value for name, value in sorted(stack.environment.items()) if os.environ.get(name) != value}
+    paths = _import_path(stack.environment.get("OUTBOX_BOTS", ""))
+    return {**changed, "PYTHONPATH": os.pathsep.join(paths)} if paths else changed
 
 
 def _import_path(bots: str) -> list[str]:
-    """Return PYTHONPATH's folders by their whole names, and before them the current one where bots lie in it."""
+    """Return PYTHONPATH as absolute paths, preceded by the current directory if it contains a bot module."""
     here = str(Path.cwd())
-    tops = {module.strip().partition(".")[0] for module in bots.split(",") if module.strip()}
-    given = [str(Path(place).absolute()) for place in os.environ.get("PYTHONPATH", "").split(os.pathsep) if place]
-    found_here = any(PathFinder.find_spec(top, [here]) is not None for top in tops)
+    packages = {module.strip().partition(".")[0] for module in bots.split(",") if module.strip()}
+    given = [str(Path(entry).absolute()) for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
+    found_here = any(PathFinder.find_spec(top, [here]) is not None for top in packages)
     return list(dict.fromkeys([*([here] if found_here else []), *given]))
 
 

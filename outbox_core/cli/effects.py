@@ -1,4 +1,4 @@
-"""`outbox effects`: the rows of a tenant, and what became of each."""
+"""`outbox effects`: list and show a tenant's effects."""
 
 from __future__ import annotations
 
@@ -43,34 +43,38 @@ _LISTED = (
 )
 
 
-@click.group(short_help="List and show effects.")
+@click.group(short_help="List and show effects (queued and finished jobs).")
 def effects() -> None:
-    """List and show effects: one row for each reaction that a subscription owes an event."""
+    """List and show effects. An effect is the job created when an event matches a subscription."""
 
 
 @effects.command("list")
 @tenant_option
-@click.option("--state", type=click.Choice([state.value for state in State]), help="Only rows in this state.")
-@click.option("--subscription", "sub_id", metavar="ID", help="Only rows of this subscription.")
-@click.option("--after", default="", metavar="PLACE", help="Only rows that come after this place; see next_after.")
-@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="How many at most.")
+@click.option(
+    "--state",
+    type=click.Choice([state.value for state in State]),
+    help="Filter by state. A claimed effect is reserved by a worker.",
+)
+@click.option("--subscription", "sub_id", metavar="ID", help="Filter by subscription.")
+@click.option("--after", default="", metavar="CURSOR", help="Pagination cursor: next_after from the previous page.")
+@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Maximum results.")
 @json_option
 def list_effects(*, tenant: str, state: str | None, sub_id: str | None, after: str, limit: int, as_json: bool) -> None:
-    """List rows, those of the newest events first; those of one event in the order of their ids.
+    """List effects, newest event first, then by id.
 
-    With --state the order is that state's own: live rows by due time, the longest due first; paused ones likewise,
-    rule by rule; failed and done ones the newest first. A page costs what it shows, however many rows there are:
-    where few are asked for, it ends after 10,000 others and says where to go on.
+    With --state, pending and claimed effects are ordered by due time, paused effects by subscription and due time, and
+    failed and done effects newest first. A page ends early after skipping 10,000 effects that do not match the filters;
+    continue with --after.
 
     \b
     JSON: {"effects": [{"effect_id", "seq", "event_id", "kind", "state",
       "outcome", "sub_id", "bot_id", "attempts", "claims", "not_before",
       "created_at", "updated_at", "done_at", "last_error"}],
-      "next_after": PLACE or null}
-    A field that a row does not have is null; times are ISO 8601 in UTC. As
-    stored: not_before is when a pending row is due and a claimed one's lease
-    ends; last_error is of the last try that failed.
-    """  # noqa: D301 - click's mark for text that it must not wrap
+      "next_after": CURSOR or null}
+    Missing fields are null; times are ISO 8601 in UTC. "not_before" is when
+    a pending effect is due, or when a claimed effect's lease expires.
+    "last_error" comes from the most recent failed attempt.
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         store = outbox.tenant(tenant)
         page = list_rows(store, state=state, sub_id=sub_id, after=after, limit=limit)
@@ -81,17 +85,17 @@ def list_effects(*, tenant: str, state: str | None, sub_id: str | None, after: s
                 say(f"tenant {tenant} has no subscription {sub_id!r}")
     next_after = page.next_after or None
     if as_json:
-        print_json({"effects": [_listed(row) for row in rows], "next_after": next_after})
+        print_json({"effects": [_listed(effect) for effect in rows], "next_after": next_after})
         return
     print_table(
-        ("seq", "subscription", "bot", "state", "outcome", "tries", "due", "settled", "effect", "last error"),
-        (_row(row) for row in rows),
+        ("seq", "subscription", "bot", "state", "outcome", "attempts", "due", "finished", "effect", "last error"),
+        (_table_row(effect) for effect in rows),
         folds=("subscription", "bot", "effect", "last error"),
     )
     if next_after is not None:
-        same = {"--tenant": tenant, "--state": state, "--subscription": sub_id, "--limit": limit}
-        words = [f"{option} {shlex.quote(str(value))}" for option, value in same.items() if value is not None]
-        say(f"there may be more: outbox effects list {' '.join(words)} --after {shlex.quote(next_after)}")
+        options = {"--tenant": tenant, "--state": state, "--subscription": sub_id, "--limit": limit}
+        arguments = [f"{option} {shlex.quote(str(value))}" for option, value in options.items() if value is not None]
+        say(f"there may be more: outbox effects list {' '.join(arguments)} --after {shlex.quote(next_after)}")
 
 
 @effects.command("show")
@@ -99,44 +103,44 @@ def list_effects(*, tenant: str, state: str | None, sub_id: str | None, after: s
 @click.argument("effect_id")
 @json_option
 def show_effect(*, tenant: str, effect_id: str, as_json: bool) -> None:
-    """Show one row with its run.
+    """Show an effect and its bot run.
 
     \b
-    JSON: {"effect": the stored row, its _id as "effect_id", its run as "run"}
-    "run" is null where the bot never ran.
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    JSON: {"effect": {"effect_id", "run", and all other stored fields}}
+    "run" is null if the bot never ran.
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        row = outbox.tenant(tenant).effects.get(effect_id)
-    document = {"effect_id": row["_id"], **{name: value for name, value in row.items() if name != "_id"}}
+        effect = outbox.tenant(tenant).effects.get(effect_id)
+    document = {"effect_id": effect["_id"], **{name: value for name, value in effect.items() if name != "_id"}}
     document.setdefault("run", None)
     if as_json:
         print_json({"effect": document})
         return
     traceback = document.pop("traceback", None)
-    print_table(("field", "value"), ((name, _told(value)) for name, value in _flat(document)), folds=("value",))
+    print_table(("field", "value"), ((name, _format_value(value)) for name, value in _flat(document)), folds=("value",))
     print_traceback(traceback)
 
 
-def _row(row: Mapping[str, Any]) -> tuple[object, ...]:
-    """Return what a person asks of a row: a settled one is not due, and a delivered one's former errors are past."""
-    live = row.get("state") in {state.value for state in LIVE}
+def _table_row(effect: Mapping[str, Any]) -> tuple[object, ...]:
+    """Return table cells, omitting the due time once settled and the last error once delivered."""
+    live = effect.get("state") in {state.value for state in LIVE}
     return (
-        row.get("seq"),
-        row.get("sub_id"),
-        row.get("bot_id") or f"({row.get('kind')})",
-        row.get("state"),
-        row.get("outcome"),
-        row.get("attempts"),
-        row.get("not_before") if live else None,
-        None if live else row.get("done_at") or row.get("updated_at"),
-        row["_id"],
-        None if row.get("outcome") == DELIVERED else row.get("last_error"),
+        effect.get("seq"),
+        effect.get("sub_id"),
+        effect.get("bot_id") or f"({effect.get('kind')})",
+        effect.get("state"),
+        effect.get("outcome"),
+        effect.get("attempts"),
+        effect.get("not_before") if live else None,
+        None if live else effect.get("done_at") or effect.get("updated_at"),
+        effect["_id"],
+        None if effect.get("outcome") == DELIVERED else effect.get("last_error"),
     )
 
 
-def _listed(row: Mapping[str, Any]) -> Mapping[str, Any]:
-    named = {**row, "effect_id": row["_id"]}
-    return {name: named.get(name) for name in _LISTED}
+def _listed(effect: Mapping[str, Any]) -> Mapping[str, Any]:
+    fields = {**effect, "effect_id": effect["_id"]}
+    return {name: fields.get(name) for name in _LISTED}
 
 
 def _flat(document: Mapping[str, Any], prefix: str = "") -> list[tuple[str, Any]]:
@@ -149,5 +153,5 @@ def _flat(document: Mapping[str, Any], prefix: str = "") -> list[tuple[str, Any]
     return lines
 
 
-def _told(value: object) -> str:
+def _format_value(value: object) -> str:
     return ", ".join(map(str, value)) if isinstance(value, list) else instant_text(value)

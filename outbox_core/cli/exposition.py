@@ -1,4 +1,4 @@
-"""An overview as Prometheus metrics: one list of families, which the exporter, the documents and the rules share."""
+"""Prometheus metric definitions, shared by the exporter, the documentation and the alert rules."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Gauge:
-    """A gauge: its name, what it says, its labels, and where its samples come from."""
+    """A gauge's name, help text, labels and sample function."""
 
     name: str
     documentation: str
@@ -41,117 +41,119 @@ def _counts(counts: Mapping[str, int]) -> Samples:
     return {(name,): float(count) for name, count in counts.items()}
 
 
-def _rows(seen: Overview) -> Samples:
-    """Every state is there, 0 as well: a series that is absent looks like an exporter that is."""
+def _rows(overview: Overview) -> Samples:
+    """Include zero counts, because a missing series looks like an exporter outage."""
     states = (*LIVE, State.PAUSED, State.FAILED)
-    present = {state for state, _ in seen.rows}
-    samples: dict[tuple[str, ...], float] = {key: float(rows) for key, rows in seen.rows.items()}
+    present = {state for state, _ in overview.rows}
+    samples: dict[tuple[str, ...], float] = {key: float(rows) for key, rows in overview.rows.items()}
     return samples | {(state.value, REST): 0.0 for state in states if state.value not in present}
 
 
 GAUGES = (
     Gauge(
         "outbox_rows",
-        "Rows that are not done, by state; of each state the first few tenants.",
+        "Effects that are not done, by state and tenant. Tenants beyond --top are grouped as _other.",
         ("state", "tenant"),
         _rows,
     ),
     Gauge(
         "outbox_oldest_due_seconds",
-        "For how long the longest due row of a tenant has been due.",
+        "Seconds that the tenant's oldest due effect has been waiting to run.",
         ("tenant",),
-        lambda seen: _ages(seen.oldest_due),
+        lambda overview: _ages(overview.oldest_due),
     ),
-    Gauge("outbox_due_tenants", "Tenants that have due rows.", (), lambda seen: {(): float(seen.due_tenants)}),
+    Gauge(
+        "outbox_due_tenants", "Tenants with effects due to run.", (), lambda overview: {(): float(overview.due_tenants)}
+    ),
     Gauge(
         "outbox_dead_letters",
-        "Dead letters that wait for an operator.",
+        "Dead letters (failed work awaiting replay or discard), by kind.",
         ("kind",),
-        lambda seen: {(kind.value,): float(seen.dead.get(kind.value, 0)) for kind in LetterKind},
+        lambda overview: {(kind.value,): float(overview.dead.get(kind.value, 0)) for kind in LetterKind},
     ),
     Gauge(
         "outbox_dead_letters_by_class",
-        "Dead letters that wait for an operator, by their error class.",
+        "Dead letters (failed work awaiting replay or discard), by error class.",
         ("error_class",),
-        lambda seen: _counts(seen.dead_by_class),
+        lambda overview: _counts(overview.dead_by_class),
     ),
     Gauge(
         "outbox_undrained_events",
-        "Numbers that were given out and that no cursor has passed.",
+        "Events not yet matched against subscriptions, counted by allocated sequence number.",
         ("tenant",),
-        lambda seen: _counts(seen.undrained) or {(REST,): 0.0},
+        lambda overview: _counts(overview.undrained) or {(REST,): 0.0},
     ),
     Gauge(
         "outbox_oldest_undrained_seconds",
-        "The age of the first event of a tenant that no cursor has passed.",
+        "Age of the tenant's oldest event not yet matched against subscriptions.",
         ("tenant",),
-        lambda seen: _ages(seen.oldest_undrained),
+        lambda overview: _ages(overview.oldest_undrained),
     ),
     Gauge(
         "outbox_undrained_tenants",
-        "Tenants with undrained events.",
+        "Tenants with events not yet matched against subscriptions.",
         (),
-        lambda seen: {(): float(seen.undrained_tenants)},
+        lambda overview: {(): float(overview.undrained_tenants)},
     ),
     Gauge(
         "outbox_tick_overdue_seconds",
-        "For how long a tick could have been taken and was not: no beat, or no worker on its queue.",
+        "Seconds that a periodic task is overdue. Grows if beat is down or no worker consumes its queue.",
         ("tick",),
-        lambda seen: _ages(seen.ticks_overdue),
+        lambda overview: _ages(overview.ticks_overdue),
     ),
-    Gauge("outbox_paused", "What operators hold still.", ("kind",), lambda seen: _counts(seen.paused)),
+    Gauge("outbox_paused", "Active pauses, by kind.", ("kind",), lambda overview: _counts(overview.paused)),
     Gauge(
         "outbox_oldest_pause_seconds",
-        "The age of the oldest pause.",
+        "Age of the oldest active pause.",
         (),
-        lambda seen: {(): seen.oldest_pause.total_seconds()},
+        lambda overview: {(): overview.oldest_pause.total_seconds()},
     ),
     Gauge(
         "outbox_consumer_lag",
         "Lifecycle events that a consumer has not acknowledged.",
         ("tenant", "consumer"),
-        lambda seen: {key: float(lag) for key, lag in seen.lags.items()} or {(REST, REST): 0.0},
+        lambda overview: {key: float(lag) for key, lag in overview.lags.items()} or {(REST, REST): 0.0},
     ),
     Gauge(
         "outbox_consumer_waiting_seconds",
-        "The age of the lifecycle event that a consumer stands before.",
+        "Age of the oldest lifecycle event that a consumer has not acknowledged.",
         ("tenant", "consumer"),
-        lambda seen: {key: age.total_seconds() for key, age in seen.waiting.items()},
+        lambda overview: {key: age.total_seconds() for key, age in overview.waiting.items()},
     ),
     Gauge(
         "outbox_consumers_stopped",
-        "Consumers that wait for an operator.",
+        "Consumers stopped until an operator intervenes.",
         (),
-        lambda seen: {(): float(seen.consumers_stopped)},
+        lambda overview: {(): float(overview.consumers_stopped)},
     ),
     Gauge(
         "outbox_schema_steps_pending",
-        "Steps of the schema that are not applied.",
+        "Schema migrations not yet applied.",
         (),
-        lambda seen: {(): float(seen.schema_steps_pending)},
+        lambda overview: {(): float(overview.schema_steps_pending)},
     ),
     Gauge(
         "outbox_alarms",
-        "Conditions that raised an alarm and stand.",
+        "Active alarm conditions, by alarm.",
         ("alarm",),
-        lambda seen: {(alarm.value,): float(seen.alarms.get(alarm.value, 0)) for alarm in Alarm},
+        lambda overview: {(alarm.value,): float(overview.alarms.get(alarm.value, 0)) for alarm in Alarm},
     ),
 )
 
 COUNTERS: dict[Count, tuple[str, str, str]] = {
-    Count.FENCED_OUT: ("outbox_fenced_out", "Writes of a stale claim that changed nothing.", ""),
-    Count.HOLES_FILLED: ("outbox_holes_filled", "Missing numbers that were filled after the grace.", ""),
-    Count.ROWS_MADE: ("outbox_rows_made", "Rows that drains made.", ""),
-    Count.EVENTS_DRAINED: ("outbox_events_drained", "Numbers that cursors passed.", ""),
-    Count.SETTLED: ("outbox_settled", "Settlements, by the edge of the state machine.", "edge"),
-    Count.RUNS: ("outbox_runs", "Runs that ended, by bot.", "bot"),
-    Count.RUN_SECONDS: ("outbox_run_seconds", "Seconds that runs took, by bot.", "bot"),
+    Count.FENCED_OUT: ("outbox_fenced_out", "Writes rejected because the worker had lost its claim.", ""),
+    Count.HOLES_FILLED: ("outbox_holes_filled", "Sequence gaps closed with a tombstone after OUTBOX_GAP_GRACE.", ""),
+    Count.ROWS_MADE: ("outbox_rows_made", "Effects created by matching events against subscriptions.", ""),
+    Count.EVENTS_DRAINED: ("outbox_events_drained", "Events processed by subscription matching, including gaps.", ""),
+    Count.SETTLED: ("outbox_settled", "Effect outcomes recorded, by state transition.", "edge"),
+    Count.RUNS: ("outbox_runs", "Finished runs, by bot.", "bot"),
+    Count.RUN_SECONDS: ("outbox_run_seconds", "Total run time in seconds, by bot.", "bot"),
 }
-"""The name (`_total` comes after it), what it says, and the name of its label, for each count of the workers."""
+"""Metric name (without `_total`), help text and label name of each worker counter."""
 
 
 def families(seen: Overview) -> Iterator[Metric]:
-    """Yield every family of an overview, those without a sample too."""
+    """Yield every metric family, including those without samples."""
     for gauge in GAUGES:
         family = GaugeMetricFamily(gauge.name, gauge.documentation, labels=gauge.labels)
         for labels, value in gauge.samples(seen).items():
@@ -159,7 +161,9 @@ def families(seen: Overview) -> Iterator[Metric]:
         yield family
     for count, (name, documentation, label) in COUNTERS.items():
         counter = CounterMetricFamily(name, documentation, labels=(label,) if label else ())
-        found = {of: value for (what, of), value in seen.counts.items() if what == count.value}
-        for of, value in (found or ({} if label else {"": 0.0})).items():
-            counter.add_metric((of,) if label else (), value)
+        found = {
+            label_value: value for (count_name, label_value), value in seen.counts.items() if count_name == count.value
+        }
+        for label_value, value in (found or ({} if label else {"": 0.0})).items():
+            counter.add_metric((label_value,) if label else (), value)
         yield counter

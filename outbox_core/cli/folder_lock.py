@@ -1,4 +1,4 @@
-"""A lock that lasts as long as a process, or as its last child that inherited the descriptor."""
+"""A file lock, held until the process and all children that inherited it have exited."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 
 
 def locked(path: Path, within: timedelta) -> int | None:
-    """Take the lock of a file; return its descriptor, None where it is held for longer than `within`."""
+    """Lock a file and return its descriptor, or None if it is still locked after `within`."""
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-    for _ in _tries(within):
+    for _ in _attempts(within):
         with contextlib.suppress(BlockingIOError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return descriptor
@@ -25,7 +25,7 @@ def locked(path: Path, within: timedelta) -> int | None:
     return None
 
 
-def _tries(within: timedelta) -> Iterator[None]:
+def _attempts(within: timedelta) -> Iterator[None]:
     deadline = time.monotonic() + within.total_seconds()
     yield
     while time.monotonic() < deadline:

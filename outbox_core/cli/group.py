@@ -1,4 +1,4 @@
-"""The group of commands: finds each one late, and turns every error of ours into one line and an exit code."""
+"""The root command group: lazy command loading, error output and exit codes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _COMMANDS = {
 
 
 class Exit(IntEnum):
-    """What the command ended as."""
+    """Process exit codes."""
 
     OK = 0
     REFUSED = 1
@@ -50,14 +50,14 @@ class Exit(IntEnum):
 
 EXIT_CODES = """\b
 Exit codes:
-  0  done
-  1  refused, not found, or part of the work failed
-  2  wrong usage, settings or input; nothing was written
-  3  the store or the broker could not be reached; try again"""
+  0  success
+  1  rejected, not found, or part of the work failed
+  2  invalid usage, settings or input; nothing was written
+  3  the database or broker is unavailable; try again"""
 
 
 def exit_code(error: OutboxError) -> Exit:
-    """Return what an error ends a command as."""
+    """Return the exit code for an error."""
     if isinstance(error, ConfigurationError | InvalidInputError | AccessDeniedError):
         return Exit.BAD_INPUT
     if isinstance(error, TransientError):
@@ -66,7 +66,7 @@ def exit_code(error: OutboxError) -> Exit:
 
 
 def tell(error: OutboxError) -> Exit:
-    """Print an error as one line on stderr; return what it ends a command as."""
+    """Print an error as one line on stderr and return its exit code."""
     say("outbox: " + " ".join(redact(str(error)).split()))
     return exit_code(error)
 
@@ -75,12 +75,12 @@ class LateGroup(click.Group):
     """A group that imports a command when it is used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the names, in the order in which a newcomer meets them."""
+        """Return the command names in the order a new user needs them."""
         del ctx
         return list(_COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import and return a command; None where there is none of that name."""
+        """Import and return a command, or None if the name is unknown."""
         del ctx
         target = _COMMANDS.get(cmd_name)
         if target is None:
@@ -90,10 +90,10 @@ class LateGroup(click.Group):
         return command
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Refuse words that are no text: nothing that is stored or printed can hold one."""
-        for word in args:
-            if not is_text(word):
-                raise click.UsageError(f"{word!r:.80} is not UTF-8")
+        """Reject arguments that are not valid UTF-8, which cannot be stored or printed."""
+        for argument in args:
+            if not is_text(argument):
+                raise click.UsageError(f"{argument!r:.80} is not UTF-8")
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:  # noqa: ANN401 - click's own signature
@@ -107,15 +107,19 @@ class LateGroup(click.Group):
 @click.version_option(package_name="effect-outbox", prog_name="outbox", message="%(prog)s %(version)s")
 @click.group(cls=LateGroup, epilog=EXIT_CODES, context_settings={"help_option_names": ["-h", "--help"]})
 def outbox() -> None:
-    """Run, feed and watch an effect outbox.
+    """Manage a durable outbox for Celery on MongoDB.
 
-    Settings come from the environment: OUTBOX_MONGO_URL, OUTBOX_MONGO_DB, OUTBOX_BROKER_URL, OUTBOX_BOTS, and every
-    limit as OUTBOX_<NAME>. With --json a command prints JSON alone on stdout; messages go to stderr. After an error
-    stdout is empty, with --json too: the exit code and one line on stderr say what was wrong. (The document of `ingest`
-    tells of bad lines.)
+    Your application appends events to a tenant's log. Each event that matches a subscription creates an effect: a
+    stored job that runs a bot (your handler function) on a Celery worker.
+
+    Settings come from OUTBOX_MONGO_URL, OUTBOX_MONGO_DB, OUTBOX_BROKER_URL, OUTBOX_BOTS and other OUTBOX_* environment
+    variables.
+
+    With --json, stdout contains only JSON. Messages go to stderr. An error prints one line on stderr and nothing on
+    stdout, except that `ingest` still reports invalid lines in its JSON.
     """
 
 
 def main() -> None:
-    """Run the script `outbox`."""
+    """Run the `outbox` console script."""
     outbox(prog_name="outbox")

@@ -1,4 +1,4 @@
-"""`outbox ingest`: take in a file of GitHub deliveries or CloudEvents, checked whole before anything is taken."""
+"""`outbox ingest`: validate and import a file of GitHub deliveries or CloudEvents."""
 
 from __future__ import annotations
 
@@ -33,17 +33,16 @@ if TYPE_CHECKING:
     from outbox_core.api import Outbox
     from outbox_core.sources.lines import Checked, Line
 
-_LONG = 200
-"""From this many events on a terminal sees a progress bar."""
+_PROGRESS_MIN_EVENTS = 200
 
-_LONG_BYTES = 16 * 1024 * 1024
-"""From this many bytes on the check alone takes seconds, and a terminal sees a progress bar."""
+_PROGRESS_MIN_BYTES = 16 * 1024 * 1024
+"""Validating a file of this size takes seconds."""
 
-_BLOCK = 50
-"""CloudEvents that are appended at once."""
+_BATCH_SIZE = 50
+"""CloudEvents per append."""
 
 
-@click.command(short_help="Take in a file of GitHub deliveries or CloudEvents.")
+@click.command(short_help="Import GitHub webhook deliveries or CloudEvents.")
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True))
 @tenant_option
 @click.option(
@@ -52,13 +51,15 @@ _BLOCK = 50
     type=click.Choice(["github", "cloudevents"]),
     default="github",
     show_default=True,
-    help="Its form.",
+    help="Input format.",
 )
-@click.option("--keep-going", is_flag=True, help="Take the good lines of a file that has bad ones.")
+@click.option("--keep-going", is_flag=True, help="Skip invalid lines and import the rest.")
 @json_option
 @click.pass_context
 def ingest(ctx: click.Context, *, file: Path, tenant: str, form: str, keep_going: bool, as_json: bool) -> None:
-    """Take in FILE, or standard input for `-`: GitHub deliveries, one per line or as a JSON array.
+    """Import events from FILE, or from standard input if FILE is `-`.
+
+    The default format is GitHub webhook deliveries, one per line or as a JSON array:
 
     \b
       {"event": "issues", "delivery": ID, "payload": {...}}
@@ -66,20 +67,21 @@ def ingest(ctx: click.Context, *, file: Path, tenant: str, form: str, keep_going
       {"event": "issues", "delivery": ID, "body": TEXT,
        "signature": "sha256=..."}
 
-    With --format cloudevents, CloudEvents 1.0 in JSON: one a line, one in all, or an array of them.
+    --format cloudevents reads CloudEvents 1.0 JSON, as one event per line, a single event or an array:
 
     \b
       {"specversion": "1.0", "id": ID, "source": URI, "type": TYPE, ...}
 
-    The file is checked whole first: one bad line, and nothing is taken. With --keep-going the good lines are taken,
-    and the exit code is 1 where there were bad ones. Taking a delivery or an event twice is one event. Where
-    OUTBOX_GITHUB_SECRET is set, every line of GitHub's must carry a body and its signature.
+    The whole file is validated first, and nothing is imported if any line is invalid. With --keep-going, valid lines
+    are imported and the exit code is 1 if any were invalid. Duplicates are skipped. If OUTBOX_GITHUB_SECRET is set,
+    every GitHub delivery must include a body and its signature.
 
     \b
     JSON: {"taken": N, "known": N, "ignored": {KIND: N, ...}, "refused": N,
       "errors": [TEXT, ...]}
-    "known" were taken before; "errors" are the first of the refused.
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    "taken" counts imported events, "known" duplicates and "refused" invalid
+    lines. "errors" describes the first invalid lines.
+    """  # noqa: D301 - click's no-wrap marker
     with contextlib.ExitStack() as stack:
         stream = stack.enter_context(_readable(file))
         outbox = stack.enter_context(opened())
@@ -88,22 +90,22 @@ def ingest(ctx: click.Context, *, file: Path, tenant: str, form: str, keep_going
         for error in checked.errors:
             say(f"outbox: {error}")
         if checked.bad > len(checked.errors):
-            say(f"outbox: and {checked.bad - len(checked.errors)} more bad lines")
+            say(f"outbox: and {checked.bad - len(checked.errors)} more invalid lines")
         if checked.bad and not keep_going:
-            say("outbox: nothing was taken; mend the file, or give --keep-going to take its good lines")
+            say("outbox: nothing was imported; fix the file, or use --keep-going to import its valid lines")
             if as_json:
                 _print(Counter(), checked, as_json=True)
             ctx.exit(Exit.BAD_INPUT)
         stream.seek(0)
-        counts = _take(outbox, tenant, _read(outbox, form, stream), checked.deliveries, quiet=as_json)
+        counts = _import_lines(outbox, tenant, _read(outbox, form, stream), checked.deliveries, quiet=as_json)
     _print(counts, checked, as_json=as_json)
     ctx.exit(Exit.REFUSED if checked.bad else Exit.OK)
 
 
 def _read(outbox: Outbox, form: str, stream: BinaryIO) -> Iterator[Line]:
-    """Read the file's lines from its start, each as what it says or as its error."""
+    """Parse the file, yielding each line's content or error."""
     if form == "cloudevents":
-        from outbox_core.sources.cloudevents_file import read_file  # noqa: PLC0415 - other commands need no such library
+        from outbox_core.sources.cloudevents_file import read_file  # noqa: PLC0415 - lazy import
 
         return read_file(stream, outbox.settings.limits)
     from outbox_core.sources.github_lines import read_lines  # noqa: PLC0415 - as above
@@ -115,7 +117,7 @@ def _read(outbox: Outbox, form: str, stream: BinaryIO) -> Iterator[Line]:
 def _check(outbox: Outbox, form: str, stream: BinaryIO, *, quiet: bool) -> Checked:
     size = stream.seek(0, os.SEEK_END)
     stream.seek(0)
-    with _bar("checking", size, hidden=quiet or size < _LONG_BYTES) as bar:
+    with _bar("checking", size, hidden=quiet or size < _PROGRESS_MIN_BYTES) as bar:
 
         def watched() -> Iterator[Line]:
             for line in _read(outbox, form, stream):
@@ -125,19 +127,19 @@ def _check(outbox: Outbox, form: str, stream: BinaryIO, *, quiet: bool) -> Check
         return tally(watched())
 
 
-def _take(outbox: Outbox, tenant: str, lines: Iterator[Line], events: int, *, quiet: bool) -> Counter[str]:
-    """Take the good lines; return how many events were taken, and how many were known."""
+def _import_lines(outbox: Outbox, tenant: str, lines: Iterator[Line], events: int, *, quiet: bool) -> Counter[str]:
+    """Import the valid lines and return the counts of new and duplicate events."""
     store, runtime = outbox.tenant(tenant), outbox.runtime
     counts: Counter[str] = Counter()
-    block: list[NewEvent] = []
-    with _bar("taking", events, hidden=quiet or events < _LONG) as bar:
+    batch: list[NewEvent] = []
+    with _bar("importing", events, hidden=quiet or events < _PROGRESS_MIN_EVENTS) as bar:
 
-        def append_block() -> None:
-            fresh = {one.seq for one in append_events(store, runtime, block) if not one.duplicate}
+        def append_batch() -> None:
+            fresh = {result.seq for result in append_events(store, runtime, batch) if not result.duplicate}
             counts["taken"] += len(fresh)
-            counts["known"] += len(block) - len(fresh)
-            bar.update(len(block))
-            block.clear()
+            counts["known"] += len(batch) - len(fresh)
+            bar.update(len(batch))
+            batch.clear()
 
         for line in lines:
             match line.said:
@@ -145,12 +147,12 @@ def _take(outbox: Outbox, tenant: str, lines: Iterator[Line], events: int, *, qu
                     counts["taken" if ingest_delivery(store, runtime, delivery).fresh else "known"] += 1
                     bar.update(1)
                 case NewEvent() as event:
-                    block.append(event)
-                    if len(block) == _BLOCK:
-                        append_block()
+                    batch.append(event)
+                    if len(batch) == _BATCH_SIZE:
+                        append_batch()
                 case _:
                     pass
-        append_block()
+        append_batch()
     return counts
 
 
@@ -175,17 +177,17 @@ def _print(counts: Counter[str], checked: Checked, *, as_json: bool) -> None:
     print_table(
         ("events", ""),
         [
-            ("taken", counts["taken"]),
-            ("known already", counts["known"]),
+            ("imported", counts["taken"]),
+            ("duplicates", counts["known"]),
             *((f"ignored: {kind}", count) for kind, count in sorted(checked.ignored.items())),
-            ("refused", checked.bad),
+            ("invalid", checked.bad),
         ],
     )
 
 
 @contextlib.contextmanager
 def _readable(file: Path) -> Iterator[BinaryIO]:
-    """Open the file so that it can be read twice; what cannot be, standard input above all, is copied first."""
+    """Open the file for two passes, copying stdin or an unseekable stream to a temporary file."""
     try:
         stream = sys.stdin.buffer if str(file) == "-" else file.open("rb")
         if str(file) == "-" or not stream.seekable():
@@ -197,7 +199,7 @@ def _readable(file: Path) -> Iterator[BinaryIO]:
 
 
 def _copied(stream: BinaryIO) -> BinaryIO:
-    copy = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - whoever asked for it closes it
+    copy = cast("BinaryIO", tempfile.TemporaryFile())  # noqa: SIM115 - the caller closes it
     shutil.copyfileobj(stream, copy)
     copy.seek(0)
     return copy

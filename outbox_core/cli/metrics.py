@@ -1,4 +1,4 @@
-"""`outbox metrics`: the figures of the whole deployment, for Prometheus."""
+"""`outbox metrics`: the Prometheus exporter."""
 
 from __future__ import annotations
 
@@ -30,84 +30,96 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("outbox.metrics")
 _BUSY_SHARE = 10
-"""A look at a large store takes a while: it is taken at most for a tenth of the time."""
+"""Wait at least this multiple of the last read's duration, to limit load on a large database."""
 
 
 class Snapshots(Collector):
-    """The last overview as metrics; a scrape reads nothing of the store.
+    """Serve the latest overview as metrics, so a scrape never queries the store.
 
-    A look that fails leaves the last one standing: `outbox_up` says so, and the age tells how old it is. No count is
-    less than it was at a look before, as after a restore: Prometheus would take the whole of it for new.
+    A failed read keeps the previous snapshot and sets `outbox_up` to 0. Counters never decrease, even after a database
+    restore, because Prometheus would treat that as a reset and count the whole value again.
     """
 
     def __init__(self, read: Callable[[], Overview], clock: Callable[[], float] = time.monotonic) -> None:
         self._read = read
         self._clock = clock
         self._lock = threading.Lock()
-        self._seen: Overview | None = None
-        self._seen_at = 0.0
-        self._took = 0.0
+        self._overview: Overview | None = None
+        self._read_at = 0.0
+        self._duration = 0.0
         self._up = False
 
     def read(self) -> None:
-        """Read the store once; raise what that raises."""
-        began = self._clock()
-        seen = self._read()
+        """Refresh the snapshot, propagating any error."""
+        started = self._clock()
+        overview = self._read()
         with self._lock:
-            before = {} if self._seen is None else self._seen.counts
-            counts = {key: max(value, before.get(key, value)) for key, value in seen.counts.items()}
-            self._seen, self._seen_at, self._up = (
-                dataclasses.replace(seen, counts={**before, **counts}),
+            before = {} if self._overview is None else self._overview.counts
+            counts = {key: max(value, before.get(key, value)) for key, value in overview.counts.items()}
+            self._overview, self._read_at, self._up = (
+                dataclasses.replace(overview, counts={**before, **counts}),
                 self._clock(),
                 True,
             )
-            self._took = self._seen_at - began
+            self._duration = self._read_at - started
 
     def look(self, interval: float) -> float:
-        """Read the store, whatever comes of it; return in how many seconds to look again."""
+        """Refresh the snapshot, catching errors, and return the seconds until the next refresh."""
         try:
             self.read()
-        except Exception as error:  # noqa: BLE001 - whoever watches must outlive whatever a look meets
-            if self._up or self._seen is None:
-                known = isinstance(error, OutboxError)
-                _log.warning("the store was not read: %s", error if known else repr(error), exc_info=not known)
+        except Exception as error:  # noqa: BLE001 - the exporter must survive any failed read
+            if self._up or self._overview is None:
+                expected = isinstance(error, OutboxError)
+                _log.warning(
+                    "could not read the database: %s", error if expected else repr(error), exc_info=not expected
+                )
             with self._lock:
                 self._up = False
             return interval
-        return max(interval, _BUSY_SHARE * self._took)
+        return max(interval, _BUSY_SHARE * self._duration)
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the metrics of the last look."""
+        """Yield the metrics of the latest snapshot."""
         with self._lock:
-            seen, up, took = self._seen, self._up, self._took
-            age = self._clock() - self._seen_at
-        yield GaugeMetricFamily("outbox_up", "Whether the last read of the store succeeded.", value=float(up))
-        if seen is None:
+            overview, up, duration = self._overview, self._up, self._duration
+            age = self._clock() - self._read_at
+        yield GaugeMetricFamily("outbox_up", "Whether the last database read succeeded.", value=float(up))
+        if overview is None:
             return
-        yield GaugeMetricFamily("outbox_snapshot_age_seconds", "How long ago the store was read.", value=age)
-        yield GaugeMetricFamily("outbox_snapshot_seconds", "How long the last read of the store took.", value=took)
-        yield from families(seen)
+        yield GaugeMetricFamily(
+            "outbox_snapshot_age_seconds", "Time since the last successful database read.", value=age
+        )
+        yield GaugeMetricFamily(
+            "outbox_snapshot_seconds", "Duration of the last successful database read.", value=duration
+        )
+        yield from families(overview)
 
 
-@click.command(short_help="Serve the figures of all tenants to Prometheus.")
-@click.option("--host", default="127.0.0.1", show_default=True, help="Where to listen.")
+@click.command(short_help="Serve Prometheus metrics for all tenants.")
+@click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option(
-    "--port", type=click.IntRange(0, 65_535), default=9464, show_default=True, help="Where to listen; 0: any."
+    "--port",
+    type=click.IntRange(0, 65_535),
+    default=9464,
+    show_default=True,
+    help="Port to listen on; 0 picks a free one.",
 )
 @click.option(
-    "--interval", type=click.FloatRange(1, 3600), default=15.0, show_default=True, help="Seconds between two looks."
+    "--interval", type=click.FloatRange(1, 3600), default=15.0, show_default=True, help="Seconds between refreshes."
 )
-@click.option("--top", type=click.IntRange(1, 1_000), default=20, show_default=True, help="Tenants that have a label.")
-@click.option("--once", is_flag=True, help="Print the metrics once, and end.")
+@click.option(
+    "--top", type=click.IntRange(1, 1_000), default=20, show_default=True, help="Maximum tenants listed per metric."
+)
+@click.option("--once", is_flag=True, help="Print the metrics once and exit.")
 @json_option
 def metrics(*, host: str, port: int, interval: float, top: int, once: bool, as_json: bool) -> None:
-    """Serve the figures of all tenants at /metrics, from one look at the store each interval.
+    """Serve Prometheus metrics for all tenants at /metrics.
 
-    One such process is enough for a deployment, two do no harm. Those by tenant name the first --top tenants of each
-    kind, and the rest together as _other. Of each alarm, the JSON tells the first --top conditions.
+    The database is read once per interval, not per scrape. One exporter per deployment is enough; more are harmless.
+    Tenants beyond --top are grouped as _other. In JSON, --top also limits the conditions listed per alarm.
 
     \b
-    JSON, with --json alone or with --once: {"now", "rows": [{"state",
+    JSON (--json implies --once): {"now", "rows": [{"state",
       "tenant", "rows"}], "oldest_due_seconds": {TENANT: S}, "due_tenants",
       "dead": {KIND: N}, "dead_by_class": {CLASS: N}, "undrained": {TENANT: N},
       "oldest_undrained_seconds": {TENANT: S}, "undrained_tenants",
@@ -118,7 +130,7 @@ def metrics(*, host: str, port: int, interval: float, top: int, once: bool, as_j
       "alarms": {ALARM: N},
       "conditions": [{"alarm", "subject", "text", "since"}],
       "counts": [{"name", "label", "value"}]}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    """  # noqa: D301 - click's no-wrap marker
     with opened(needs_schema=False) as outbox:
         if as_json:
             print_json(overview_document(outbox.overview(top)))
@@ -138,9 +150,9 @@ def _registered(snapshots: Snapshots) -> CollectorRegistry:
 
 
 def _serve(snapshots: Snapshots, host: str, port: int, interval: float) -> None:
-    """Look and serve until a signal ends it."""
+    """Refresh and serve the metrics until a stop signal arrives."""
     with contextlib.suppress(StopRequested), stop_signals():
-        pause = snapshots.look(interval)
+        delay = snapshots.look(interval)
         try:
             server, thread = start_http_server(port, addr=host, registry=_registered(snapshots))
         except OSError as error:
@@ -148,8 +160,8 @@ def _serve(snapshots: Snapshots, host: str, port: int, interval: float) -> None:
         say(f"metrics at http://{host}:{server.server_port}/metrics, read every {interval:g} s")
         try:
             while True:
-                time.sleep(pause)
-                pause = snapshots.look(interval)
+                time.sleep(delay)
+                delay = snapshots.look(interval)
         finally:
             server.shutdown()
             thread.join()
@@ -175,7 +187,7 @@ def overview_document(seen: Overview) -> Mapping[str, Any]:
             {"tenant": tenant, "consumer": consumer, "seconds": age.total_seconds()}
             for (tenant, consumer), age in seen.waiting.items()
         ],
-        "conditions": [dataclasses.asdict(one) for one in seen.conditions],
+        "conditions": [dataclasses.asdict(condition) for condition in seen.conditions],
         "counts": [{"name": name, "label": label, "value": value} for (name, label), value in seen.counts.items()],
     }
 

@@ -1,4 +1,4 @@
-"""The outbox that a command talks to."""
+"""Open the outbox and load settings for a command."""
 
 from __future__ import annotations
 
@@ -24,32 +24,31 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def opened(*, needs_schema: bool = True) -> Iterator[Outbox]:
-    """Yield the outbox of the environment, under `celery -A tasks` the one that sends hints; close it in the end.
+    """Yield the configured outbox and close it afterwards. Under `celery -A tasks`, use the app's, which sends hints.
 
-    Raises ConfigurationError where a setting is wrong or the schema is not up to date: the indexes keep a repeat
-    harmless, and a database without any is most often the wrong one. Where nothing answers at the address,
-    UnreachableError names its variable.
+    Raises ConfigurationError for invalid settings or an outdated schema: idempotency depends on the indexes, and a
+    database without them is usually the wrong one. Raises UnreachableError if MongoDB does not respond.
     """
     import_from_here()
-    outbox = _of_celery() or Outbox.from_settings()
+    outbox = _celery_outbox() or Outbox.from_settings()
     set_up_logs(outbox.settings.log_format)
     try:
         if needs_schema and outbox.store.maintenance.pending_schema():
-            raise ConfigurationError("the database lacks steps of the schema: run `outbox schema` first")
+            raise ConfigurationError("the database schema is not up to date: run `outbox schema` first")
         yield outbox
     except UnreachableError as error:
-        names_it = (
-            "OUTBOX_MONGO_URL names it"
+        advice = (
+            "check OUTBOX_MONGO_URL"
             if os.environ.get("OUTBOX_MONGO_URL")
-            else "OUTBOX_MONGO_URL is not set, this is its default: set it to your replica set's address"
+            else "OUTBOX_MONGO_URL is not set, so the default was used: set it to your replica set's URL"
         )
-        raise UnreachableError(f"{error}; {names_it}") from error
+        raise UnreachableError(f"{error}; {advice}") from error
     finally:
         outbox.close()
 
 
 def login() -> str:
-    """Return the login name, "" where there is none; then whoever asks must say who."""
+    """Return the login name, or "" if it is unknown, in which case --by is required."""
     try:
         return getpass.getuser()
     except (KeyError, OSError, ImportError):
@@ -57,21 +56,21 @@ def login() -> str:
 
 
 def say_if_unknown(outbox: Outbox, tenant: str) -> None:
-    """Say so where a tenant of which there is nothing to show has nothing at all: its name may be a typo."""
+    """Warn if the tenant has no data, since its name may be a typo."""
     store = outbox.tenant(tenant)
     if not (store.log.head().last_seq or store.subscriptions.all() or store.effects.list(limit=1)):
-        say(f"tenant {tenant} has no events, rules or rows yet")
+        say(f"tenant {tenant} has no events, subscriptions or effects yet")
 
 
 def import_from_here() -> None:
-    """Let modules of bots be found in the current folder, as celery does."""
+    """Make the current directory importable, as Celery does."""
     here = str(Path.cwd())
     if here not in sys.path and "" not in sys.path:
         sys.path.insert(0, here)
 
 
 def checked_environment(changes: Mapping[str, str]) -> dict[str, str]:
-    """Return the OUTBOX_* variables with changes; raise ConfigurationError where one is wrong, or a bot is missing."""
+    """Return the OUTBOX_* variables with overrides. Raises ConfigurationError for a bad setting or missing bot."""
     import_from_here()
     with _environment(changes):
         settings = load_settings()
@@ -94,20 +93,20 @@ def apply_schema(environment: Mapping[str, str]) -> None:
 
 @contextlib.contextmanager
 def _environment(variables: Mapping[str, str]) -> Iterator[None]:
-    former = {name: os.environ.get(name) for name in variables}
+    previous = {name: os.environ.get(name) for name in variables}
     os.environ.update(variables)
     try:
         yield
     finally:
-        for name, value in former.items():
+        for name, value in previous.items():
             if value is None:
                 del os.environ[name]
             else:
                 os.environ[name] = value
 
 
-def _of_celery() -> Outbox | None:
-    """Return the outbox of `celery -A tasks`, which is imported already; never import it ourselves."""
+def _celery_outbox() -> Outbox | None:
+    """Return the app's outbox if running under `celery -A tasks`, without importing `tasks`."""
     app = getattr(click.get_current_context().find_root().obj, "app", None)
     tasks = sys.modules.get("tasks")
     if app is None or tasks is None or getattr(tasks, "app", None) is not app:

@@ -1,4 +1,4 @@
-"""What commands print: JSON or a table on stdout, messages on stderr."""
+"""Command output: JSON or tables on stdout, messages on stderr."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON document on stdout.")
-tenant_option = click.option("--tenant", required=True, metavar="TENANT", help="The tenant.")
+tenant_option = click.option("--tenant", required=True, metavar="TENANT", help="Tenant id.")
 
 
 # Control characters, except newline and tab, and those that reorder text.
@@ -45,21 +45,21 @@ def print_traceback(traceback: object) -> None:
 
 
 def print_json(document: Mapping[str, Any]) -> None:
-    """Print one JSON document on one line of stdout; instants as ISO 8601 in UTC, sets sorted."""
+    """Print one JSON document on one line of stdout; times as ISO 8601 in UTC, sets sorted."""
     echo(json.dumps(document, ensure_ascii=False, default=_plain))
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, folds: Sequence[str] = ()) -> None:
-    """Print a table on stdout: folded to the width of a terminal, one line a row in a pipe; white space is one blank.
+    """Print a table, wrapped to the terminal's width or one line per row in a pipe. Whitespace is collapsed.
 
-    The columns named in `folds` give way first where the terminal is narrow; without any, all do.
+    Only the columns in `folds` wrap; if it is empty, all do.
     """
     click.echo(table_text(columns, rows, folds=folds), nl=False)
 
 
 def table_text(columns: Sequence[str], rows: Iterable[Sequence[object]], *, folds: Sequence[str] = ()) -> str:
     """Return the table that `print_table` prints."""
-    from rich.box import SIMPLE_HEAD  # noqa: PLC0415 - celery's processes import this package and need no tables
+    from rich.box import SIMPLE_HEAD  # noqa: PLC0415 - keep Celery startup fast
     from rich.table import Table  # noqa: PLC0415 - as above
 
     table = Table(
@@ -73,7 +73,7 @@ def table_text(columns: Sequence[str], rows: Iterable[Sequence[object]], *, fold
 
 
 def instant_text(value: object) -> str:
-    """Return an instant as people read it, to the second, in UTC."""
+    """Format a UTC datetime to the second, None as "", and any other value with `str`."""
     if isinstance(value, datetime):
         return value.strftime("%Y-%m-%d %H:%M:%SZ")
     return "" if value is None else str(value)
@@ -87,7 +87,7 @@ def _rendered(table: Table) -> str:
 
     on_terminal = sys.stdout.isatty()
     width = shutil.get_terminal_size().columns if on_terminal else 100_000
-    # A pipe gets plain words: no colour, no width, nothing cut.
+    # Piped output has no colour, wrapping or truncation.
     console = Console(
         file=io.StringIO(), width=width, force_terminal=on_terminal, legacy_windows=False, markup=False, emoji=False
     )

@@ -1,4 +1,4 @@
-"""What a development stack is made of: servers, and programs of ours that run beside them."""
+"""Components of the development stack: servers and Celery processes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 READY_WITHIN = timedelta(seconds=60)
 PROGRAM_GRACE = timedelta(seconds=10)
 QUIET = timedelta(seconds=4)
-"""A program that takes longer to stop says what it waits for."""
+"""A shutdown that takes longer than this calls `on_long_stop`."""
 _LOG_BYTES = 64 * 1024
 
 
@@ -27,22 +27,22 @@ class Part(Protocol):
     name: str
 
     @property
-    def log(self) -> Path: ...  # noqa: D102 - where it writes
+    def log(self) -> Path: ...  # noqa: D102 - the log file
 
     @property
     def pid(self) -> int: ...  # noqa: D102 - of the program itself
 
     @property
-    def running(self) -> bool: ...  # noqa: D102 - was started and has not ended
+    def running(self) -> bool: ...  # noqa: D102 - started and not yet exited
 
-    def start(self) -> None: ...  # noqa: D102 - returns when it works, or raises EmbeddedServerError
+    def start(self) -> None: ...  # noqa: D102 - returns when ready, or raises EmbeddedServerError
 
-    def stop(self) -> None: ...  # noqa: D102 - warm, within its grace; a repeat call does nothing
+    def stop(self) -> None: ...  # noqa: D102 - graceful and idempotent
 
 
 @dataclass(slots=True)
 class Program:
-    """A program of ours as a part; `is_ready` is asked with what its log has said since the start."""
+    """A Celery process in the stack. `is_ready` receives its log output since launch."""
 
     name: str
     argv: Sequence[str]
@@ -54,24 +54,24 @@ class Program:
     lock_fd: int = -1
     on_long_stop: Callable[[], None] | None = None
     _process: Process | None = None
-    _log_from: int = 0
+    _log_offset: int = 0
 
     @property
     def pid(self) -> int:
-        """The process id; EmbeddedServerError while it was not started."""
+        """The process id. Raises EmbeddedServerError if not started."""
         if self._process is None:
             raise EmbeddedServerError(f"{self.name} is not started")
         return self._process.pid
 
     @property
     def running(self) -> bool:
-        """Whether it was started and has not ended."""
+        """Whether the process is running."""
         return self._process is not None and self._process.poll() is None
 
     def launch(self) -> None:
-        """Start it, and return at once."""
+        """Start the process without waiting."""
         self._forget()
-        self._log_from = self.log.stat().st_size if self.log.exists() else 0
+        self._log_offset = self.log.stat().st_size if self.log.exists() else 0
         self._process = self.supervisor.spawn(
             self.name,
             self.argv,
@@ -82,20 +82,20 @@ class Program:
         )
 
     def await_ready(self) -> None:
-        """Wait until it works; EmbeddedServerError where it ends or takes too long."""
+        """Wait until ready. Raises EmbeddedServerError on exit or timeout."""
         if self._process is not None:
-            self._process.await_ready(lambda: self.is_ready(self._said()), READY_WITHIN)
+            self._process.await_ready(lambda: self.is_ready(self._read_log()), READY_WITHIN)
 
     def start(self) -> None:
-        """Start it, and return when it works."""
+        """Start the process and wait until it is ready."""
         self.launch()
         self.await_ready()
 
     def stop(self) -> None:
-        """TERM, wait for its grace, KILL."""
+        """Send SIGTERM, then SIGKILL after the grace period."""
         if self._process is None:
             return
-        # TERM once: a second one would make a worker's warm stop a cold one.
+        # Send SIGTERM only once: a second would turn a warm shutdown into a cold one.
         self._process.signal(signal.SIGTERM)
         if not self._process.ended_within(min(QUIET, self.grace)):
             if self.on_long_stop is not None:
@@ -109,8 +109,8 @@ class Program:
             self.supervisor.forget(self._process)
             self._process = None
 
-    def _said(self) -> str:
+    def _read_log(self) -> str:
         with contextlib.suppress(OSError), self.log.open("rb") as log:
-            log.seek(self._log_from)
+            log.seek(self._log_offset)
             return log.read(_LOG_BYTES).decode("utf-8", "replace")
         return ""

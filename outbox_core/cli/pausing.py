@@ -1,4 +1,4 @@
-"""`outbox pause`, `outbox resume` and `outbox paused`: what operators hold still."""
+"""`outbox pause`, `outbox resume` and `outbox paused`."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ if TYPE_CHECKING:
     from outbox_core.pausing.operations import Resumed
 
 _Command = TypeVar("_Command", bound="Callable[..., Any]")
-_NO_REASON = "it may go on"
+_NO_REASON = "no reason given"
 
 
-def _said_options(needs_why: bool) -> Callable[[_Command], _Command]:  # noqa: FBT001 - one of two sets of options
-    why = "Why; it is audited." + (" Needed." if needs_why else f"  [default: {_NO_REASON}]")
+def _audit_options(needs_why: bool) -> Callable[[_Command], _Command]:  # noqa: FBT001 - one of two sets of options
+    why = "Reason for the audit log." + (" Required." if needs_why else f"  [default: {_NO_REASON}]")
 
     def add(command: _Command) -> _Command:
         for option in (
             json_option,
-            click.option("--by", default="", metavar="WHO", help="Who asks; it is audited.  [default: the login name]"),
+            click.option("--by", default="", metavar="WHO", help="Your name for the audit log.  [default: login name]"),
             click.option("--why", default="", metavar="TEXT", help=why),
         ):
             command = option(command)
@@ -39,140 +39,143 @@ def _said_options(needs_why: bool) -> Callable[[_Command], _Command]:  # noqa: F
     return add
 
 
-@click.group(short_help="Hold a tenant, a subscription, a bot or a consumer still.")
+@click.group(short_help="Pause a tenant, subscription, bot or consumer.")
 def pause() -> None:
-    """Hold a tenant, a subscription, a bot or a consumer still: nothing of it runs, and nothing is lost.
+    """Pause a tenant, subscription, bot or consumer without losing work.
 
-    Disabled, a rule misses what comes and drops what is queued; paused, it keeps both. What is in hand ends as it would
-    have: within about a second, and a bot that runs at its own end. Each pause is audited, and `outbox paused` lists
-    them.
+    Unlike a disabled subscription, a paused one keeps its queued effects and still matches new events. A pause takes
+    effect within about a second; running bots finish normally. Pauses are recorded in the audit log and listed by
+    `outbox paused`.
 
     \b
     JSON: {"paused": [{"kind", "tenant_id", "name", "changed": BOOL}, ...]}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    """  # noqa: D301 - click's no-wrap marker
 
 
 @pause.command("tenant")
 @click.argument("tenant", metavar="TENANT")
-@_said_options(needs_why=True)
+@_audit_options(needs_why=True)
 def pause_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
-    """Neither drain nor run anything of a tenant. Appends go on, and so do its consumers."""
+    """Pause a tenant's event matching and effects. Events can still be appended, and consumers keep running."""
     _pause([Scope(Paused.TENANT, tenant)], why, by, as_json=as_json)
 
 
 @pause.command("subscription")
 @tenant_option
 @click.argument("sub_id", metavar="ID")
-@_said_options(needs_why=True)
+@_audit_options(needs_why=True)
 def pause_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: bool) -> None:
-    """Let what a rule owes wait: its rows are made, and none is run. A rule made anew under the id waits too."""
+    """Pause a subscription.
+
+    Its effects are still created but do not run. The pause also applies if the subscription is recreated with the same
+    id.
+    """
     _pause([Scope(Paused.SUBSCRIPTION, tenant, sub_id)], why, by, as_json=as_json)
 
 
 @pause.command("bot")
-@click.option("--tenant", metavar="TENANT", help="Of this tenant alone.  [default: all]")
+@click.option("--tenant", metavar="TENANT", help="Pause only for this tenant.  [default: all]")
 @click.argument("bot_id", metavar="BOT")
-@_said_options(needs_why=True)
+@_audit_options(needs_why=True)
 def pause_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: bool) -> None:
-    """Let all wait that a bot is to run, by rules that are made later too."""
+    """Pause all effects of a bot. This includes subscriptions added later."""
     _pause([scope_of_bot(bot_id, tenant)], why, by, as_json=as_json)
 
 
 @pause.command("consumer")
 @tenant_option
 @click.argument("consumer_ids", metavar="[CONSUMER]...", nargs=-1)
-@_said_options(needs_why=True)
+@_audit_options(needs_why=True)
 def pause_consumer(*, tenant: str, consumer_ids: tuple[str, ...], why: str, by: str, as_json: bool) -> None:
-    """Keep consumers in their place, all of the tenant where none is named."""
+    """Pause consumers. Without CONSUMER, pauses all of the tenant's consumers."""
     _pause((tenant, consumer_ids), why, by, as_json=as_json)
 
 
-@click.group(short_help="Let go on what was paused.")
+@click.group(short_help="Resume a tenant, subscription, bot or consumer.")
 def resume() -> None:
-    """Let go on what was paused, where it stood; each resumption is audited.
+    """Resume a paused tenant, subscription, bot or consumer.
 
-    Rows that wait go on in their old order, each once. Of a bot's two pauses, for one tenant and for all, neither lifts
-    the other.
+    Waiting effects are released once, in their original order. A bot's per-tenant and global pauses must be resumed
+    separately. Each resume is recorded in the audit log.
 
     \b
     JSON: {"resumed": [{"kind", "tenant_id", "name", "changed": BOOL,
-      "rows"}, ...]}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+      "rows": number of effects resumed}, ...]}
+    """  # noqa: D301 - click's no-wrap marker
 
 
 @resume.command("tenant")
 @click.argument("tenant", metavar="TENANT")
-@_said_options(needs_why=False)
+@_audit_options(needs_why=False)
 def resume_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
-    """Let a tenant's drain and its rows go on."""
+    """Resume a tenant's event matching and effects."""
     _resume([Scope(Paused.TENANT, tenant)], why, by, as_json=as_json)
 
 
 @resume.command("subscription")
 @tenant_option
 @click.argument("sub_id", metavar="ID")
-@_said_options(needs_why=False)
+@_audit_options(needs_why=False)
 def resume_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: bool) -> None:
-    """Let a rule's rows go on, the longest due first."""
+    """Resume a subscription's effects, earliest due first."""
     _resume([Scope(Paused.SUBSCRIPTION, tenant, sub_id)], why, by, as_json=as_json)
 
 
 @resume.command("bot")
-@click.option("--tenant", metavar="TENANT", help="The pause of this tenant.  [default: that of all]")
+@click.option("--tenant", metavar="TENANT", help="Lift this tenant's pause.  [default: the global pause]")
 @click.argument("bot_id", metavar="BOT")
-@_said_options(needs_why=False)
+@_audit_options(needs_why=False)
 def resume_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: bool) -> None:
-    """Let go on what a bot is to run."""
+    """Resume a bot's effects."""
     _resume([scope_of_bot(bot_id, tenant)], why, by, as_json=as_json)
 
 
 @resume.command("consumer")
 @tenant_option
 @click.argument("consumer_ids", metavar="[CONSUMER]...", nargs=-1)
-@_said_options(needs_why=False)
+@_audit_options(needs_why=False)
 def resume_consumer(*, tenant: str, consumer_ids: tuple[str, ...], why: str, by: str, as_json: bool) -> None:
-    """Let paused consumers go on, all of the tenant where none is named."""
+    """Resume consumers. Without CONSUMER, resumes all of the tenant's consumers."""
     _resume((tenant, consumer_ids), why, by, as_json=as_json)
 
 
-@click.command(short_help="List what is paused.")
+@click.command(short_help="List active pauses.")
 @json_option
 def paused(*, as_json: bool) -> None:
-    """List what is paused, of all tenants: since when, by whom and why.
+    """List active pauses in all tenants, with their time, operator and reason.
 
     \b
     JSON: {"pauses": [{"kind": "tenant", "subscription", "bot" or
       "consumer", "tenant_id", "name", "at", "by", "why"}, ...]}
-    "tenant_id" is "" of a bot that is paused for all tenants, "name" of a
-    tenant.
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    "tenant_id" is "" for a global bot pause; "name" is "" for a tenant pause.
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         found = outbox.paused()
     if as_json:
-        print_json({"pauses": [pause_document(one) for one in found]})
+        print_json({"pauses": [pause_document(item) for item in found]})
         return
     if not found:
         say("nothing is paused")
     print_table(
-        ("what", "tenant", "name", "since", "by", "why", "to let it go on"),
+        ("kind", "tenant", "name", "since", "by", "why", "resume with"),
         (
             (
-                one.scope.kind,
-                one.scope.tenant_id or "(all)",
-                one.scope.name,
-                one.at,
-                one.by,
-                one.why,
-                resumption(one.scope),
+                item.scope.kind,
+                item.scope.tenant_id or "(all)",
+                item.scope.name,
+                item.at,
+                item.by,
+                item.why,
+                resumption(item.scope),
             )
-            for one in found
+            for item in found
         ),
-        folds=("name", "why", "to let it go on"),
+        folds=("name", "why", "resume with"),
     )
 
 
-_Asked = list[Scope] | tuple[str, tuple[str, ...]]
-"""Scopes; or a tenant and its consumers, all that stand where none is named."""
+_Targets = list[Scope] | tuple[str, tuple[str, ...]]
+"""Scopes, or a tenant and consumer ids. No ids means every consumer that is not retired."""
 
 
 def resumption(scope: Scope) -> str:
@@ -185,37 +188,39 @@ def resumption(scope: Scope) -> str:
 
 def pause_document(one: Pause) -> Mapping[str, Any]:
     """Return a pause as `--json` prints it."""
-    return {**_named(one.scope), "at": one.at, "by": one.by, "why": one.why}
+    return {**_scope_document(one.scope), "at": one.at, "by": one.by, "why": one.why}
 
 
-def _pause(asked: _Asked, why: str, by: str, *, as_json: bool) -> None:
+def _pause(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
     if not why:
-        raise InvalidInputError("--why: say the reason in one line; it is audited")
+        raise InvalidInputError("--why is required: give a one-line reason for the audit log")
     with opened() as outbox:
-        changed = {scope: outbox.pause(scope, by=by or login(), why=why) for scope in _scopes(outbox, asked)}
+        changed = {scope: outbox.pause(scope, by=by or login(), why=why) for scope in _scopes(outbox, targets)}
     if as_json:
-        print_json({"paused": [{**_named(scope), "changed": one} for scope, one in changed.items()]})
+        print_json({"paused": [{**_scope_document(scope), "changed": item} for scope, item in changed.items()]})
         return
-    for scope, one in changed.items():
-        echo(f"{scope} is paused" if one else f"nothing to do: {scope} is paused already")
+    for scope, item in changed.items():
+        echo(f"{scope} is paused" if item else f"nothing to do: {scope} is paused already")
 
 
-def _resume(asked: _Asked, why: str, by: str, *, as_json: bool) -> None:
-    became: dict[Scope, Resumed] = {}
+def _resume(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
+    results: dict[Scope, Resumed] = {}
     with opened() as outbox:
-        for scope in _scopes(outbox, asked):
-            with _progress(shown=_on_a_terminal() and not as_json) as tell:
-                became[scope] = outbox.resume(scope, by=by or login(), why=why or _NO_REASON, tell=tell)
+        for scope in _scopes(outbox, targets):
+            with _progress(shown=_on_a_terminal() and not as_json) as on_progress:
+                results[scope] = outbox.resume(scope, by=by or login(), why=why or _NO_REASON, tell=on_progress)
     if as_json:
-        told = [{**_named(scope), "changed": one.changed, "rows": one.rows} for scope, one in became.items()]
-        print_json({"resumed": told})
+        reported = [
+            {**_scope_document(scope), "changed": item.changed, "rows": item.rows} for scope, item in results.items()
+        ]
+        print_json({"resumed": reported})
         return
-    for scope, one in became.items():
-        rows = f"; {one.rows} rows go on" if one.rows else ""
+    for scope, item in results.items():
+        rows = f"; {item.rows} effects resumed" if item.rows else ""
         echo(
             f"{scope} is resumed{rows}"
-            if one.changed
-            else f"nothing to do: {scope} is not paused; `outbox paused` lists what is"
+            if item.changed
+            else f"nothing to do: {scope} is not paused; `outbox paused` lists active pauses"
         )
 
 
@@ -225,33 +230,33 @@ def _on_a_terminal() -> bool:
 
 @contextmanager
 def _progress(*, shown: bool) -> Iterator[Callable[[int], None] | None]:
-    """Give what writes how many rows go on over one line of the terminal, and end that line."""
-    told: list[int] = []
+    """Yield a callback that shows the count of resumed effects on one terminal line."""
+    reported: list[int] = []
 
-    def tell(rows: int) -> None:
-        told.append(rows)
-        click.echo(f"\r{rows} rows go on", nl=False, err=True)
+    def on_progress(rows: int) -> None:
+        reported.append(rows)
+        click.echo(f"\r{rows} effects resumed", nl=False, err=True)
 
     try:
-        yield tell if shown else None
+        yield on_progress if shown else None
     finally:
-        if told:
+        if reported:
             click.echo(err=True)
 
 
-def _scopes(outbox: Outbox, asked: _Asked) -> Sequence[Scope]:
-    """Return what is asked for; of consumers nothing is done where one of them is not there."""
-    if isinstance(asked, list):
-        return asked
-    tenant, named = asked
+def _scopes(outbox: Outbox, targets: _Targets) -> Sequence[Scope]:
+    """Resolve targets to scopes, raising before any change if a consumer does not exist."""
+    if isinstance(targets, list):
+        return targets
+    tenant, requested = targets
     consumers = outbox.consumers(tenant)
-    for consumer_id in named:
+    for consumer_id in requested:
         consumers.get(consumer_id)
-    every = named or tuple(one.consumer_id for one in consumers.all() if one.retired_at is None)
-    if not every:
+    selected = requested or tuple(item.consumer_id for item in consumers.all() if item.retired_at is None)
+    if not selected:
         raise ConsumerNotFoundError(f"tenant {tenant} has no consumers")
-    return [Scope(Paused.CONSUMER, tenant, consumer_id) for consumer_id in every]
+    return [Scope(Paused.CONSUMER, tenant, consumer_id) for consumer_id in selected]
 
 
-def _named(scope: Scope) -> Mapping[str, Any]:
+def _scope_document(scope: Scope) -> Mapping[str, Any]:
     return {"kind": scope.kind.value, "tenant_id": scope.tenant_id, "name": scope.name}

@@ -1,6 +1,6 @@
-"""The command lines of the Celery processes: one home, for `outbox dev`, the demo and compose/ alike.
+"""Arguments to `celery`, shared by `outbox dev`, the demo and compose/.
 
-Each is what follows the word `celery`. Settings come from the environment alone, so no secret stands in a process list.
+Settings are passed in the environment, so secrets never appear in a process list.
 """
 
 from __future__ import annotations
@@ -9,15 +9,15 @@ _APP = ("-A", "tasks")
 
 
 def worker(processes: int) -> tuple[str, ...]:
-    """A pool of that many processes, which takes every queue."""
+    """Return the arguments for a worker that consumes every queue."""
     return (*_APP, "worker", "--loglevel=INFO", f"--concurrency={processes}")
 
 
 def beat() -> tuple[str, ...]:
-    """The ticks; any number of these may run."""
+    """Return the arguments for beat. Several instances may run at once."""
     return (*_APP, "beat", "--loglevel=INFO")
 
 
 def flower(address: str, port: int) -> tuple[str, ...]:
-    """The web page of workers and slices."""
+    """Return the arguments for Flower."""
     return (*_APP, "flower", f"--address={address}", f"--port={port}")

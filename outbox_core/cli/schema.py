@@ -1,4 +1,4 @@
-"""`outbox schema`: bring the database up to date, or say what is missing."""
+"""`outbox schema`: apply or list pending schema migrations."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from outbox_core.cli.output import json_option, print_json, say
 
 
 @click.command(short_help="Create or update collections and indexes.")
-@click.option("--check", is_flag=True, help="Change nothing; exit with 1 where a step is missing.")
+@click.option("--check", is_flag=True, help="Only list pending migrations; exit with 1 if there are any.")
 @json_option
 @click.pass_context
 def schema(ctx: click.Context, *, check: bool, as_json: bool) -> None:
-    """Apply the numbered steps that the database lacks; a second run does nothing.
+    """Create or update collections and indexes by applying pending migrations. Safe to run repeatedly.
 
     \b
     JSON: {"applied": [NAME, ...], "pending": [NAME, ...]}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    """  # noqa: D301 - click's no-wrap marker
     with opened(needs_schema=False) as outbox:
         applied = [] if check else list(outbox.ensure_schema())
         pending = list(outbox.store.maintenance.pending_schema()) if check else []

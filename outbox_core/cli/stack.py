@@ -1,7 +1,7 @@
-"""The whole stack in a folder of its own: a replica set, a broker, a worker pool, a beat and Flower.
+"""The development stack: MongoDB, a broker, a Celery worker, beat and Flower.
 
-Nothing of it outlives its parent: `stop` ends the parts in order, and a watchdog does after a kill -9. A part that
-dies is started again after a pause; one that keeps dying ends the stack.
+No process outlives the parent: `stop` shuts them down in order, and a watchdog does so after kill -9. A crashed process
+is restarted with backoff; repeated crashes stop the stack.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ if TYPE_CHECKING:
     from outbox_core.cli.parts import Part
 
 WORKER_GRACE = timedelta(seconds=75)
-"""A warm shutdown lets the bot in hand finish; its own limit is a minute."""
+"""Long enough for a warm shutdown to finish a running bot, whose time limit is one minute."""
 
 FORMER_WITHIN = WORKER_GRACE + timedelta(seconds=20)
-"""How long the parts of a stack whose parent was killed may take to be ended: a bot in hand finishes there too."""
+"""How long to wait for the processes of a killed stack to finish their warm shutdown."""
 
 FIRST_PAUSE_S = 1.0
 LONGEST_PAUSE_S = 30.0
 DEATHS_IN_A_ROW = 5
 STEADY_S = 60.0
-"""A part that has run this long starts at the first pause again."""
+"""Uptime after which the restart backoff resets."""
 
 _FLOWER_PORT = 5555
 _FLOWER_PORTS = 50
@@ -51,8 +51,8 @@ _BROKER_WITHIN_S = 5.0
 
 
 @dataclass(slots=True)
-class _Deaths:
-    """How often a part has died in a row, and when it is started again."""
+class _Crashes:
+    """A process's consecutive crashes and next restart time."""
 
     count: int = 0
     again_at: float | None = None
@@ -61,7 +61,7 @@ class _Deaths:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """One line of what runs: what it is, where it is reached, where it writes."""
+    """A running service, as listed by `outbox dev`."""
 
     what: str
     address: str
@@ -70,10 +70,9 @@ class Place:
 
 
 class Stack:
-    """Use it as a context manager, or `start`, `tend` once in a while, and `stop`.
+    """A development stack. Use it as a context manager, or call `start`, `tend` periodically, and `stop`.
 
-    `environment` holds what a process needs to use this stack, once it is started. A URL that is given is used
-    instead of a private server.
+    After `start`, `environment` holds the variables needed to connect to it.
     """
 
     def __init__(
@@ -86,27 +85,27 @@ class Stack:
         settings: Mapping[str, str] | None = None,
         report: Callable[[str], None] | None = None,
     ) -> None:
-        """Describe the stack; nothing is touched before `start`.
+        """Configure the stack without starting it.
 
         Args:
-            folder: where everything of it lies; made if missing.
-            workers: processes of the worker pool.
-            flower: whether Flower runs.
-            flower_port: its port; None takes 5555 or the next free one.
-            settings: OUTBOX_* variables; OUTBOX_MONGO_URL and OUTBOX_BROKER_URL take the place of the private servers.
-            report: hears one line about each part that died, and about what a start or a stop waits for.
+            folder: directory for data and logs; created if missing.
+            workers: number of worker processes.
+            flower: whether to run Flower.
+            flower_port: Flower's port; None picks the first free one from 5555.
+            settings: OUTBOX_* variables; OUTBOX_MONGO_URL and OUTBOX_BROKER_URL replace the embedded servers.
+            report: receives one-line messages about crashes and slow starts or stops.
         """
         self.folder = folder.absolute()
         self.environment: dict[str, str] = dict(settings or {})
         self._workers = workers
         self._with_flower = flower
-        self._asked_flower_port = flower_port
-        self._report = report or _say_nothing
+        self._requested_flower_port = flower_port
+        self._report = report or _ignore
         self._supervisor = Supervisor()
         self._locks: list[int] = []
         self._servers: list[Part] = []
         self._programs: list[Program] = []
-        self._deaths: dict[str, _Deaths] = {}
+        self._crashes: dict[str, _Crashes] = {}
         self._flower_port = 0
 
     def __enter__(self) -> Self:
@@ -123,12 +122,12 @@ class Stack:
 
     @property
     def flower_url(self) -> str | None:
-        """Where Flower is, None where it does not run."""
+        """Flower's URL, or None if it is not running."""
         return f"http://{HOST}:{self._flower_port}/" if self._flower_port else None
 
     @property
     def places(self) -> list[Place]:
-        """What runs, in the order of starting."""
+        """The services, in start order."""
         addresses = {
             "mongod": self.environment.get("OUTBOX_MONGO_URL", ""),
             "redis": self.environment.get("OUTBOX_BROKER_URL", ""),
@@ -143,19 +142,19 @@ class Stack:
         return given + [Place(part.name, addresses.get(part.name, ""), part.log, part.pid) for part in self._parts()]
 
     def start(self, before_programs: Callable[[Mapping[str, str]], None] | None = None) -> None:
-        """Start all parts, and return when all work; after an error nothing keeps running.
+        """Start all services and wait until they are ready. On error, stop them all.
 
         Args:
-            before_programs: called with the environment when the servers run, before the first worker: the schema.
+            before_programs: called with the environment after the servers start and before Celery does.
 
         Raises:
             EmbeddedServerError: the folder is in use, a program is missing or does not start, a port is taken, or
-                another module hides one of ours.
-            TransientError: a server that was given by its URL cannot be reached.
+                another module shadows one of ours.
+            TransientError: an external server cannot be reached.
         """
         try:
             _require_own_modules(self._program_environment())
-            self._take_folder()
+            self._lock_folder()
             self._start_servers()
             if before_programs is not None:
                 self._prepare(before_programs)
@@ -165,27 +164,27 @@ class Stack:
             raise
 
     def tend(self) -> None:
-        """Start again what has died, each after its pause; call it about twice a second.
+        """Restart crashed processes whose backoff has elapsed. Call about twice a second.
 
         Raises:
-            EmbeddedServerError: a part died five times in a row, or a server came back at another port.
+            EmbeddedServerError: a process crashed five times in a row, or a server restarted on another port.
         """
         for part in self._parts():
-            deaths = self._deaths.setdefault(part.name, _Deaths())
+            crashes = self._crashes.setdefault(part.name, _Crashes())
             now = time.monotonic()
             if part.running:
-                if deaths.count and now - deaths.started_at > STEADY_S:
-                    deaths.count = 0
-            elif deaths.again_at is None:
-                self._note_death(part, deaths, now)
-            elif now >= deaths.again_at:
-                self._start_again(part, deaths)
+                if crashes.count and now - crashes.started_at > STEADY_S:
+                    crashes.count = 0
+            elif crashes.again_at is None:
+                self._record_crash(part, crashes, now)
+            elif now >= crashes.again_at:
+                self._restart(part, crashes)
 
     def stop(self) -> None:
-        """Stop beat, Flower, the workers (warm), the broker, the replica set; a repeat call does nothing.
+        """Stop beat, Flower, the worker (warm shutdown), the broker and MongoDB. Idempotent.
 
-        A StopRequested meanwhile, which `stop_signals` raises at a second signal, kills all that is left: rows in hand
-        are due again when their lease is over, and the servers recover from their journals.
+        StopRequested during shutdown (a second signal) kills the remaining processes. Claimed effects are retried when
+        their leases expire, and the servers recover from their journals.
         """
         try:
             for part in reversed(self._parts()):
@@ -193,7 +192,7 @@ class Stack:
             self._supervisor.stop_all()
         except StopRequested:
             with undisturbed():
-                self._report("stopping at once: what is in hand is tried again when its lease is over")
+                self._report("stopping immediately: interrupted effects are retried when their leases expire")
                 self._supervisor.kill_all()
                 self._supervisor.stop_all()
         self._servers.clear()
@@ -205,21 +204,21 @@ class Stack:
     def _parts(self) -> list[Part]:
         return [*self._servers, *self._programs]
 
-    def _take_folder(self) -> None:
+    def _lock_folder(self) -> None:
         try:
             (self.folder / "logs").mkdir(parents=True, exist_ok=True)
-            ours = locked(self.folder / "dev.lock", timedelta(0))
-            if ours is None:
+            dev_lock = locked(self.folder / "dev.lock", timedelta(0))
+            if dev_lock is None:
                 raise EmbeddedServerError(f"{self.folder} is in use by another `outbox dev`: stop it, or give --folder")
-            self._locks.append(ours)
-            # Held by the programs too: after a kill -9 of the parent it lasts until the last of them has ended.
-            theirs = locked(self.folder / "programs.lock", timedelta(0))
-            if theirs is None:
-                self._report("waiting for the processes of the former stack to end …")
-                theirs = locked(self.folder / "programs.lock", FORMER_WITHIN)
-            if theirs is None:
-                raise EmbeddedServerError(f"programs of an earlier `outbox dev` still run in {self.folder}")
-            self._locks.append(theirs)
+            self._locks.append(dev_lock)
+            # Inherited by the Celery processes, so after kill -9 it is held until the last one exits.
+            programs_lock = locked(self.folder / "programs.lock", timedelta(0))
+            if programs_lock is None:
+                self._report("waiting for the processes of the previous `outbox dev` to exit …")
+                programs_lock = locked(self.folder / "programs.lock", FORMER_WITHIN)
+            if programs_lock is None:
+                raise EmbeddedServerError(f"processes of a previous `outbox dev` are still running in {self.folder}")
+            self._locks.append(programs_lock)
         except OSError as error:
             raise EmbeddedServerError(f"the folder {self.folder} cannot be used: {error.strerror}") from error
 
@@ -243,18 +242,18 @@ class Stack:
         except TransientError as error:
             if any(part.name == "mongod" for part in self._servers):
                 raise
-            raise TransientError(f"{error}; {_use_a_private('OUTBOX_MONGO_URL')}") from error
+            raise TransientError(f"{error}; {_unset_advice('OUTBOX_MONGO_URL')}") from error
 
     def _start_programs(self) -> None:
         self._add("worker", programs.worker(self._workers), _worker_is_ready, WORKER_GRACE)
         self._programs[-1].on_long_stop = lambda: self._report(
-            "waiting for the bots in hand; again (Ctrl-C or SIGTERM) to stop at once"
+            "waiting for running bots; send Ctrl-C or SIGTERM again to stop immediately"
         )
         if self._with_flower:
             self._flower_port = self._choose_flower_port()
             port = self._flower_port
             self._add("flower", programs.flower(HOST, port), lambda _: port_is_open(port))
-        self._add("beat", programs.beat(), lambda said: "beat: Starting" in said)
+        self._add("beat", programs.beat(), lambda output: "beat: Starting" in output)
         for program in self._programs:
             program.launch()
         for program in self._programs:
@@ -284,28 +283,28 @@ class Stack:
         return {**os.environ, "PYTHONUNBUFFERED": "1", **self.environment}
 
     def _choose_flower_port(self) -> int:
-        if self._asked_flower_port is not None:
-            if port_is_open(self._asked_flower_port):
+        if self._requested_flower_port is not None:
+            if port_is_open(self._requested_flower_port):
                 raise EmbeddedServerError(
-                    f"port {self._asked_flower_port} is taken: give another --flower-port, or none for a free one"
+                    f"port {self._requested_flower_port} is taken: give another --flower-port, or omit it"
                 )
-            return self._asked_flower_port
+            return self._requested_flower_port
         for port in range(_FLOWER_PORT, _FLOWER_PORT + _FLOWER_PORTS):
             if not port_is_open(port):
                 return port
         raise EmbeddedServerError(f"Flower found no free port from {_FLOWER_PORT} on: give --flower-port")
 
-    def _note_death(self, part: Part, deaths: _Deaths, now: float) -> None:
-        deaths.count += 1
-        if deaths.count >= DEATHS_IN_A_ROW:
-            raise EmbeddedServerError(f"{part.name} ended {deaths.count} times in a row; see {part.log}")
-        pause = min(FIRST_PAUSE_S * 2 ** (deaths.count - 1), LONGEST_PAUSE_S)
-        deaths.again_at = now + pause
-        self._report(f"{part.name} ended by itself; starting it again in {pause:g} s; see {part.log}")
+    def _record_crash(self, part: Part, crashes: _Crashes, now: float) -> None:
+        crashes.count += 1
+        if crashes.count >= DEATHS_IN_A_ROW:
+            raise EmbeddedServerError(f"{part.name} exited {crashes.count} times in a row; see {part.log}")
+        delay = min(FIRST_PAUSE_S * 2 ** (crashes.count - 1), LONGEST_PAUSE_S)
+        crashes.again_at = now + delay
+        self._report(f"{part.name} exited unexpectedly; restarting in {delay:g} s; see {part.log}")
 
-    def _start_again(self, part: Part, deaths: _Deaths) -> None:
-        deaths.again_at = None
-        deaths.started_at = time.monotonic()
+    def _restart(self, part: Part, crashes: _Crashes) -> None:
+        crashes.again_at = None
+        crashes.started_at = time.monotonic()
         try:
             part.start()
         except EmbeddedServerError as error:
@@ -314,14 +313,14 @@ class Stack:
             return
         for server, variable in (("mongod", "OUTBOX_MONGO_URL"), ("redis", "OUTBOX_BROKER_URL")):
             if part.name == server and getattr(part, "url", None) != self.environment[variable]:
-                raise EmbeddedServerError(f"{server} came back at another port, its own was taken: start again")
-        self._report(f"{part.name} runs again")
+                raise EmbeddedServerError(f"{server} changed port because its old one is in use: restart `outbox dev`")
+        self._report(f"{part.name} restarted")
 
 
-_OURS = ("tasks", "beat_schedule", "outbox_core")
+_OWN_MODULES = ("tasks", "beat_schedule", "outbox_core")
 
-# Asked of a child, in the current folder, as celery will be: that one looks there first, then along its import path.
-_WHERE = """
+# Runs in a child process and resolves modules as Celery does: current directory first, then the import path.
+_LOCATE_MODULES = """
 import importlib.util, os, sys
 sys.path[:0] = [os.getcwd()]
 for name in sys.argv[1:]:
@@ -331,25 +330,29 @@ for name in sys.argv[1:]:
 
 
 def _require_own_modules(environment: Mapping[str, str]) -> None:
-    """Refuse to start where another module hides one of ours from the programs: they would run it without a word."""
-    said = subprocess.run(  # noqa: S603 - our own interpreter, our own words
-        [sys.executable, "-c", _WHERE, *_OURS], env=environment, capture_output=True, text=True, check=False
+    """Fail if another module shadows one of ours, because Celery would silently import it instead."""
+    output = subprocess.run(  # noqa: S603 - fixed arguments
+        [sys.executable, "-c", _LOCATE_MODULES, *_OWN_MODULES],
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
     )
-    if said.returncode:
-        raise EmbeddedServerError(f"{sys.executable} cannot look for modules: {said.stderr.strip()[-300:]}")
-    ours = Path(outbox_core.__file__).resolve().parents[1]
-    for name, place in zip(_OURS, said.stdout.splitlines(), strict=True):
-        if not place:
+    if output.returncode:
+        raise EmbeddedServerError(f"{sys.executable} cannot look for modules: {output.stderr.strip()[-300:]}")
+    root = Path(outbox_core.__file__).resolve().parents[1]
+    for name, location in zip(_OWN_MODULES, output.stdout.splitlines(), strict=True):
+        if not location:
             raise EmbeddedServerError(f"the module `{name}` of the outbox is not on the import path: install it again")
-        if Path(place).resolve() not in {ours / name / "__init__.py", ours / f"{name}.py"}:
+        if Path(location).resolve() not in {root / name / "__init__.py", root / f"{name}.py"}:
             raise EmbeddedServerError(
-                f"{place} hides the module `{name}` of the outbox: start from another folder, "
-                f"and put on PYTHONPATH only folders that hold no `{name}`"
+                f"{location} shadows the module `{name}` of the outbox: start from another folder, "
+                f"and remove folders that contain `{name}` from PYTHONPATH"
             )
 
 
 def _require_broker(url: str) -> None:
-    """Raise TransientError where nobody listens at a broker's address: a worker would wait for it without a word."""
+    """Raise TransientError if the broker is unreachable, because a worker would wait for it silently."""
     parts = urlsplit(url)
     if parts.scheme not in {"redis", "rediss"} or ";" in url or parts.hostname is None:
         return
@@ -357,21 +360,21 @@ def _require_broker(url: str) -> None:
         socket.create_connection((parts.hostname, parts.port or _REDIS_PORT), timeout=_BROKER_WITHIN_S).close()
     except OSError as error:
         raise TransientError(
-            f"the broker cannot be reached: {_without_password(url)}: {error}; {_use_a_private('OUTBOX_BROKER_URL')}"
+            f"the broker cannot be reached: {_without_password(url)}: {error}; {_unset_advice('OUTBOX_BROKER_URL')}"
         ) from error
 
 
-def _use_a_private(variable: str) -> str:
-    return f"{variable} names it: `unset {variable}` to get a private server"
+def _unset_advice(variable: str) -> str:
+    return f"check {variable}, or `unset {variable}` to use an embedded server"
 
 
-def _say_nothing(text: str) -> None:
+def _ignore(text: str) -> None:
     del text
 
 
-def _worker_is_ready(said: str) -> bool:
-    # Celery says "ready" of any application; this line is ours.
-    return "outbox ready: database " in said
+def _worker_is_ready(output: str) -> bool:
+    # Celery logs "ready" for any app; only the outbox logs this line.
+    return "outbox ready: database " in output
 
 
 def _without_password(url: str) -> str:

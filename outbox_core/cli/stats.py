@@ -1,4 +1,4 @@
-"""`outbox stats`: how far the work of a tenant has come."""
+"""`outbox stats`: show a tenant's backlog and progress."""
 
 from __future__ import annotations
 
@@ -32,24 +32,26 @@ if TYPE_CHECKING:
     from outbox_core.inspection.stats import TenantStats
 
 
-@click.command(short_help="Show how far a tenant's work has come.")
+@click.command(short_help="Show a tenant's backlog and progress.")
 @tenant_option
-@click.option("--watch", is_flag=True, help="Show it again and again, until Ctrl-C.")
+@click.option("--watch", is_flag=True, help="Refresh until Ctrl-C.")
 @click.option(
-    "--interval", type=click.FloatRange(0.2, 3600), default=2.0, show_default=True, help="Seconds between two looks."
+    "--interval", type=click.FloatRange(0.2, 3600), default=2.0, show_default=True, help="Seconds between refreshes."
 )
 @json_option
 def stats(*, tenant: str, watch: bool, interval: float, as_json: bool) -> None:
-    """Show a tenant's log, cursor, rows by state, what is due, and what of it is paused.
+    """Show a tenant's event backlog, effects by state, next due time and pauses.
+
+    An event is "drained" once it has been matched against the subscriptions.
 
     \b
-    JSON, with --watch one line for each look:
+    JSON, with --watch one line per refresh:
       {"tenant_id", "now", "last_seq", "drained_seq", "undrained", "live",
       "rows": {"pending": N, "claimed": N, "failed": N, "done:delivered": N,
       "done:<reason>": N}, "next_due", "subscriptions", "enabled",
-      "pauses": [as `paused` prints them; of bots, those for all tenants too]}
-    A state without rows is missing from "rows".
-    """  # noqa: D301 - click's mark for text that it must not wrap
+      "pauses": [same as `paused`, including global bot pauses]}
+    "rows" counts effects by state and omits states with none.
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox, contextlib.suppress(KeyboardInterrupt):
         found = tenant_stats(outbox.tenant(tenant))
         if not (found.last_seq or found.subscriptions or found.rows):
@@ -57,32 +59,32 @@ def stats(*, tenant: str, watch: bool, interval: float, as_json: bool) -> None:
         _print(found, _pauses(outbox, tenant), as_json=as_json, over=False)
         while watch:
             time.sleep(interval)
-            found, pauses = _patiently(outbox, tenant, interval)
+            found, pauses = _read_with_retry(outbox, tenant, interval)
             _print(found, pauses, as_json=as_json, over=not as_json and sys.stdout.isatty())
 
 
-def _patiently(outbox: Outbox, tenant: str, interval: float) -> tuple[TenantStats, Sequence[Pause]]:
-    """Look again until the store answers: no outage ends a watch. Of each it is said once that it began."""
-    said = False
+def _read_with_retry(outbox: Outbox, tenant: str, interval: float) -> tuple[TenantStats, Sequence[Pause]]:
+    """Retry until the store responds, reporting each outage once."""
+    reported = False
     while True:
         try:
             return tenant_stats(outbox.tenant(tenant)), _pauses(outbox, tenant)
         except TransientError as error:
-            if not said:
-                say(f"outbox: {error}; looking again until it answers")
-            said = True
+            if not reported:
+                say(f"outbox: {error}; retrying until the database responds")
+            reported = True
             time.sleep(interval)
 
 
 def _pauses(outbox: Outbox, tenant: str) -> Sequence[Pause]:
-    return [one for one in outbox.paused() if one.scope.tenant_id in {tenant, ""}]
+    return [pause for pause in outbox.paused() if pause.scope.tenant_id in {tenant, ""}]
 
 
 def stats_document(found: TenantStats, pauses: Sequence[Pause]) -> Mapping[str, Any]:
     """Return what `outbox stats --json` prints."""
     fields = {field.name: getattr(found, field.name) for field in dataclasses.fields(found)}
     counted = {"rows": dict(sorted(found.rows.items())), "undrained": found.undrained, "live": found.live}
-    return {**fields, **counted, "pauses": [pause_document(one) for one in pauses]}
+    return {**fields, **counted, "pauses": [pause_document(pause) for pause in pauses]}
 
 
 def _print(found: TenantStats, pauses: Sequence[Pause], *, as_json: bool, over: bool) -> None:
@@ -91,12 +93,12 @@ def _print(found: TenantStats, pauses: Sequence[Pause], *, as_json: bool, over: 
         return
     rows = [
         ("tenant", found.tenant_id),
-        ("server's time", instant_text(found.now)),
+        ("server time", instant_text(found.now)),
         ("events", f"{found.last_seq}, drained up to {found.drained_seq}"),
         ("subscriptions", f"{found.subscriptions}, enabled {found.enabled}"),
-        *((f"rows {state}", count) for state, count in sorted(found.rows.items())),
+        *((f"effects {state}", count) for state, count in sorted(found.rows.items())),
         ("next due", instant_text(found.next_due) or "nothing"),
-        *(("paused", f"{one.scope} since {instant_text(one.at)} by {one.by}: {one.why}") for one in pauses),
+        *(("paused", f"{pause.scope} since {instant_text(pause.at)} by {pause.by}: {pause.why}") for pause in pauses),
     ]
     if over:
         click.echo("\x1b[H\x1b[J" + table_text(("", ""), rows), nl=False)

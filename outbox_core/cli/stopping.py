@@ -1,4 +1,4 @@
-"""Ctrl-C, SIGTERM and a closed terminal as one exception, so that a stack is stopped in order."""
+"""Convert SIGINT, SIGTERM and SIGHUP to an exception for orderly shutdown."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class StopRequested(BaseException):
-    """Somebody asked this process to end; no handler of errors should take it for one."""
+    """A stop signal was received. Not an Exception, so error handlers do not catch it."""
 
 
 @contextlib.contextmanager
 def stop_signals() -> Iterator[None]:
-    """Raise StopRequested at every signal: the first begins an orderly stop, one during that cuts it short."""
+    """Raise StopRequested on each signal: the first starts a shutdown and the next interrupts it."""
 
     def on_signal(number: int, frame: FrameType | None) -> None:
         del number, frame
@@ -32,16 +32,16 @@ def stop_signals() -> Iterator[None]:
 
 @contextlib.contextmanager
 def undisturbed() -> Iterator[None]:
-    """Ignore the signals, for what takes moments and must not be cut short."""
+    """Ignore stop signals during a short critical section."""
     with _handled_by(signal.SIG_IGN):
         yield
 
 
 @contextlib.contextmanager
 def _handled_by(handler: Callable[[int, FrameType | None], object] | signal.Handlers) -> Iterator[None]:
-    former = {number: signal.signal(number, handler) for number in _SIGNALS}
+    previous = {number: signal.signal(number, handler) for number in _SIGNALS}
     try:
         yield
     finally:
-        for number, theirs in former.items():
-            signal.signal(number, theirs)
+        for number, original in previous.items():
+            signal.signal(number, original)

@@ -1,4 +1,4 @@
-"""A rule as a person gives it, by options or in a JSON file."""
+"""Build a subscription from command-line options or a JSON file."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ MAX_FILE_BYTES = 1024 * 1024
 _Terms = Annotated[tuple[StrictStr, ...], Field(max_length=1_000)]
 
 
-class _Given(BaseModel):
+class _Input(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
-class _GivenMatch(_Given):
+class _MatchInput(_Input):
     sources: _Terms = ()
     types: _Terms = ()
     actions: _Terms = ()
@@ -38,11 +38,11 @@ class _GivenMatch(_Given):
     labels: _Terms = ()
 
 
-class _GivenRule(_Given):
+class _SubscriptionInput(_Input):
     id: StrictStr
     bot: StrictStr
     repo: StrictStr = ""
-    match: _GivenMatch = _GivenMatch()
+    match: _MatchInput = _MatchInput()
     vars: dict[str, Any] = {}
     args_var: StrictStr = ""
     mode: StrictStr = DIRECT
@@ -53,19 +53,19 @@ class _GivenRule(_Given):
 
 
 def from_options(tenant: str, given: Mapping[str, Any]) -> Subscription:
-    """Return the rule that the options of `add` describe, by their parameters' names.
+    """Build a subscription from the options of `add`, keyed by parameter name.
 
-    Raises InvalidInputError, or UsageError where ID or --bot is missing.
+    Raises InvalidInputError, or UsageError if ID or --bot is missing.
     """
     if given["sub_id"] is None or given["bot_id"] is None:
         raise click.UsageError("give ID and --bot, or --file")
-    match = {name: tuple(given[name]) for name in _GivenMatch.model_fields}
-    return _rule(
+    match = {name: tuple(given[name]) for name in _MatchInput.model_fields}
+    return _subscription(
         tenant,
-        _GivenRule(
+        _SubscriptionInput(
             id=given["sub_id"],
             bot=given["bot_id"],
-            match=_GivenMatch(**match),
+            match=_MatchInput(**match),
             vars=parse_vars(given["pairs"]),
             consume_labels=given["consume_labels"],
             enabled=not given["disabled"],
@@ -75,31 +75,31 @@ def from_options(tenant: str, given: Mapping[str, Any]) -> Subscription:
 
 
 def from_file(tenant: str, file: Path) -> Subscription:
-    """Return the rule that a JSON file holds, `-` being standard input; raise InvalidInputError."""
+    """Read a subscription from a JSON file (`-` for stdin). Raises InvalidInputError."""
     try:
         with sys.stdin.buffer if str(file) == "-" else file.open("rb") as stream:
             text = stream.read(MAX_FILE_BYTES + 1).removeprefix(BOM_UTF8)
     except OSError as error:
         raise InvalidInputError(f"{file} cannot be read: {error.strerror}") from error
     if len(text) > MAX_FILE_BYTES:
-        raise InvalidInputError(f"{file} is larger than {MAX_FILE_BYTES:,} bytes; a rule is smaller")
+        raise InvalidInputError(f"{file} is larger than {MAX_FILE_BYTES:,} bytes, the limit for a subscription file")
     try:
-        given = _GivenRule.model_validate_json(text)
-        json.loads(text, object_pairs_hook=_once)
+        given = _SubscriptionInput.model_validate_json(text)
+        json.loads(text, object_pairs_hook=_unique_dict)
     except ValidationError as error:
         first = error.errors(include_url=False, include_input=False, include_context=False)[0]
-        place = ".".join(str(part) for part in first["loc"])
-        raise InvalidInputError(f"{file}: {place + ': ' if place else ''}{first['msg']}") from None
-    return _rule(tenant, given)
+        location = ".".join(str(part) for part in first["loc"])
+        raise InvalidInputError(f"{file}: {location + ': ' if location else ''}{first['msg']}") from None
+    return _subscription(tenant, given)
 
 
 def parse_vars(pairs: Iterable[str]) -> dict[str, Any]:
     """Parse the values of --var."""
-    return _once([_pair(text) for text in pairs])
+    return _unique_dict([_pair(text) for text in pairs])
 
 
-def _rule(tenant: str, given: _GivenRule) -> Subscription:
-    rule = Subscription(
+def _subscription(tenant: str, given: _SubscriptionInput) -> Subscription:
+    subscription = Subscription(
         tenant_id=tenant,
         sub_id=given.id,
         bot_id=given.bot,
@@ -113,21 +113,21 @@ def _rule(tenant: str, given: _GivenRule) -> Subscription:
         origin=given.origin,
         created_by=given.created_by,
     )
-    # Before the store is asked for anything.
-    require_storable(rule)
-    return rule
+    # Validate before connecting to the store.
+    require_storable(subscription)
+    return subscription
 
 
-def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Refuse a name that is given twice: the last value would silently win."""
-    twice = [name for name, count in Counter(name for name, _ in pairs).items() if count > 1]
-    if twice:
-        raise InvalidInputError(f"{', '.join(twice)}: given more than once")
+def _unique_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Reject duplicate names, because the last value would silently win."""
+    duplicates = [name for name, count in Counter(name for name, _ in pairs).items() if count > 1]
+    if duplicates:
+        raise InvalidInputError(f"{', '.join(duplicates)}: given more than once")
     return dict(pairs)
 
 
 def _pair(text: str) -> tuple[str, Any]:
-    """Read NAME=VALUE; a value that is JSON is taken as it, any other as text."""
+    """Parse NAME=VALUE. The value is decoded as JSON if possible, otherwise kept as a string."""
     name, separator, value = text.partition("=")
     if not separator:
         raise InvalidInputError(f"--var {text!r}: use NAME=VALUE")

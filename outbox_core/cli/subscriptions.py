@@ -1,4 +1,4 @@
-"""`outbox subscriptions`: the rules of a tenant."""
+"""`outbox subscriptions`: manage a tenant's subscriptions."""
 
 from __future__ import annotations
 
@@ -30,41 +30,45 @@ _EMPTY = {**dict.fromkeys((*Match.__slots__, "consume_labels"), ()), "vars": {},
 _sub_id = click.argument("sub_id", metavar="ID")
 
 
-@click.group(short_help="Add, update, list, disable, enable and remove rules.")
+@click.group(short_help="Manage which events run which bots.")
 def subscriptions() -> None:
-    """Add, update, list, disable, enable and remove subscriptions: which events launch which bot."""
+    """Manage subscriptions. A subscription runs a bot (your handler function) for each matching event."""
 
 
 def _terms(option: str, name: str, text: str) -> Callable[[_Command], _Command]:
     return click.option(option, name, multiple=True, metavar=option.strip("-").upper(), help=text)
 
 
-def _rule_options(command: _Command) -> _Command:
+def _subscription_options(command: _Command) -> _Command:
     """Add the options that `add` and `update` share."""
     options = (
-        click.option("--bot", "bot_id", metavar="BOT", help="The bot that a match launches."),
-        _terms("--source", "sources", "Match this source: board, forge, app, cloudevents."),
-        _terms("--type", "types", "Match this type, such as issues or pull_request."),
+        click.option("--bot", "bot_id", metavar="BOT", help="Bot (handler) to run for each matching event."),
+        _terms("--source", "sources", "Match this source: board, forge (GitHub), app, cloudevents."),
+        _terms("--type", "types", "Match this event type, such as issues or pull_request."),
         _terms("--action", "actions", "Match this action, such as opened."),
-        _terms("--state", "subject_states", "Match this state of the subject, such as closed."),
-        _terms("--author", "authors", "Match who acted."),
-        _terms("--label", "labels", "Match subjects that bear this label; all of several."),
-        _terms("--match-repo", "repos", "Match this repo."),
+        _terms("--state", "subject_states", "Match this issue state or card column, such as closed."),
+        _terms("--author", "authors", "Match events by this author."),
+        _terms("--label", "labels", "Require this label. If repeated, all are required."),
+        _terms("--match-repo", "repos", "Match this repository. Repeatable."),
         click.option("--repo", default="", help="Limit the subscription to this repository."),
         click.option(
-            "--var", "pairs", multiple=True, metavar="NAME=VALUE", help="A fixed argument; a JSON value, else text."
+            "--var",
+            "pairs",
+            multiple=True,
+            metavar="NAME=VALUE",
+            help="Fixed bot argument, parsed as JSON if valid, otherwise a string. Repeatable.",
         ),
-        click.option("--args-var", default="", metavar="NAME", help="The argument that receives the event."),
+        click.option("--args-var", default="", metavar="NAME", help="Bot argument that receives the event."),
         click.option(
-            "--mode", default=DIRECT, help="direct (the usual mode) runs the bot; board assigns it to the card."
+            "--mode", default=DIRECT, help="direct (default for add) runs the bot; board assigns it to the card."
         ),
         _terms(
-            "--consume-label", "consume_labels", "Take this label off the card first, once; it must be a --label too."
+            "--consume-label",
+            "consume_labels",
+            "Remove this label from the card, once, before running. Must also be a --label.",
         ),
-        click.option(
-            "--allow-unknown-bot", is_flag=True, help="Accept it though no module in OUTBOX_BOTS has the bot."
-        ),
-        click.option("--anyway", is_flag=True, help="Accept it though it can never fire, as far as is known here."),
+        click.option("--allow-unknown-bot", is_flag=True, help="Accept a bot that is not defined in OUTBOX_BOTS."),
+        click.option("--anyway", is_flag=True, help="Accept filters that appear unable to match any event."),
     )
     for option in reversed(options):
         command = option(command)
@@ -74,49 +78,56 @@ def _rule_options(command: _Command) -> _Command:
 @subscriptions.command("add")
 @tenant_option
 @click.argument("sub_id", metavar="[ID]", required=False)
-@click.option("--file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), help="Read it from JSON.")
-@_rule_options
-@click.option("--disabled", is_flag=True, help="Add it disabled.")
-@click.option("--origin", default="cli", show_default=True, help="Where the rule comes from.")
-@click.option("--created-by", default="", metavar="WHO", help="Who made the rule.")
+@click.option(
+    "--file",
+    type=click.Path(path_type=Path, dir_okay=False, allow_dash=True),
+    help="Read the subscription from a JSON file (- for stdin).",
+)
+@_subscription_options
+@click.option("--disabled", is_flag=True, help="Create the subscription disabled.")
+@click.option("--origin", default="cli", show_default=True, help="Tool or system to record as the origin.")
+@click.option("--created-by", default="", metavar="WHO", help="Person to record as the creator.")
 @json_option
 @click.pass_context
 def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - click's options
-    """Add a rule, from options or from a JSON file; it matches what comes from now on.
+    """Create a subscription that runs a bot for future events.
 
-    Terms of one kind are alternatives, kinds must all match, a kind without terms matches anything. The same rule again
-    changes nothing, and leaves it disabled where it is; another rule under an id that is taken is refused.
+    Give ID and --bot, or --file. An event must pass every filter you set. Repeat a filter to accept any of its values;
+    repeated --label values are all required.
+
+    Adding an identical subscription does nothing, even if it is disabled. Reusing an id for a different subscription is
+    an error.
 
     \b
     FILE: {"id", "bot", "repo", "match": {"sources", "types", "actions",
       "repos", "authors", "subject_states", "labels"}, "vars", "args_var",
       "mode", "consume_labels", "enabled", "origin", "created_by"};
-      id and bot must be there.
+      id and bot are required.
     JSON: {"subscription": {FILE's fields, "from_seq", "created_at"},
       "changed": true or false}
-    It matches events numbered above from_seq.
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    Matches events with a sequence number above "from_seq".
+    """  # noqa: D301 - click's no-wrap marker
     allow_unknown_bot, anyway = given.pop("allow_unknown_bot"), given.pop("anyway")
-    rule = _asked_for(ctx, tenant, file, given)
+    sub = _from_arguments(ctx, tenant, file, given)
     if not anyway:
-        _require_reachable(rule)
+        _require_reachable(sub)
     with opened() as outbox:
         if not allow_unknown_bot:
-            _require_bot(outbox, rule)
-        added = add_subscription(outbox.tenant(tenant), rule)
+            _require_bot(outbox, sub)
+        added = add_subscription(outbox.tenant(tenant), sub)
     stored = added.rule
     if as_json:
         print_json({"subscription": subscription_document(stored), "changed": added.fresh})
     else:
-        state = "matches" if stored.enabled else "is disabled; enabled, it matches"
+        state = "matches" if stored.enabled else "is disabled; once enabled, it matches"
         unchanged = "" if added.fresh else " unchanged:"
-        echo(f"{stored.sub_id}{unchanged} {state} events from number {stored.horizon.highest + 1} on")
+        echo(f"{stored.sub_id}{unchanged} {state} events from sequence number {stored.horizon.highest + 1}")
 
 
 @subscriptions.command("update")
 @tenant_option
 @_sub_id
-@_rule_options
+@_subscription_options
 @click.option("--clear", multiple=True, type=click.Choice(list(_EMPTY)), help="Empty this field.")
 @json_option
 @click.pass_context
@@ -127,60 +138,60 @@ def update(ctx: click.Context, /, *, tenant: str, sub_id: str, as_json: bool, **
     unchanged. Queued effects run with the new bot and arguments; those that no longer match are dropped.
 
     \b
-    JSON: {"subscription": as `list` prints it}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    JSON: {"subscription": same as `list`}
+    """  # noqa: D301 - click's no-wrap marker
     allow_unknown_bot, anyway = given.pop("allow_unknown_bot"), given.pop("anyway")
     changes: dict[str, Any] = {name: _EMPTY[name] for name in given.pop("clear")}
-    changes |= _typed(ctx, given)
+    changes |= _explicit_options(ctx, given)
     if "pairs" in changes:
         changes["vars"] = parse_vars(changes.pop("pairs"))
     if not changes:
         raise click.UsageError("nothing to update; give an option such as --var or --type")
     with opened() as outbox:
 
-        def check(rule: Subscription) -> None:
+        def check(sub: Subscription) -> None:
             if not anyway:
-                _require_reachable(rule)
+                _require_reachable(sub)
             if not allow_unknown_bot and changes.keys() & {"bot_id", "vars", "args_var"}:
-                _require_bot(outbox, rule)
+                _require_bot(outbox, sub)
 
         stored = update_subscription(outbox.store, outbox.runtime, tenant, sub_id, changes, check)
     if as_json:
         print_json({"subscription": subscription_document(stored)})
     else:
-        echo(f"{sub_id} is updated and matches {_terms_of(stored)}")
+        echo(f"{sub_id} is updated and matches {_describe_filters(stored)}")
 
 
 @subscriptions.command("list")
 @tenant_option
 @json_option
 def list_subscriptions(*, tenant: str, as_json: bool) -> None:
-    """List the rules, by id.
+    """List a tenant's subscriptions, ordered by id.
 
     \b
     JSON: {"subscriptions": [{FILE's fields of `add`, "paused",
       "from_seq", "created_at"}, ...]}
-    "paused" says that it waits, by its own pause or its bot's.
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    "paused" is true if the subscription or its bot is paused.
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        rules = outbox.tenant(tenant).subscriptions.all()
-        if not rules:
+        subs = outbox.tenant(tenant).subscriptions.all()
+        if not subs:
             say_if_unknown(outbox, tenant)
     if as_json:
-        print_json({"subscriptions": [subscription_document(rule) for rule in rules]})
+        print_json({"subscriptions": [subscription_document(sub) for sub in subs]})
         return
     print_table(
-        ("subscription", "bot", "mode", "enabled", "from", "matches"),
+        ("subscription", "bot", "mode", "enabled", "from seq", "matches"),
         (
             (
-                rule.sub_id,
-                rule.bot_id,
-                rule.mode,
-                "no" if not rule.enabled else "paused" if rule.paused else "yes",
-                rule.horizon.highest + 1,
-                _terms_of(rule),
+                sub.sub_id,
+                sub.bot_id,
+                sub.mode,
+                "no" if not sub.enabled else "paused" if sub.paused else "yes",
+                sub.horizon.highest + 1,
+                _describe_filters(sub),
             )
-            for rule in rules
+            for sub in subs
         ),
         folds=("subscription", "bot", "matches"),
     )
@@ -191,11 +202,14 @@ def list_subscriptions(*, tenant: str, as_json: bool) -> None:
 @_sub_id
 @json_option
 def disable(*, tenant: str, sub_id: str, as_json: bool) -> None:
-    """Disable a rule: its queued rows drop when their turn comes, new events make none.
+    """Disable a subscription.
+
+    New events are ignored, and queued effects are dropped when a worker reaches them. To keep both, use `outbox pause
+    subscription`.
 
     \b
     JSON: {"sub_id", "changed": true or false}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         changed = outbox.tenant(tenant).subscriptions.set_enabled(sub_id, enabled=False)
     _print_changed(sub_id, "disabled", changed=changed, as_json=as_json)
@@ -206,11 +220,11 @@ def disable(*, tenant: str, sub_id: str, as_json: bool) -> None:
 @_sub_id
 @json_option
 def enable(*, tenant: str, sub_id: str, as_json: bool) -> None:
-    """Enable a rule again, for what comes from now on.
+    """Enable a subscription for future events.
 
     \b
     JSON: {"sub_id", "changed": true or false}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         changed = enable_subscription(outbox.tenant(tenant), sub_id)
     _print_changed(sub_id, "enabled", changed=changed, as_json=as_json)
@@ -221,11 +235,13 @@ def enable(*, tenant: str, sub_id: str, as_json: bool) -> None:
 @_sub_id
 @json_option
 def remove(*, tenant: str, sub_id: str, as_json: bool) -> None:
-    """Remove a rule: its queued rows drop when their turn comes. The exit code is 1 where there is none.
+    """Remove a subscription.
+
+    Its queued effects are dropped when a worker reaches them. Exits with 1 if it does not exist.
 
     \b
     JSON: {"sub_id", "changed": true}
-    """  # noqa: D301 - click's mark for text that it must not wrap
+    """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         if not outbox.tenant(tenant).subscriptions.remove(sub_id):
             raise SubscriptionNotFoundError(f"tenant {tenant} has no subscription {sub_id!r}")
@@ -233,7 +249,7 @@ def remove(*, tenant: str, sub_id: str, as_json: bool) -> None:
 
 
 def subscription_document(rule: Subscription) -> Mapping[str, Any]:
-    """Return a rule as `--json` prints it."""
+    """Return a subscription as `--json` prints it."""
     return {
         "id": rule.sub_id,
         "bot": rule.bot_id,
@@ -252,42 +268,42 @@ def subscription_document(rule: Subscription) -> Mapping[str, Any]:
     }
 
 
-def _typed(ctx: click.Context, given: Mapping[str, Any]) -> dict[str, Any]:
+def _explicit_options(ctx: click.Context, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that were given on the command line."""
     source = click.core.ParameterSource.COMMANDLINE
     return {name: value for name, value in given.items() if ctx.get_parameter_source(name) is source}
 
 
-def _asked_for(ctx: click.Context, tenant: str, file: Path | None, given: dict[str, Any]) -> Subscription:
+def _from_arguments(ctx: click.Context, tenant: str, file: Path | None, given: dict[str, Any]) -> Subscription:
     if file is None:
         return from_options(tenant, given)
-    if _typed(ctx, given):
-        raise click.UsageError("give the rule either by --file or by ID and options, not both")
+    if _explicit_options(ctx, given):
+        raise click.UsageError("give the subscription either by --file or by ID and options, not both")
     return from_file(tenant, file)
 
 
-def _require_reachable(rule: Subscription) -> None:
-    if never := unmatchable_terms(rule):
-        raise InvalidInputError(f"{rule.sub_id} can never fire: {'; '.join(never)} (--anyway adds it all the same)")
+def _require_reachable(sub: Subscription) -> None:
+    if reasons := unmatchable_terms(sub):
+        raise InvalidInputError(f"{sub.sub_id} can never fire: {'; '.join(reasons)} (use --anyway to accept it)")
 
 
-def _require_bot(outbox: Outbox, rule: Subscription) -> None:
+def _require_bot(outbox: Outbox, sub: Subscription) -> None:
     load_bots(outbox.settings.bots)
-    found = registry.get(rule.bot_id)
+    found = registry.get(sub.bot_id)
     if found is None:
-        known = ", ".join(sorted(bot.bot_id for bot in registry)) or "none: OUTBOX_BOTS names no module"
+        available = ", ".join(sorted(bot.bot_id for bot in registry)) or "none: OUTBOX_BOTS names no module"
         raise InvalidInputError(
-            f"no bot is called {rule.bot_id!r} here; known are {known} "
-            "(--allow-unknown-bot, where a worker elsewhere knows it)"
+            f"unknown bot {sub.bot_id!r}; available: {available} "
+            "(use --allow-unknown-bot if it is only defined on the workers)"
         )
-    require_arguments(found, rule.vars, rule.args_var)
+    require_arguments(found, sub.vars, sub.args_var)
 
 
-def _terms_of(rule: Subscription) -> str:
-    terms = dataclasses.asdict(rule.match)
-    said = [f"{name}: {', '.join(values)}" for name, values in terms.items() if values]
-    told = "; ".join([*([f"repo: {rule.repo}"] if rule.repo else []), *said]) or "everything"
-    return f"{told}; takes off: {', '.join(rule.consume_labels)}" if rule.consume_labels else told
+def _describe_filters(sub: Subscription) -> str:
+    terms = dataclasses.asdict(sub.match)
+    parts = [f"{name}: {', '.join(values)}" for name, values in terms.items() if values]
+    summary = "; ".join([*([f"repo: {sub.repo}"] if sub.repo else []), *parts]) or "everything"
+    return f"{summary}; removes labels: {', '.join(sub.consume_labels)}" if sub.consume_labels else summary
 
 
 def _print_changed(sub_id: str, state: str, *, changed: bool, as_json: bool) -> None:

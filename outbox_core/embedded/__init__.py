@@ -1,7 +1,7 @@
-"""Starts a private MongoDB replica set and a Redis-compatible server, and leaves no process behind.
+"""Embedded MongoDB and Redis-compatible servers for development and tests.
 
-For development and tests. Each server lives in a folder of its own, where a second start finds its
-data. The supervisor underneath also runs other programs: a worker, a beat, Flower.
+Each server keeps its data in its own folder across restarts. The supervisor, which also runs Celery processes, ensures
+that no child outlives its parent.
 """
 
 from outbox_core.embedded.errors import EmbeddedServerError

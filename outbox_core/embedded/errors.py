@@ -1,7 +1,7 @@
-"""What can go wrong with a server or another program that we start ourselves."""
+"""Errors from embedded servers and supervised processes."""
 
 from outbox_core.domain.errors import OutboxError
 
 
 class EmbeddedServerError(OutboxError):
-    """A program is missing, does not start, or ended on its own; the message says what to do."""
+    """A program is missing, failed to start or exited unexpectedly."""

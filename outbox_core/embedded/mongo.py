@@ -1,4 +1,4 @@
-"""A private mongod, run as a replica set of one, which is what transactions need."""
+"""An embedded mongod, run as a single-member replica set to support transactions."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ CACHE_GB = 0.25
 
 OPLOG_MB = 64
 
-# Where the port had to change, and whoever took the old one accepts connections but never answers,
-# mongod looks for itself there for half a minute before it takes its new address.
+# After a port change, mongod spends 30 s looking for itself on the old port if something there accepts connections but
+# never responds.
 _PRIMARY_WITHIN = timedelta(seconds=90)
 
 _SERIES_BY_ENGINE = {"WiredTiger 10.0.": "6.0", "WiredTiger 11.2.": "7.0", "WiredTiger 11.3.": "8.0"}
@@ -30,12 +30,12 @@ _SERIES_BY_ENGINE = {"WiredTiger 10.0.": "6.0", "WiredTiger 11.2.": "7.0", "Wire
 _EXITS = {
     48: "its port is taken",
     62: "its data was written by another version of MongoDB; put that version on PATH, or remove mongod from PATH",
-    100: "its folder is in use by another mongod, or holds data that it cannot read",
+    100: "its folder is in use by another mongod, or contains unreadable data",
 }
 
 
 class EmbeddedMongo(EmbeddedServer):
-    """A private replica set of one member in a folder."""
+    """A single-member replica set stored in a folder."""
 
     name = "mongod"
 
@@ -48,14 +48,14 @@ class EmbeddedMongo(EmbeddedServer):
         oplog_mb: int = OPLOG_MB,
         supervisor: Supervisor | None = None,
     ) -> None:
-        """Describe the server; `start` starts it.
+        """Configure the server without starting it.
 
         Args:
-            folder: where everything of it lies; made if missing.
-            replica_set: its name; it cannot change once the folder holds data.
+            folder: directory for data and logs; created if missing.
+            replica_set: replica set name; cannot change once the folder contains data.
             extra_parameters: server parameters, as `--setParameter name=value`.
             oplog_mb: the size of the oplog.
-            supervisor: who runs it; None makes one of its own.
+            supervisor: runs the process; None creates a new supervisor.
         """
         super().__init__(folder, supervisor)
         self.replica_set = replica_set
@@ -88,7 +88,7 @@ class EmbeddedMongo(EmbeddedServer):
         return ["--port", str(port)]
 
     def _await_ready(self, process: Process) -> None:
-        # The port first: a driver that finds it closed looks again only after half a second.
+        # Wait for the port first: the driver takes 0.5 s to retry a refused connection.
         process.await_ready(lambda: port_is_open(self.port), START_WITHIN)
         await_primary(
             HOST,

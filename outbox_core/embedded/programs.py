@@ -65,9 +65,9 @@ def find_redis() -> Path:
 
 
 def runnable(program: Path, folder: Path) -> Path:
-    """Returns the program, or a copy of it in the folder, such that it can be executed.
+    """Make the program executable, copying it into `folder` if necessary, and return its path.
 
-    A wheel unpacks mongod without its run bit, and where it lies may be read-only.
+    A wheel installs mongod without execute permission, possibly in a read-only location.
 
     Raises:
         EmbeddedServerError: the copy cannot be written.
@@ -82,13 +82,13 @@ def runnable(program: Path, folder: Path) -> Path:
 
 
 def check_mongod(program: Path) -> None:
-    """Run `mongod --version`: finds a missing library before there is a server to lose it in.
+    """Run `mongod --version` to detect a missing library before starting a server.
 
     Raises:
-        EmbeddedServerError: it does not run here, or is older than `OLDEST_MONGODB`.
+        EmbeddedServerError: it cannot run, or is older than `OLDEST_MONGODB`.
     """
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             [program, "--version"],
             capture_output=True,
             check=False,
@@ -96,16 +96,16 @@ def check_mongod(program: Path) -> None:
             timeout=_VERSION_TIMEOUT_S,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise EmbeddedServerError(f"{program} does not run here: {error}") from error
-    if done.returncode == _EXIT_NOT_LOADED:
-        missing = re.search(r"loading shared libraries: ([^:\s]+)", done.stderr)
+        raise EmbeddedServerError(f"{program} cannot run: {error}") from error
+    if result.returncode == _EXIT_NOT_LOADED:
+        missing = re.search(r"loading shared libraries: ([^:\s]+)", result.stderr)
         library = missing.group(1) if missing else "a shared library"
         raise EmbeddedServerError(
             f"{program} needs {library}, which is not installed (libcurl.so.4 is Debian's package libcurl4)"
         )
-    if done.returncode != 0:
-        raise EmbeddedServerError(f"{program} does not run here: --version ended with {done.returncode}")
-    version = re.search(r"db version v(\d+)\.(\d+)", done.stdout)
+    if result.returncode != 0:
+        raise EmbeddedServerError(f"{program} cannot run: --version exited with code {result.returncode}")
+    version = re.search(r"db version v(\d+)\.(\d+)", result.stdout)
     if version and (int(version.group(1)), int(version.group(2))) < OLDEST_MONGODB:
         raise EmbeddedServerError(f"{program} is MongoDB {version.group(1)}.{version.group(2)}; 6.0 or newer is needed")
 
@@ -115,13 +115,13 @@ def _copy(program: Path, copy: Path) -> Path:
         return copy
     try:
         copy.parent.mkdir(parents=True, exist_ok=True)
-        # Renamed into place when whole: a copy that was cut short is never started.
+        # Rename atomically, so a partial copy is never run.
         with tempfile.TemporaryDirectory(dir=copy.parent) as scratch:
-            whole = Path(shutil.copyfile(program, Path(scratch) / program.name))
-            whole.chmod(0o755)
-            whole.replace(copy)
+            staged = Path(shutil.copyfile(program, Path(scratch) / program.name))
+            staged.chmod(0o755)
+            staged.replace(copy)
     except OSError as error:
-        raise EmbeddedServerError(f"{program} has no run bit, and cannot be copied: {error}") from error
+        raise EmbeddedServerError(f"{program} is not executable and cannot be copied: {error}") from error
     return copy
 
 

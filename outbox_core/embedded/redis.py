@@ -1,4 +1,4 @@
-"""A private Redis-compatible server: a broker that may lose everything at any moment."""
+"""An embedded Redis-compatible broker, without persistence by default."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ class EmbeddedRedis(EmbeddedServer):
     name = "redis"
 
     def __init__(self, folder: Path, *, persistence: bool = False, supervisor: Supervisor | None = None) -> None:
-        """Describe the server; `start` starts it.
+        """Configure the server without starting it.
 
         Args:
-            folder: where everything of it lies; made if missing.
-            persistence: keep the data over a stop, in an append-only file.
-            supervisor: who runs it; None makes one of its own.
+            folder: directory for data and logs; created if missing.
+            persistence: keep the data across restarts, in an append-only file.
+            supervisor: runs the process; None creates a new supervisor.
         """
         super().__init__(folder, supervisor)
         self.persistence = persistence
@@ -39,7 +39,7 @@ class EmbeddedRedis(EmbeddedServer):
         return f"redis://{HOST}:{self.port}/0"
 
     def restart(self) -> None:
-        """Stop and start on the same port; without persistence everything in it is gone."""
+        """Restart on the same port. Without persistence, all data is lost."""
         self.stop()
         self.start()
 
@@ -59,18 +59,18 @@ class EmbeddedRedis(EmbeddedServer):
         return ["--port", str(port)]
 
     def _await_ready(self, process: Process) -> None:
-        process.await_ready(lambda: _answers(self.port, process.pid), START_WITHIN)
+        process.await_ready(lambda: _is_ready(self.port, process.pid), START_WITHIN)
 
 
-def _answers(port: int, pid: int) -> bool:
-    """Returns whether the server there has loaded its data, and is the one we started."""
+def _is_ready(port: int, pid: int) -> bool:
+    """Return whether the server on `port` has process id `pid` and has loaded its data."""
     try:
         with socket.create_connection((HOST, port), timeout=_PING_TIMEOUT_S) as connection:
             connection.sendall(b"PING\r\n")
             if not connection.recv(_REPLY_BYTES).startswith(b"+PONG"):
-                return False  # It says -LOADING while it reads its file.
+                return False  # The response is -LOADING during startup.
             connection.sendall(b"INFO server\r\n")
-            # One packet on the loopback; cut short it only means another round.
+            # A partial read only causes another poll.
             return f"process_id:{pid}\r\n".encode("ascii") in connection.recv(_REPLY_BYTES)
     except OSError:
         return False

@@ -1,4 +1,4 @@
-"""What the embedded servers share: a folder that is locked, a port that is kept, start and stop."""
+"""Base class for embedded servers: folder locking, port selection, start and stop."""
 
 from __future__ import annotations
 
@@ -24,21 +24,20 @@ START_WITHIN = timedelta(seconds=60)
 STOP_GRACE = timedelta(seconds=20)
 
 _FOLDER_FREE_WITHIN = timedelta(seconds=10)
-"""A server whose parent was killed with -9 takes this long at most to be ended."""
+"""How long to wait for a server to exit after its parent was killed."""
 
-_PORT_TRIES = 5
+_PORT_ATTEMPTS = 5
 
-# Below the range from which systems give ports to outgoing connections: one of those would take a
-# port that we want to keep.
+# Below the ephemeral range, so an outgoing connection cannot take the port between restarts.
 _LOWEST_PORT = 20_000
 _PORTS = 12_000
 
 
 class EmbeddedServer(ABC):
-    """A server of our own in a folder. Use it as a context manager, or `start` and `stop`.
+    """An embedded server. Use it as a context manager, or call `start` and `stop`.
 
-    The folder holds its data, its port, its lock and its log; a second start finds them. The lock
-    is held by the server itself, so it lasts exactly as long as the server does.
+    The folder keeps its data, port, lock and log across restarts. The server process holds the lock, so it is released
+    exactly when the server exits.
     """
 
     name: str
@@ -65,7 +64,7 @@ class EmbeddedServer(ABC):
     @property
     @abstractmethod
     def url(self) -> str:
-        """Where clients connect. Raises EmbeddedServerError before the first start."""
+        """The connection URL. Raises EmbeddedServerError before the first start."""
 
     @property
     def port(self) -> int:
@@ -83,28 +82,28 @@ class EmbeddedServer(ABC):
 
     @property
     def log(self) -> Path:
-        """The server's log; it grows over starts."""
+        """The log file, appended to across restarts."""
         return self.folder / f"{self.name}.log"
 
     @property
     def running(self) -> bool:
-        """Whether the server was started and has not ended."""
+        """Whether the server is running."""
         return self._process is not None and self._process.poll() is None
 
     def start(self) -> None:
-        """Start the server and return when it takes work; nothing happens if it runs.
+        """Start the server, unless it is running, and wait until it is ready.
 
         Raises:
-            EmbeddedServerError: no program, a folder that is in use or cannot be written, or a
-                server that does not come up; nothing keeps running then.
+            EmbeddedServerError: the program is missing, the folder is in use or not writable, or startup failed.
+                No process is left running.
         """
         if self.running:
             return
-        self.kill()  # Takes one that ended on its own off the books.
+        self.kill()  # Clean up after a server that exited unexpectedly.
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
             argv = self._prepare()
-            for _ in range(_PORT_TRIES):
+            for _ in range(_PORT_ATTEMPTS):
                 if self._started(argv):
                     return
         except OSError as error:
@@ -113,37 +112,37 @@ class EmbeddedServer(ABC):
         except BaseException:
             self.kill()
             raise
-        raise EmbeddedServerError(f"{self.name} found no free port in {_PORT_TRIES} tries")
+        raise EmbeddedServerError(f"{self.name} found no free port in {_PORT_ATTEMPTS} attempts")
 
     def stop(self) -> None:
-        """TERM, wait, KILL. The data stays. A repeat call does nothing."""
+        """Send SIGTERM, then SIGKILL after the grace period. Keeps the data. Idempotent."""
         self._end(kill=False)
 
     def kill(self) -> None:
-        """KILL at once, as a crash would. `start` brings it back on the same port and data."""
+        """Send SIGKILL to simulate a crash. `start` reuses the port and data."""
         self._end(kill=True)
 
     @abstractmethod
     def _prepare(self) -> list[str]:
-        """Returns the command line without its port; makes what it needs in the folder."""
+        """Prepare the folder and return the command line without the port."""
 
     @abstractmethod
     def _port_arguments(self, port: int) -> list[str]:
-        """Returns the end of the command line."""
+        """Return the arguments that set the port."""
 
     @abstractmethod
     def _await_ready(self, process: Process) -> None:
-        """Return when the server takes work. Raises EmbeddedServerError if it never does."""
+        """Wait until the server is ready, or raise EmbeddedServerError."""
 
     def _explain_exit(self, code: int) -> str | None:
-        """Returns what an exit code of the server means, or None if it says nothing."""
+        """Return the meaning of an exit code, or None if unknown."""
         del code
         return None
 
     def _started(self, argv: list[str]) -> bool:
-        """Returns False if the port was taken between choosing it and the server's bind."""
+        """Start the server. Return False if another process bound the chosen port first."""
         with _FolderLock(self.folder) as lock_fd:
-            # Under the lock: a former server in this folder has then given its port back.
+            # Choose under the lock, when the folder's previous server has released its port.
             self._port = self._choose_port()
             self._process = self._supervisor.spawn(
                 self.name,
@@ -162,7 +161,7 @@ class EmbeddedServer(ABC):
                 return False
             meaning = None if code is None else self._explain_exit(code)
             if meaning is not None:
-                raise EmbeddedServerError(f"{self.name} ended with {code}: {meaning}; see {self.log}") from error
+                raise EmbeddedServerError(f"{self.name} exited with code {code}: {meaning}; see {self.log}") from error
             raise EmbeddedServerError(str(error)) from error
         return True
 
@@ -179,21 +178,21 @@ class EmbeddedServer(ABC):
             self._supervisor.stop_all()
 
     def _choose_port(self) -> int:
-        """Returns the port of the last start if it is free, else a new one, which it keeps."""
-        kept = self.folder / "port"
+        """Return the previous port if it is free; otherwise pick and save a new one."""
+        port_file = self.folder / "port"
         with contextlib.suppress(OSError, ValueError):
-            port = int(kept.read_text("ascii"))
+            port = int(port_file.read_text("ascii"))
             if 0 < port < 2**16 and _is_free(port):
                 return port
         port = _LOWEST_PORT + secrets.randbelow(_PORTS)
         while not _is_free(port):
             port = _LOWEST_PORT + secrets.randbelow(_PORTS)
-        kept.write_text(f"{port}\n", "ascii")
+        port_file.write_text(f"{port}\n", "ascii")
         return port
 
 
 class _FolderLock:
-    """Takes the folder's lock; yields its descriptor, to be inherited by the server."""
+    """Lock the folder and yield the descriptor for the server to inherit."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -201,16 +200,16 @@ class _FolderLock:
 
     def __enter__(self) -> int:
         self._fd = os.open(self._folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-        if not wait_for(self._taken, _FOLDER_FREE_WITHIN):
+        if not wait_for(self._try_lock, _FOLDER_FREE_WITHIN):
             os.close(self._fd)
             raise EmbeddedServerError(f"{self._folder} is in use by another running server")
         return self._fd
 
     def __exit__(self, *_: object) -> None:
-        # The server has inherited the same lock: it ends with the last descriptor, the server's.
+        # The server's inherited descriptor keeps the lock held.
         os.close(self._fd)
 
-    def _taken(self) -> bool:
+    def _try_lock(self) -> bool:
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -219,7 +218,7 @@ class _FolderLock:
 
 
 def port_is_open(port: int) -> bool:
-    """Returns whether something accepts connections there; costs less than a client's attempt."""
+    """Return whether the port accepts connections. Cheaper than connecting with a driver."""
     with socket.socket() as probe:
         probe.settimeout(1)
         return probe.connect_ex((HOST, port)) == 0
@@ -227,7 +226,7 @@ def port_is_open(port: int) -> bool:
 
 def _is_free(port: int) -> bool:
     with socket.socket() as probe:
-        # As the servers do: connections of a past server that linger do not count.
+        # Ignore connections in TIME_WAIT, as the servers do.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((HOST, port))

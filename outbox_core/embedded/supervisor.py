@@ -1,4 +1,4 @@
-"""Runs child programs, stops them in reverse order, and leaves none behind however we end."""
+"""Run child processes and stop them in reverse order, however the parent exits."""
 
 from __future__ import annotations
 
@@ -21,53 +21,53 @@ if TYPE_CHECKING:
     from types import TracebackType
 
 STOP_GRACE = timedelta(seconds=10)
-"""How long a child may take to end after TERM before it is killed, unless its spawn says more."""
+"""Default time between SIGTERM and SIGKILL."""
 
 _POLL_S = 0.02
 _TAIL_LINES = 5
 _TAIL_BYTES = 8_192
 
 _WATCHDOG = Path(__file__).with_name("watchdog.py")
-# Isolated and without site-packages: a start in some milliseconds, whatever is installed.
+# Isolated mode without site-packages starts in milliseconds, whatever is installed.
 _WATCHDOG_ARGV = (sys.executable, "-I", "-S", str(_WATCHDOG))
 
 
 class Process:
-    """One child program, the leader of its own session: no Ctrl-C of a terminal reaches it.
+    """A child process in its own session, so Ctrl-C in the terminal does not reach it.
 
-    Made by `Supervisor.spawn`. Safe to use from several threads.
+    Created by `Supervisor.spawn`. Thread-safe.
     """
 
     def __init__(self, name: str, popen: subprocess.Popen[bytes], log: Path, stop_grace: timedelta) -> None:
         self.name = name
         self.log = log
-        """Where its stdout and stderr go."""
+        """The file that receives stdout and stderr."""
         self.stop_grace = stop_grace
         self._popen = popen
-        self._swept = False
+        self._group_killed = False
 
     @property
     def pid(self) -> int:
-        """The process id; of the program itself, not of a wrapper around it."""
+        """The process id of the program itself, not of a wrapper."""
         return self._popen.pid
 
     def poll(self) -> int | None:
-        """Returns the exit code, -N if signal N ended it, or None while it runs."""
+        """Return the exit code, -N if signal N ended it, or None while it runs."""
         code = self._popen.poll()
-        if code is not None and not self._swept:
-            self._swept = True
+        if code is not None and not self._group_killed:
+            self._group_killed = True
             self._kill_group()
         return code
 
     def ended_within(self, within: timedelta) -> bool:
-        """Wait for the end; returns whether it came in time."""
+        """Wait for the process to exit and return whether it did in time."""
         return wait_for(lambda: self.poll() is not None, within)
 
     def await_ready(self, ready: Callable[[], bool], within: timedelta) -> None:
         """Wait until `ready` returns true.
 
         Raises:
-            EmbeddedServerError: the program ended first, or `within` passed; the message carries
+            EmbeddedServerError: the program exited or `within` elapsed. The message includes
                 the last lines of the log. The program is not stopped.
         """
         if not wait_for(lambda: self.poll() is not None or ready(), within):
@@ -78,11 +78,11 @@ class Process:
         code = self.poll()
         if code is not None:
             raise EmbeddedServerError(
-                f"{self.name} ended with {code} before it was ready; its log {self.log} ends: {self.log_tail()}"
+                f"{self.name} exited with code {code} before it was ready; its log {self.log} ends: {self.log_tail()}"
             )
 
     def log_tail(self) -> str:
-        """Returns the last lines of the log, joined in one."""
+        """Return the end of the log as one line."""
         with contextlib.suppress(OSError), self.log.open("rb") as log:
             log.seek(0, os.SEEK_END)
             log.seek(max(0, log.tell() - _TAIL_BYTES))
@@ -91,18 +91,18 @@ class Process:
         return "(unreadable)"
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal to the program alone; nothing happens if it has ended."""
+        """Signal the process but not its group. Does nothing if it has exited."""
         self._popen.send_signal(number)
 
     def stop(self) -> int:
-        """TERM, wait for `stop_grace`, KILL; returns the exit code. Repeat calls only return it."""
+        """Send SIGTERM, then SIGKILL after `stop_grace`, and return the exit code. Idempotent."""
         self.signal(signal.SIGTERM)
         if not self.ended_within(self.stop_grace):
             return self.kill()
         return self._exit_code()
 
     def kill(self) -> int:
-        """KILL at once, its whole process group; returns the exit code."""
+        """Send SIGKILL to the process group and return the exit code."""
         if self.poll() is None:
             self._kill_group()
         return self._exit_code()
@@ -111,20 +111,20 @@ class Process:
         self._popen.wait()
         code = self.poll()
         if code is None:
-            raise EmbeddedServerError(f"{self.name} ({self.pid}) cannot be ended")
+            raise EmbeddedServerError(f"{self.name} ({self.pid}) cannot be stopped")
         return code
 
     def _kill_group(self) -> None:
-        # What the program started may outlive it: a pool of a worker that was killed.
+        # Descendants, such as a killed worker's pool, can outlive the process.
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)
 
 
 class Supervisor:
-    """Children that end with us: in order by `stop_all`, or by a watchdog after a kill -9 of us.
+    """A context manager that stops its child processes on exit.
 
-    The watchdog is a small process of its own, started with the first child. Use it as a context
-    manager. Not to be used on both sides of a fork: the fork's copy would keep the watchdog waiting.
+    A watchdog process, started with the first child, stops them if the parent is killed. Do not share a supervisor
+    across a fork: the inherited pipe would keep the watchdog waiting.
     """
 
     def __init__(self) -> None:
@@ -145,11 +145,11 @@ class Supervisor:
 
     @property
     def processes(self) -> tuple[Process, ...]:
-        """Every child not yet stopped, in the order of starting; some may have died."""
+        """The tracked children in start order, including any that crashed."""
         return tuple(self._processes)
 
     def dead(self) -> tuple[Process, ...]:
-        """Returns the children that ended without being asked to, in the order of starting."""
+        """Return the children that exited unexpectedly, in start order."""
         return tuple(process for process in self.processes if process.poll() is not None)
 
     def spawn(
@@ -163,16 +163,16 @@ class Supervisor:
         stop_grace: timedelta = STOP_GRACE,
         pass_fds: Sequence[int] = (),
     ) -> Process:
-        """Start a program and return at once; `Process.await_ready` waits for it.
+        """Start a program without waiting. Use `Process.await_ready` to wait for it.
 
         Args:
-            name: what messages call it.
+            name: the name used in messages.
             argv: the program, by path or by a name on PATH, and its arguments.
             log: stdout and stderr are appended here; its folder must exist.
-            env: the whole environment; None passes ours on.
-            cwd: where it runs; None is where we do.
-            stop_grace: how long it may take to end after TERM before KILL.
-            pass_fds: descriptors that it inherits.
+            env: the complete environment; None inherits it.
+            cwd: the working directory; None inherits it.
+            stop_grace: time between SIGTERM and SIGKILL.
+            pass_fds: file descriptors to inherit.
 
         Raises:
             EmbeddedServerError: the program does not exist, or the log cannot be written.
@@ -185,7 +185,7 @@ class Supervisor:
             grace_ms = str(round(stop_grace / timedelta(milliseconds=1)))
             try:
                 with log.open("ab") as output:
-                    popen = subprocess.Popen(  # Its end is waited for by stop.
+                    popen = subprocess.Popen(  # Reaped by `Process.stop`.
                         [*_WATCHDOG_ARGV, "run", str(stream_fd), grace_ms, *map(str, argv)],
                         stdin=subprocess.DEVNULL,
                         stdout=output,
@@ -202,68 +202,67 @@ class Supervisor:
             return process
 
     def forget(self, process: Process) -> None:
-        """Take a child that has ended off the books; a repeat call does nothing.
+        """Stop tracking a child that has exited. Idempotent.
 
         Raises:
-            EmbeddedServerError: it still runs.
+            EmbeddedServerError: the child is still running.
         """
         if process.poll() is None:
-            raise EmbeddedServerError(f"{process.name} still runs")
+            raise EmbeddedServerError(f"{process.name} is still running")
         with self._lock:
             if process not in self._processes:
                 return
             self._processes.remove(process)
             if self._watchdog is not None and self._watchdog.stdin is not None:
-                # A watchdog that was killed is found out by the next spawn.
+                # The next spawn detects a killed watchdog.
                 with contextlib.suppress(BrokenPipeError):
                     os.write(self._watchdog.stdin.fileno(), f"gone {process.pid}\n".encode("ascii"))
 
     def stop_all(self) -> None:
-        """Stop every child, the last one first, then the watchdog. A repeat call does nothing.
+        """Stop the children in reverse order, then the watchdog. Idempotent.
 
-        An interrupt during the wait leaves the rest to `kill_all`, or to the watchdog, which ends
-        them once this process has.
+        If interrupted, the remaining children are left to `kill_all`, or to the watchdog when this process exits.
         """
         for process in reversed(self.processes):
             process.stop()
             self.forget(process)
         with self._lock:
             if self._watchdog is not None:
-                self._end_watchdog(self._watchdog)
+                self._stop_watchdog(self._watchdog)
                 self._watchdog = None
 
     def kill_all(self) -> None:
-        """KILL every child at once, as a crash would; a repeat call does nothing."""
+        """Send SIGKILL to every child. Idempotent."""
         for process in reversed(self.processes):
             process.kill()
             self.forget(process)
 
     def _watchdog_stream(self) -> int:
-        """Returns the descriptor that children announce themselves on; starts the watchdog."""
+        """Return the pipe on which children register, starting the watchdog if needed."""
         if self._watchdog is not None and self._watchdog.poll() is not None:
-            raise EmbeddedServerError("the watchdog was killed: stop all, and start again")
+            raise EmbeddedServerError("the watchdog was killed: stop all processes and restart")
         if self._watchdog is None:
             self._watchdog = subprocess.Popen(
                 [*_WATCHDOG_ARGV, "watch"],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
-                cwd="/",  # It must keep no folder from being removed.
+                cwd="/",  # Do not keep a removable directory in use.
                 start_new_session=True,
             )
         if self._watchdog.stdin is None:
-            raise EmbeddedServerError("the watchdog has no stream")
+            raise EmbeddedServerError("the watchdog has no input pipe")
         return self._watchdog.stdin.fileno()
 
     @staticmethod
-    def _end_watchdog(watchdog: subprocess.Popen[bytes]) -> None:
+    def _stop_watchdog(watchdog: subprocess.Popen[bytes]) -> None:
         if watchdog.stdin is not None:
             watchdog.stdin.close()
         watchdog.wait()
 
 
 def wait_for(condition: Callable[[], bool], within: timedelta) -> bool:
-    """Poll until the condition holds; returns whether it did within the time."""
+    """Poll until the condition is true. Return False on timeout."""
     deadline = time.monotonic() + within.total_seconds()
     while not condition():
         if time.monotonic() >= deadline:

@@ -1,17 +1,13 @@
-"""Ends the children of a process that can no longer do so, because it was killed with -9.
+"""Stop the children of a process that was killed with SIGKILL.
 
-One file, two small programs, both started by the supervisor as a script, so that they import
-nothing but the standard library and are up within some milliseconds:
+The supervisor runs this file as a script. It imports only the standard library, so it starts in milliseconds.
 
-- ``watchdog.py watch`` reads lines on stdin until its end: the far end is held by the parent, so
-  the end of the stream is the parent's death (or its orderly close, when nothing is left to end).
-- ``watchdog.py run FD GRACE_MS PROGRAM [ARG...]`` writes its own process id to that same stream,
-  through the inherited descriptor FD, and then becomes PROGRAM.
+``watchdog.py watch`` reads registrations from stdin until EOF, which means the parent died or closed the pipe.
 
-Why the child announces itself: were it the parent that did, a kill -9 between starting the child
-and announcing it would leak the child. Here the child holds the stream open until it has written
-its line, and closes it by becoming PROGRAM; so whenever the watchdog reads the end of the stream
-it has also read about every child there is. A child that dies before its line needs no ending.
+``watchdog.py run FD GRACE_MS PROGRAM [ARG...]`` writes its pid to that pipe through FD, then execs PROGRAM.
+
+Children register themselves because a parent killed between spawning and registering would leak the child. Each child
+holds the pipe open until it has registered, so at EOF the watchdog knows every live child.
 """
 
 from __future__ import annotations
@@ -31,16 +27,16 @@ _READ_BYTES = 65_536
 
 @dataclass(slots=True)
 class _Child:
-    """A process to end: the leader of its own session, and so of its own process group."""
+    """A watched process, which leads its own session and process group."""
 
     pid: int
     grace_s: float
     pidfd: int | None
-    """Names this very process, also once its id has been given to another; None off Linux."""
+    """Identifies the process even if its pid is reused. None if unsupported."""
 
     @classmethod
     def open(cls, pid: int, grace_s: float) -> _Child | None:
-        """Returns None if the process has ended already."""
+        """Start tracking a process. Return None if it has already exited."""
         if sys.platform != "linux":
             return cls(pid, grace_s, None)
         try:
@@ -62,8 +58,7 @@ class _Child:
                 os.kill(self.pid, signal.SIGTERM)
 
     def kill_group(self) -> None:
-        # By group: a worker that is killed leaves its pool. The id of a group is not given to
-        # another process while the group has members.
+        # Kill the group to include a worker's pool. A group id is not reused while the group has members.
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)
 
@@ -84,9 +79,9 @@ class _Child:
 
 
 def watch(stream_fd: int) -> None:
-    """Read announcements until the stream ends, then end the last child first."""
-    # The session is our own, yet a shutdown of the machine signals everyone: first the parent
-    # gets its chance to stop its children in order, and closing the stream stops us.
+    """Read registrations until EOF, then stop the children in reverse order."""
+    # A system shutdown signals every process. Let the parent stop its children in order; the watchdog exits when the
+    # pipe closes.
     for ignored in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(ignored, signal.SIG_IGN)
 
@@ -95,7 +90,7 @@ def watch(stream_fd: int) -> None:
     while chunk := os.read(stream_fd, _READ_BYTES):
         *lines, pending = (pending + chunk).split(b"\n")
         for line in lines:
-            _take(line.decode("ascii").split(), children)
+            _handle_message(line.decode("ascii").split(), children)
 
     for child in reversed(children.values()):
         child.terminate()
@@ -104,8 +99,8 @@ def watch(stream_fd: int) -> None:
         child.ended_within(_KILL_WAIT_S)
 
 
-def _take(words: list[str], children: dict[int, _Child]) -> None:
-    match words:
+def _handle_message(fields: list[str], children: dict[int, _Child]) -> None:
+    match fields:
         case ["add", pid, grace_ms]:
             child = _Child.open(int(pid), int(grace_ms) / 1000)
             if child is not None:
@@ -114,28 +109,28 @@ def _take(words: list[str], children: dict[int, _Child]) -> None:
             gone = children.pop(int(pid), None)
             if gone is not None:
                 gone.close()
-        case _:  # Nothing else is ever written; a watchdog that dies of a line would protect no one.
+        case _:  # Ignore unexpected input: the watchdog must not crash.
             pass
 
 
 def run(stream_fd: int, grace_ms: int, argv: list[str]) -> None:
-    """Announce this process, then become the program.
+    """Register this process with the watchdog, then exec the program.
 
     Raises:
         OSError: the program cannot be executed.
     """
-    # A line below PIPE_BUF bytes is written whole or not at all, whoever else writes.
+    # Writes shorter than PIPE_BUF are atomic.
     os.write(stream_fd, f"add {os.getpid()} {grace_ms}\n".encode("ascii"))
     os.set_inheritable(stream_fd, False)
-    # Python ignores these for itself; an ignored signal would stay so in the program.
+    # Python ignores these signals, and the program would inherit that.
     for name in ("SIGPIPE", "SIGXFSZ"):
         if hasattr(signal, name):
             signal.signal(getattr(signal, name), signal.SIG_DFL)
-    os.execvp(argv[0], argv)  # noqa: S606  (No shell is the point.)
+    os.execvp(argv[0], argv)  # noqa: S606 - intentionally no shell
 
 
 def main(argv: list[str]) -> int:
-    """The command line of both programs; returns the exit code."""
+    """Run `watch` or `run` and return the exit code."""
     match argv:
         case ["watch"]:
             watch(sys.stdin.fileno())
