@@ -1,14 +1,14 @@
-"""What beat sends, as plain data: which task, how often by default, for how long a tick is worth reading, and where to.
+"""The ticks that Celery beat sends, as plain data.
 
-A tick says "look now whether anything is due". Losing one, or sending it from three beats, changes nothing but time.
-`limit` names the setting that replaces `interval_seconds`.
+A tick only triggers a check for due work, so a lost or duplicate tick affects nothing but timing. `limit` names the
+setting that overrides `interval_seconds`.
 """
 
 from typing import NamedTuple
 
 
 class Tick(NamedTuple):
-    """One tick; `expires_seconds` is far above any two clocks' difference, else a worker would discard them all."""
+    """A periodic task. `expires_seconds` must far exceed any clock skew, or workers would discard every tick."""
 
     name: str
     task: str

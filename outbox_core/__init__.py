@@ -100,13 +100,13 @@ _EXPORTS = {
     "sources.ingest": "Ingested",
     "worker.turn": "TurnReport",
 }
-_HOMES = {name: f"outbox_core.{module}" for module, names in _EXPORTS.items() for name in names.split()}
+_MODULE_BY_NAME = {name: f"outbox_core.{module}" for module, names in _EXPORTS.items() for name in names.split()}
 
-__all__ = list(_HOMES)
+__all__ = list(_MODULE_BY_NAME)
 
 
 def __getattr__(name: str) -> Any:  # noqa: ANN401 - each name has its own type, above
-    """Import a public name when it is first asked for: the domain must not load a database driver."""
-    if name not in _HOMES:
+    """Import public names lazily, so that importing the domain does not load a database driver."""
+    if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_HOMES[name]), name)
+    return getattr(importlib.import_module(_MODULE_BY_NAME[name]), name)

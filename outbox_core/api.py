@@ -58,15 +58,15 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("outbox.bootstrap")
 _T = TypeVar("_T")
-_TENANTS_AT_ONCE = 1_000
-_WORDS_OF_AN_EVENT = tuple(inspect.signature(new_event).parameters)[1:]
+_TENANT_PAGE_SIZE = 1_000
+_EVENT_FIELDS = tuple(inspect.signature(new_event).parameters)[1:]
 
 
 class Outbox(WorkerEntryPoints, Pausing):
-    """A whole outbox on one database, for applications and for tasks.
+    """An outbox on one database.
 
-    Safe for threads, and across forks: the connection is made on first use, in each process anew. Every method that
-    asks the store may raise TransientError; the same call may then be made again.
+    Thread-safe and fork-safe: each process connects on first use. Any method that uses the store may raise
+    TransientError, and can then be retried.
     """
 
     @classmethod
@@ -81,18 +81,26 @@ class Outbox(WorkerEntryPoints, Pausing):
         sink: Callable[[PollReport], object] | None = None,
         scope: RunScope = no_scope,
     ) -> Self:
-        """Return an outbox over these settings, else over the environment's (ConfigurationError if they are wrong).
+        """Create an outbox from `settings`, or from the environment. Raises ConfigurationError for invalid settings.
 
-        `hints` tell a worker at once of what was written or left over; without them ticks find it. `offers` carry what
-        a tick found; they are `hints` unless given. `stopping` says that this process shuts down. `notice` is told of
-        each deletion and restore that this process commits, at most once, and `sink` of what each poll of a consumer
-        came to: both are best effort, and waited for no longer than AUDIT_BOUND (L16). `scope(name, run_id)` returns a
-        context manager that wraps each call of a bot, projector or observer.
+        `hints` notifies workers of new work, which otherwise waits for a tick. `offers` dispatches the work that ticks
+        find, and defaults to `hints`. `stopping` returns whether the process is shutting down. `scope(name, run_id)`
+        returns a context manager that wraps each call of a bot, projector or observer.
+
+        `notice` is called at most once for each deletion and restore that this process commits, and `sink` with the
+        report of each consumer poll. Both are best effort, and are awaited for at most AUDIT_BOUND (L16).
         """
-        sent, given = hints or NoHints(), settings or load_settings()
-        outlets = ProcessListeners(given.limits.audit_bound, notice=notice, sink=sink)
-        halt = stopping or (lambda: False)
-        return cls(given, hints=sent, offers=offers or sent, stopping=halt, outlets=outlets, scope=scope)
+        hint_sender, resolved = hints or NoHints(), settings or load_settings()
+        listeners = ProcessListeners(resolved.limits.audit_bound, notice=notice, sink=sink)
+        is_stopping = stopping or (lambda: False)
+        return cls(
+            resolved,
+            hints=hint_sender,
+            offers=offers or hint_sender,
+            stopping=is_stopping,
+            outlets=listeners,
+            scope=scope,
+        )
 
     @staticmethod
     def local(
@@ -101,77 +109,78 @@ class Outbox(WorkerEntryPoints, Pausing):
         projectors: ProjectorsGiven | None = None,
         limits: Limits | None = None,
     ) -> LocalOutbox:
-        """Return an outbox in this process alone, without services, which runs what an append calls for at once.
+        """Return an in-memory outbox that needs no services and runs effects during `append`.
 
-        `bots` maps ids to functions, or lists functions that `@bot` registered; `projectors` likewise by kinds.
-        None means what is registered. See `outbox_core.local.LocalOutbox`.
+        `bots` is a mapping of ids to functions, or a list of `@bot` functions; `projectors` is the same by kind. Both
+        default to everything registered. See `outbox_core.local.LocalOutbox`.
         """
-        from outbox_core.local import LocalOutbox  # noqa: PLC0415 - it is made of this class
+        from outbox_core.local import LocalOutbox  # noqa: PLC0415 - circular import
 
         return LocalOutbox(bots=bots, projectors=projectors, limits=limits)
 
     def overview(self, top: int = 20) -> Overview:
-        """Return the numbers of the whole deployment, those by tenant for the first `top` of each kind.
+        """Return the deployment's metrics, with each per-tenant list limited to `top` entries.
 
-        Raises InvalidInputError where `top` is below 1.
+        Raises InvalidInputError if `top` is below 1.
         """
         if top < 1:
             raise InvalidInputError(f"top must be at least 1, not {top}")
         return self.store.figures.read(top)
 
     def append(self, tenant: Id, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as new_event
-        """Append one event, described by the keywords of `events.append`.
+        """Append one event, given as the keywords of `events.append.new_event`.
 
-        The same event_id again is the same event, under its first number (E46); without one, each call is another
-        event, its own repeats after a lost answer excepted. Raises InvalidInputError or EventTooLargeError: nothing is
-        written then. With `session`, see `append_many`.
+        Repeating an `event_id` returns the original sequence number (E46). Without one, each call appends a new event.
+        Raises InvalidInputError or EventTooLargeError, with nothing written. For `session`, see `append_many`.
         """
         return self.append_many(tenant, [new_event(self.runtime.entropy, **event)], session=session)[0]
 
     def append_many(
         self, tenant: Id, events: Iterable[NewEvent | Mapping[str, Any]], *, session: object = None
     ) -> Sequence[Appended]:
-        """Append several events, each the keywords of `append` as a mapping, in this order, in one block of numbers.
+        """Append events in order, with one block of sequence numbers. Each is a mapping of the keywords of `append`.
 
-        With `session`, a pymongo ClientSession of any client of the same replica set, they are written in its open
-        transaction and become visible exactly if that commits (E02). It must commit to a majority (InvalidInputError).
-        ContentionError means that the transaction is undone and must run again; `with_transaction` does so by itself.
-        Append last: the tenant's drain waits for the transaction's end. After the commit, `hint` saves a tick.
+        `session` is a pymongo ClientSession from any client of the same replica set. The events join its open
+        transaction and become visible only if it commits (E02). Raises InvalidInputError unless its write concern is
+        majority. ContentionError means that it aborted and must be retried, which `with_transaction` does for you.
+
+        Append last, because the tenant's drain waits for the transaction to end. Call `hint` after the commit to avoid
+        waiting for a tick.
         """
         if not isinstance(events, Iterable):
-            raise InvalidInputError(f"events: takes several events in a list, not {events!r:.80}")
-        made = [one if isinstance(one, NewEvent) else self._new_event(one) for one in events]
+            raise InvalidInputError(f"events: expected a list of events, not {events!r:.80}")
+        new_events = [event if isinstance(event, NewEvent) else self._new_event(event) for event in events]
         if session is None:
-            return append_events(self.tenant(tenant), self.runtime, made)
-        return append_in_session(self.tenant(tenant), self.runtime, made, session)
+            return append_events(self.tenant(tenant), self.runtime, new_events)
+        return append_in_session(self.tenant(tenant), self.runtime, new_events, session)
 
-    def _new_event(self, given: object) -> NewEvent:
-        if not isinstance(given, Mapping):
-            raise InvalidInputError(f"events: takes dicts of what append takes, not {given!r:.80}")
-        if unknown := [name for name in given if name not in _WORDS_OF_AN_EVENT]:
+    def _new_event(self, fields: object) -> NewEvent:
+        if not isinstance(fields, Mapping):
+            raise InvalidInputError(f"events: expected a dict of event fields, not {fields!r:.80}")
+        if unknown := [name for name in fields if name not in _EVENT_FIELDS]:
             raise InvalidInputError(
-                f"events: {unknown[0]!r:.40} is no word of an event; use {', '.join(_WORDS_OF_AN_EVENT)}"
+                f"events: unknown event field {unknown[0]!r:.40}; valid fields: {', '.join(_EVENT_FIELDS)}"
             )
-        if "type" not in given:
+        if "type" not in fields:
             raise InvalidInputError("events: an event needs a type")
-        return new_event(self.runtime.entropy, **given)
+        return new_event(self.runtime.entropy, **fields)
 
     def hint(self, tenant: Id) -> None:
-        """Tell a worker to look now: after the commit of a session of your own, of which nobody else tells.
+        """Ask a worker to drain the tenant now. Call this after committing your own session.
 
-        It may be lost, and then a tick finds what there is.
+        If the hint is lost, the next tick finds the events.
         """
         self.runtime.hints.turn(self.tenant(tenant).tenant_id)
 
     def run_in_transaction(self, tenant: Id, body: Callable[[OutboxTransaction], _T]) -> _T:
-        """Run `body` in one transaction: what it writes and what it appends commits together, or not at all (E02).
+        """Run `body` in a transaction that commits its writes and appends atomically (E02).
 
-        The body writes through `transaction.database`, passing `session=transaction.session`, and appends with
-        `transaction.append(type=…)`. It may be run again after a conflict, so it must do nothing else.
+        Write through `transaction.database` with `session=transaction.session`, and append with
+        `transaction.append(type=…)`. The body is retried after a conflict, so it must have no other side effects.
         """
         return run_in_transaction(self.tenant(tenant), self.runtime, body)
 
-    def subscribe(  # noqa: PLR0913 - the fields of a rule
+    def subscribe(  # noqa: PLR0913 - one keyword per subscription field
         self,
         tenant: Id,
         sub_id: Id,
@@ -180,30 +189,33 @@ class Outbox(WorkerEntryPoints, Pausing):
         repo: str = "",
         mode: str = DIRECT,
         consume_labels: Sequence[str] = (),
-        vars: Mapping[str, Any] | None = None,  # noqa: A002 - the word of the rule
+        vars: Mapping[str, Any] | None = None,  # noqa: A002 - the subscription field's name
         args_var: str = "",
         created_by: str = "",
         **match: Sequence[str],
     ) -> Subscription:
-        """Make a rule that launches a bot for what is appended from now on (E07); history does not fire.
+        """Create a subscription that launches a bot for matching events appended from now on (E07).
 
-        `match` takes sources, types, actions, repos, authors, subject_states and labels: any of each, all of the
-        labels, an empty one is any. `vars` are fixed arguments of the bot, `args_var` names the one that receives the
-        event. Mode `board` stamps the bot on the card and launches nothing; `consume_labels` are taken off the card
-        first, once per arming (E36). A repeat returns the rule that is there, so a deployment may say its rules each
-        time. Raises InvalidInputError where the id is that of a rule that does something else, a term is none, or the
-        bot, where this process knows it, does not take these arguments.
+        The match terms are `sources`, `types`, `actions`, `repos`, `authors`, `subject_states` and `labels`. An event
+        must have all the labels and one value of each other term. An empty term matches everything.
+
+        `vars` are fixed arguments for the bot, and `args_var` names the argument that receives the event. Mode `board`
+        assigns the bot to the card instead of launching it. `consume_labels` are removed from the card before the
+        launch, so the bot launches once each time they are added (E36).
+
+        Idempotent, so it can be called on every start. Raises InvalidInputError if a different subscription has the id,
+        a term is invalid, or the bot is registered in this process and does not accept the arguments.
         """
-        terms: dict[str, Any] = {name: _listed(values) for name, values in match.items()}
+        terms: dict[str, Any] = {name: _as_tuple(values) for name, values in match.items()}
         try:
-            rule = Subscription(
+            subscription = Subscription(
                 tenant_id=as_id(tenant),
                 sub_id=as_id(sub_id),
                 bot_id=bot_id,
                 match=Match(**terms),
                 repo=repo,
                 mode=mode,
-                consume_labels=_listed(consume_labels),
+                consume_labels=_as_tuple(consume_labels),
                 vars={} if vars is None else to_json(vars, "vars"),
                 args_var=args_var,
                 origin="app",
@@ -211,8 +223,8 @@ class Outbox(WorkerEntryPoints, Pausing):
             )
         except TypeError:
             raise InvalidInputError(f"match: no such term among {', '.join(terms)}; see Outbox.subscribe") from None
-        self._check_subscription(rule)
-        return add_subscription(self.tenant(tenant), rule).rule
+        self._check_subscription(subscription)
+        return add_subscription(self.tenant(tenant), subscription).rule
 
     def update_subscription(self, tenant: Id, sub_id: Id, **changes: Any) -> Subscription:  # noqa: ANN401 - as subscribe
         """Change a subscription in place, keeping its queued effects, and return it.
@@ -221,28 +233,30 @@ class Outbox(WorkerEntryPoints, Pausing):
         replaces that whole field. Queued effects run with the new bot and arguments; those that no longer match are
         dropped. Raises SubscriptionNotFoundError or InvalidInputError, with nothing written.
         """
-        fields = {name: to_json(value, name) if name == "vars" else _listed(value) for name, value in changes.items()}
+        fields = {name: to_json(value, name) if name == "vars" else _as_tuple(value) for name, value in changes.items()}
         sub_id = require_id(as_id(sub_id), "subscription id")
         return update_subscription(self.store, self.runtime, as_id(tenant), sub_id, fields, self._check_subscription)
 
-    def _check_subscription(self, rule: Subscription) -> None:
-        if (known := registry.get(rule.bot_id)) is not None:
-            require_arguments(known, rule.vars, rule.args_var)
-        for reason in unmatchable_terms(rule):
-            _logger.warning("tenant %s: subscription %s will not match: %s", rule.tenant_id, rule.sub_id, reason)
+    def _check_subscription(self, subscription: Subscription) -> None:
+        if (bot := registry.get(subscription.bot_id)) is not None:
+            require_arguments(bot, subscription.vars, subscription.args_var)
+        for reason in unmatchable_terms(subscription):
+            _logger.warning(
+                "tenant %s: subscription %s will not match: %s", subscription.tenant_id, subscription.sub_id, reason
+            )
 
     def boards(self, tenant: Id) -> Boards:
-        """Return what changes a tenant's boards and cards; InvalidInputError where that is no id."""
+        """Return the API for a tenant's boards and cards. Raises InvalidInputError for an invalid id."""
         return Boards(self.tenant(tenant), self.runtime)
 
     def consumers(self, tenant: Id) -> Consumers:
-        """Return what registers, shows and changes a tenant's consumers; InvalidInputError where that is no id."""
+        """Return the API for a tenant's consumers. Raises InvalidInputError for an invalid id."""
         return Consumers(self.tenant(tenant))
 
     def tenants(self) -> Iterator[str]:
-        """Yield every tenant that has a log, by id."""
+        """Yield the id of every tenant that has a log, in order."""
         after = ""
-        while page := self.store.maintenance.tenants(after, _TENANTS_AT_ONCE):
+        while page := self.store.maintenance.tenants(after, _TENANT_PAGE_SIZE):
             yield from page
             after = page[-1]
 
@@ -258,13 +272,13 @@ class Outbox(WorkerEntryPoints, Pausing):
         since: datetime | None = None,
         until: datetime | None = None,
     ) -> DeadLetters:
-        """Return what was given up and waits for an operator: of one tenant, or of all, one after the other (O01).
+        """Select the dead letters of one tenant, or of all tenants in turn (O01).
 
-        `kind` is "effect", "event" or "delivery", or several. `since` is inclusive and `until` exclusive, of when a
-        letter was parked. Iterate over it, or ask for its `page`, `count`, `replay` or `discard`. Raises
-        InvalidInputError for a term that is none.
+        `kind` is one or more of "effect", "event" and "delivery". `since` (inclusive) and `until` (exclusive) filter on
+        the time of dead-lettering. Iterate over the result, or call its `page`, `count`, `replay` or `discard`. Raises
+        InvalidInputError for an invalid filter.
         """
-        asked = dead_filter(
+        query = dead_filter(
             kind=kind,
             bot=bot,
             subscription=as_id(subscription),
@@ -273,10 +287,10 @@ class Outbox(WorkerEntryPoints, Pausing):
             since=since,
             until=until,
         )
-        return DeadLetters(self.store, self.runtime, as_id(tenant), asked)
+        return DeadLetters(self.store, self.runtime, as_id(tenant), query)
 
     def dead_letter(self, letter_id: str) -> WholeLetter:
-        """Return one letter with all that is stored of it, one that was settled too; or LetterNotFoundError."""
+        """Return a dead letter in full, even if it was replayed or discarded. Raises LetterNotFoundError."""
         return whole_letter(self.store, letter_id)
 
     def replay_letters(
@@ -287,9 +301,9 @@ class Outbox(WorkerEntryPoints, Pausing):
         rate: int = DEFAULT_RATE,
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
-        """Replay these letters, as `dead_letters(...).replay`; LetterNotFoundError before anything is written."""
-        settling, said = Settling.REPLAY, {"by": by, "why": why}
-        return settle_letters(self.store, self.runtime, settling, letter_ids, **said, rate=rate, stopping=stopping)
+        """Replay dead letters by id; see `DeadLetters.replay`. Raises LetterNotFoundError before any write."""
+        settling, request = Settling.REPLAY, {"by": by, "why": why}
+        return settle_letters(self.store, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping)
 
     def discard_letters(
         self,
@@ -299,11 +313,11 @@ class Outbox(WorkerEntryPoints, Pausing):
         rate: int = DEFAULT_RATE,
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
-        """Discard these letters, as `dead_letters(...).discard`; LetterNotFoundError before anything is written."""
-        settling, said = Settling.DISCARD, {"by": by, "why": why}
-        return settle_letters(self.store, self.runtime, settling, letter_ids, **said, rate=rate, stopping=stopping)
+        """Discard dead letters by id; see `DeadLetters.discard`. Raises LetterNotFoundError before any write."""
+        settling, request = Settling.DISCARD, {"by": by, "why": why}
+        return settle_letters(self.store, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping)
 
-    def explain(  # noqa: PLR0913 - what may be asked about
+    def explain(  # noqa: PLR0913 - one keyword per kind of target
         self,
         tenant: Id,
         *,
@@ -315,10 +329,11 @@ class Outbox(WorkerEntryPoints, Pausing):
         limit: int | None = None,
         data: bool = False,
     ) -> Explanation:
-        """Say what became of an event (by its id, or its number), a card, a rule or a row, and why; changes nothing.
+        """Explain what happened to one event (by id or sequence number), card, subscription or effect. Read-only.
 
-        Name one of them. `limit` is how many events of a card (20), from below the number `before`, or numbers a rule
-        is tried on (100). An event's `data` comes along if asked for. Raises a DefinitiveError where it is not there.
+        `limit` is the number of a card's events to show (default 20) below sequence number `before`, or of log entries
+        to test a subscription against (default 100). `data` includes the event's payload. Raises a DefinitiveError if
+        the target does not exist.
         """
         return explain(
             self.tenant(tenant),
@@ -336,9 +351,9 @@ class Outbox(WorkerEntryPoints, Pausing):
     def audit(
         self, tenant: Id, *, first_seq: int = 1, last_seq: int | None = None, tell: Tell | None = None
     ) -> AuditReport:
-        """Prove that each number up to the cursor, or to `last_seq`, has its rows or a recorded reason for none (O03).
+        """Verify that each event up to the cursor, or `last_seq`, has its effects or a recorded skip reason (O03).
 
-        It may take minutes for a million events, and writes nothing. See `audit.tenant`.
+        Read-only. A million events may take minutes. See `audit.tenant`.
         """
         require_callbacks(tell=tell)
         return audit_tenant(self.tenant(tenant), self.runtime, first_seq=first_seq, last_seq=last_seq, tell=tell)
@@ -353,39 +368,39 @@ class Outbox(WorkerEntryPoints, Pausing):
         last_seq: int | None = None,
         tell: Tell | None = None,
     ) -> AuditReport:
-        """Audit, and make the rows again that are missing, each audited with who asked and why; a repeat does nothing.
+        """Audit the tenant and recreate missing effects, recording `by` and `why` for each.
 
-        See `audit.repair`.
+        Idempotent. See `audit.repair`.
         """
-        store, said = self.tenant(tenant), operator_request(by, why, self.runtime.entropy.token())
+        store, request = self.tenant(tenant), operator_request(by, why, self.runtime.entropy.token())
         require_callbacks(tell=tell)
-        return repair_tenant(store, self.runtime, said, first_seq=first_seq, last_seq=last_seq, tell=tell)
+        return repair_tenant(store, self.runtime, request, first_seq=first_seq, last_seq=last_seq, tell=tell)
 
     def ingest_github(self, tenant: Id, headers: Mapping[str, str], raw: bytes) -> Ingested | Ignored:
-        """Take in one webhook delivery of GitHub: its headers, and its body byte for byte.
+        """Ingest a GitHub webhook delivery from its headers and unmodified body.
 
-        Its signature is verified where OUTBOX_GITHUB_SECRET is set. A redelivery is the same event. Raises
-        InvalidInputError: nothing is written then.
+        Verifies the signature if OUTBOX_GITHUB_SECRET is set, and deduplicates redeliveries. Raises InvalidInputError,
+        with nothing written.
         """
         store, secret = self.tenant(tenant), self._settings.github_secret
         delivery = read_delivery(headers, raw, secret=secret.get_secret_value() if secret else None)
         return delivery if isinstance(delivery, Ignored) else ingest_delivery(store, self.runtime, delivery)
 
     def ingest_cloudevent(self, tenant: Id, headers: Mapping[str, str], body: bytes) -> Appended:
-        """Take in an HTTP request that carries one CloudEvent 1.0, in structured or binary content mode.
+        """Ingest an HTTP request with one CloudEvent 1.0, in structured or binary content mode.
 
-        The same source and id again is the same event. Who may post is the caller's to decide: CloudEvents are not
-        signed. Raises InvalidInputError: nothing is written then.
+        Events are deduplicated by source and id. CloudEvents are unsigned, so the caller must authenticate the sender.
+        Raises InvalidInputError, with nothing written.
         """
         store = self.tenant(tenant)
         return append_events(store, self.runtime, [read_body(headers, body, self._settings.limits)])[0]
 
     def ingest_cloudevents(self, tenant: Id, headers: Mapping[str, str], body: bytes) -> Sequence[Appended]:
-        """Take in an HTTP request in any of CloudEvents' JSON modes, a batch included; one wrong event refuses all."""
+        """Ingest an HTTP request in any CloudEvents JSON mode, including batch. One invalid event rejects them all."""
         store = self.tenant(tenant)
         return append_events(store, self.runtime, read_bodies(headers, body, self._settings.limits))
 
 
-def _listed(values: Any) -> Any:  # noqa: ANN401 - a rule's terms, checked by the rule itself
-    """Return any iterable but a text as a tuple, and leave what is none for the rule to refuse by its name."""
+def _as_tuple(values: Any) -> Any:  # noqa: ANN401 - validated by Subscription
+    """Convert an iterable other than a string or mapping to a tuple. Other values are left for validation."""
     return tuple(values) if isinstance(values, Iterable) and not isinstance(values, str | Mapping) else values

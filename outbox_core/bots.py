@@ -27,7 +27,7 @@ _Function = TypeVar("_Function", bound="Callable[..., Any]")
 
 
 class BotRegistry:
-    """Bots by their id; one process has one, `registry`."""
+    """Bots by id. `registry` is the process-wide instance."""
 
     def __init__(self) -> None:
         self._bots: dict[str, Bot] = {}
@@ -36,31 +36,33 @@ class BotRegistry:
         return iter(self._bots.values())
 
     def add(self, added: Bot) -> None:
-        """Register a bot; the same function again (its module was imported anew) takes the old one's place.
+        """Register a bot, replacing it if its module was reloaded.
 
-        Raises ConfigurationError where another function has the id.
+        Raises ConfigurationError if another function has the id.
         """
-        known = self._bots.get(added.bot_id)
-        if known is not None and _place(known) != _place(added):
-            raise ConfigurationError(f"two bots are called {added.bot_id!r}: {_place(known)} and {_place(added)}")
+        registered = self._bots.get(added.bot_id)
+        if registered is not None and _qualified_name(registered) != _qualified_name(added):
+            raise ConfigurationError(
+                f"two bots are called {added.bot_id!r}: {_qualified_name(registered)} and {_qualified_name(added)}"
+            )
         self._bots[added.bot_id] = added
 
     def get(self, bot_id: str) -> Bot | None:
-        """Return the bot, None where this process does not know it."""
+        """Return the bot, or None if it is not registered."""
         return self._bots.get(bot_id)
 
     def check(self, limits: Limits) -> None:
-        """Raise ConfigurationError where a bot's time limit is above what the deployment allows."""
-        for one in self:
-            _require_allowed(f"bot {one.bot_id!r}", one, limits)
+        """Raise ConfigurationError if a bot's time limit exceeds the deployment's maximum."""
+        for handler in self:
+            _require_allowed(f"bot {handler.bot_id!r}", handler, limits)
 
     def longest_limit(self, limits: Limits) -> timedelta:
-        """Return the longest time that anything of this process may take; a projector has the deployment's."""
-        return max(limits.effect_time_limit, *(one.limit(limits) for one in self), timedelta(0))
+        """Return the longest time limit of any bot or projector. Projectors use EFFECT_TIME_LIMIT."""
+        return max(limits.effect_time_limit, *(handler.limit(limits) for handler in self), timedelta(0))
 
 
 class ProjectorRegistry:
-    """Projectors by the kind of the bindings that they serve; one process has one, `projectors`."""
+    """Projectors by binding kind. `projectors` is the process-wide instance."""
 
     def __init__(self) -> None:
         self._projectors: dict[str, Projector] = {}
@@ -69,22 +71,24 @@ class ProjectorRegistry:
         return iter(self._projectors.values())
 
     def add(self, added: Projector) -> None:
-        """Register a projector; the same function again takes the old one's place.
+        """Register a projector, replacing it if its module was reloaded.
 
-        Raises ConfigurationError where another function has the kind.
+        Raises ConfigurationError if another function has the kind.
         """
-        known = self._projectors.get(added.kind)
-        if known is not None and _place(known) != _place(added):
-            raise ConfigurationError(f"two projectors are of kind {added.kind!r}: {_place(known)} and {_place(added)}")
+        registered = self._projectors.get(added.kind)
+        if registered is not None and _qualified_name(registered) != _qualified_name(added):
+            raise ConfigurationError(
+                f"two projectors are of kind {added.kind!r}: {_qualified_name(registered)} and {_qualified_name(added)}"
+            )
         self._projectors[added.kind] = added
 
     def get(self, kind: str) -> Projector | None:
-        """Return the projector, None where this process does not know it."""
+        """Return the projector, or None if it is not registered."""
         return self._projectors.get(kind)
 
 
 class ObserverRegistry:
-    """Observers by the id of their consumer; one process has one, `observers`."""
+    """Observers by consumer id. `observers` is the process-wide instance."""
 
     def __init__(self) -> None:
         self._observers: dict[str, Observer] = {}
@@ -93,19 +97,20 @@ class ObserverRegistry:
         return iter(self._observers.values())
 
     def add(self, added: Observer) -> None:
-        """Register an observer; the same function again takes the old one's place.
+        """Register an observer, replacing it if its module was reloaded.
 
-        Raises ConfigurationError where another function has the id.
+        Raises ConfigurationError if another function has the id.
         """
-        known = self._observers.get(added.consumer_id)
-        if known is not None and _place(known) != _place(added):
+        registered = self._observers.get(added.consumer_id)
+        if registered is not None and _qualified_name(registered) != _qualified_name(added):
             raise ConfigurationError(
-                f"two observers are of consumer {added.consumer_id!r}: {_place(known)} and {_place(added)}"
+                f"two observers are registered for consumer {added.consumer_id!r}: "
+                f"{_qualified_name(registered)} and {_qualified_name(added)}"
             )
         self._observers[added.consumer_id] = added
 
     def get(self, consumer_id: str) -> Observer | None:
-        """Return the observer, None where this process does not know it."""
+        """Return the observer, or None if it is not registered."""
         return self._observers.get(consumer_id)
 
     def ids(self) -> Sequence[str]:
@@ -113,15 +118,17 @@ class ObserverRegistry:
         return tuple(self._observers)
 
     def check(self, limits: Limits) -> None:
-        """Raise ConfigurationError where an observer's time limit is above what the deployment allows."""
-        for one in self._observers.values():
-            _require_allowed(f"observer {one.consumer_id!r}", one, limits)
+        """Raise ConfigurationError if an observer's time limit exceeds the deployment's maximum."""
+        for handler in self._observers.values():
+            _require_allowed(f"observer {handler.consumer_id!r}", handler, limits)
 
     def longest_limit(self, limits: Limits) -> timedelta:
-        """Return the longest time that anything of these may take; reconciling has the deployment's longest."""
-        known = self._observers.values()
-        calls = (one.limit(limits) if one.reconcile is None else limits.max_time_limit for one in known)
-        return max(calls, default=timedelta(0))
+        """Return the longest time limit of any observer. Reconciliation uses MAX_TIME_LIMIT."""
+        registered = self._observers.values()
+        time_limits = (
+            handler.limit(limits) if handler.reconcile is None else limits.max_time_limit for handler in registered
+        )
+        return max(time_limits, default=timedelta(0))
 
 
 registry = BotRegistry()
@@ -132,37 +139,36 @@ observers = ObserverRegistry()
 def bot(
     bot_id: str, *, transactional: bool = False, time_limit: timedelta | None = None
 ) -> Callable[[_Function], _Function]:
-    """Register the function as the bot of this id: `def act(run, **vars)`; the function itself is left as it is.
+    """Register `function(run, **vars)` as a bot. The function is returned unchanged.
 
-    A transactional bot writes only to the outbox's own database, through `run.transaction`; its launch happens exactly
-    once. Any other runs at least once: `run.effect_id` is the same each time. `time_limit` None means the deployment's
-    EFFECT_TIME_LIMIT. Raises ConfigurationError where the id is taken or the function cannot be a bot, and
-    InvalidInputError where the id is none.
+    A transactional bot writes only to the outbox's database, through `run.transaction`, and commits exactly once. Other
+    bots run at least once, with the same `run.effect_id` each time. `time_limit` defaults to EFFECT_TIME_LIMIT. Raises
+    ConfigurationError if the id is taken or the function is unsuitable, and InvalidInputError for an invalid id.
     """
 
     def register(function: _Function) -> _Function:
-        added = Bot(bot_id=bot_id, function=function, transactional=transactional, time_limit=time_limit)
-        _require_callable(added)
+        handler = Bot(bot_id=bot_id, function=function, transactional=transactional, time_limit=time_limit)
+        _require_callable(handler)
         if time_limit is not None and time_limit <= timedelta(0):
             raise ConfigurationError(f"bot {bot_id!r}: time_limit must be above 0")
-        registry.add(added)
+        registry.add(handler)
         return function
 
     return register
 
 
 def projector(kind: str) -> Callable[[_Function], _Function]:
-    """Register a function as the projector of a kind of binding: `function(projection)`, a domain.projector.Projection.
+    """Register `function(projection)` as the projector for a binding kind. It receives a `Projection`.
 
-    It runs at least once for each move of a card on a board that is bound to the kind; `projection.effect_id` is the
-    same each time. It says by raising what a bot says. Raises ConfigurationError where the kind is taken or the
-    function cannot be a projector, and InvalidInputError where the kind is no id.
+    It runs at least once per card move on a board bound to that kind, with the same `projection.effect_id` each time.
+    Exceptions are handled as for bots. Raises ConfigurationError if the kind is taken or the function is unsuitable,
+    and InvalidInputError for an invalid kind.
     """
 
     def register(function: _Function) -> _Function:
-        added = Projector(kind=kind, function=function)
-        _require_callable(added)
-        projectors.add(added)
+        handler = Projector(kind=kind, function=function)
+        _require_callable(handler)
+        projectors.add(handler)
         return function
 
     return register
@@ -177,19 +183,20 @@ def observer(
     idempotent: bool = False,
     time_limit: timedelta | None = None,
 ) -> Callable[[_Function], _Function]:
-    """Register a function as the observer of a consumer: `function(observation)`, a domain.observer.Observation.
+    """Register `function(observation)` as a consumer's observer. It receives an `Observation`.
 
-    `start` says where a consumer without a cursor begins: "beginning", or "latest", which needs a `reconcile`. That is
-    called with a domain.observer.Reconciliation where the stream cannot tell everything. A transactional observer
-    writes through `observation.transaction` alone, and sees each event exactly once; any other may be told one twice,
-    and one that declares itself `idempotent` a whole batch. Raises ConfigurationError where the id is taken, looks like
-    one that a restart would change, or the function cannot be an observer.
+    `start` is where a new consumer begins: "beginning", or "latest", which requires `reconcile`. `reconcile` is called
+    with a `Reconciliation` when the stream cannot supply the full history.
+
+    A transactional observer writes only through `observation.transaction`, and processes each event exactly once. Other
+    observers may receive one event twice, or a whole batch if `idempotent` is set. Raises ConfigurationError if the id
+    is taken or looks unstable across restarts, or if the function is unsuitable.
     """
 
     def register(function: _Function) -> _Function:
         if start not in set(Start):
             raise ConfigurationError(f"observer {consumer_id!r}: start must be one of {', '.join(Start)}")
-        added = Observer(
+        handler = Observer(
             consumer_id=require_consumer_id(consumer_id, host=socket.gethostname(), process_id=os.getpid()),
             function=function,
             start=Start(start),
@@ -200,20 +207,19 @@ def observer(
         )
         if time_limit is not None and time_limit <= timedelta(0):
             raise ConfigurationError(f"observer {consumer_id!r}: time_limit must be above 0")
-        if added.start is Start.LATEST and reconcile is None:
-            raise ConfigurationError(f'observer {consumer_id!r}: start="latest" needs reconcile=, to begin with')
-        _require_callable(added)
-        observers.add(added)
+        if handler.start is Start.LATEST and reconcile is None:
+            raise ConfigurationError(
+                f'observer {consumer_id!r}: start="latest" needs reconcile= to load the initial state'
+            )
+        _require_callable(handler)
+        observers.add(handler)
         return function
 
     return register
 
 
 def load_bots(modules: Iterable[str]) -> None:
-    """Import modules so that their bots register; a module that is imported already costs nothing.
-
-    Raises ConfigurationError naming the module that does not import, and why.
-    """
+    """Import modules to register their handlers. Raises ConfigurationError naming a module that fails, and why."""
     for module in modules:
         try:
             importlib.import_module(module)
@@ -226,54 +232,59 @@ def load_bots(modules: Iterable[str]) -> None:
                 f"OUTBOX_BOTS: there is no module {module} on the import path (run from its folder, or set PYTHONPATH)"
             ) from error
         except Exception as error:
-            raise ConfigurationError(f"OUTBOX_BOTS: {module} does not import: {_said(error)}") from error
+            raise ConfigurationError(f"OUTBOX_BOTS: {module} does not import: {_error_summary(error)}") from error
 
 
-def require_arguments(one: Bot, fixed: Mapping[str, Any], args_var: str = "") -> None:
-    """Raise InvalidInputError where the bot could not be called with a rule's vars and args_var beside its run."""
-    signature = inspect.signature(one.function)
+def require_arguments(handler: Bot, fixed: Mapping[str, Any], args_var: str = "") -> None:
+    """Raise InvalidInputError if the bot does not accept a subscription's `vars` and `args_var`."""
+    signature = inspect.signature(handler.function)
     try:
         signature.bind(None, **fixed, **({args_var: None} if args_var else {}))
     except TypeError as error:
-        # Without their annotations: those read one way or the other by how the bot's module was compiled.
-        plain = (one.replace(annotation=one.empty) for one in signature.parameters.values())
-        takes = ", ".join(map(str, plain))
-        raise InvalidInputError(f"bot {one.bot_id!r} takes ({takes}): with these vars and args_var, {error}") from None
+        # Omit annotations, whose formatting depends on how the bot's module was compiled.
+        plain = (parameter.replace(annotation=parameter.empty) for parameter in signature.parameters.values())
+        accepted = ", ".join(map(str, plain))
+        raise InvalidInputError(
+            f"bot {handler.bot_id!r} takes ({accepted}): with these vars and args_var, {error}"
+        ) from None
 
 
-def _require_callable(added: Bot | Projector | Observer) -> None:
-    function = added.function
-    if isinstance(added, Bot):
-        name, given = f"bot {added.bot_id!r}", "the run"
-    elif isinstance(added, Projector):
-        name, given = f"projector {added.kind!r}", "the move"
+def _require_callable(handler: Bot | Projector | Observer) -> None:
+    function = handler.function
+    if isinstance(handler, Bot):
+        name, argument = f"bot {handler.bot_id!r}", "the run"
+    elif isinstance(handler, Projector):
+        name, argument = f"projector {handler.kind!r}", "the move"
     else:
-        name, given = f"observer {added.consumer_id!r}", "the observation"
+        name, argument = f"observer {handler.consumer_id!r}", "the observation"
     if not callable(function):
-        raise ConfigurationError(f"{name} is no function")
-    require_synchronous(function, f"{name}: {_place(added)}", ConfigurationError)
-    if isinstance(added, Observer) and added.reconcile is not None:
-        require_synchronous(added.reconcile, f"{name}: reconcile", ConfigurationError)
+        raise ConfigurationError(f"{name} is not callable")
+    require_synchronous(function, f"{name}: {_qualified_name(handler)}", ConfigurationError)
+    if isinstance(handler, Observer) and handler.reconcile is not None:
+        require_synchronous(handler.reconcile, f"{name}: reconcile", ConfigurationError)
     parameters = inspect.signature(function).parameters.values()
-    if not any(one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD, one.VAR_POSITIONAL} for one in parameters):
-        raise ConfigurationError(f"{name}: {_place(added)} must take {given} as its first argument")
+    if not any(
+        parameter.kind in {parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD, parameter.VAR_POSITIONAL}
+        for parameter in parameters
+    ):
+        raise ConfigurationError(f"{name}: {_qualified_name(handler)} must take {argument} as its first argument")
 
 
-def _require_allowed(named: str, one: Bot | Observer, limits: Limits) -> None:
-    name, most = (
+def _require_allowed(label: str, handler: Bot | Observer, limits: Limits) -> None:
+    name, maximum = (
         ("TRANSACTIONAL_TIME_LIMIT", limits.transactional_time_limit)
-        if one.transactional
+        if handler.transactional
         else ("MAX_TIME_LIMIT", limits.max_time_limit)
     )
-    if one.time_limit is not None and one.time_limit > most:
-        said, most_said = duration_text(one.time_limit), duration_text(most)
-        raise ConfigurationError(f"{named}: time_limit {said} is above {name} ({most_said})")
+    if handler.time_limit is not None and handler.time_limit > maximum:
+        limit_text, maximum_text = duration_text(handler.time_limit), duration_text(maximum)
+        raise ConfigurationError(f"{label}: time_limit {limit_text} is above {name} ({maximum_text})")
 
 
-def _place(one: Bot | Projector | Observer) -> str:
-    function = one.function
+def _qualified_name(handler: Bot | Projector | Observer) -> str:
+    function = handler.function
     return f"{function.__module__}.{getattr(function, '__qualname__', type(function).__qualname__)}"
 
 
-def _said(error: Exception) -> str:
+def _error_summary(error: Exception) -> str:
     return f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"

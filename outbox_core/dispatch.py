@@ -1,4 +1,4 @@
-"""Offer one slice of one tenant to whoever is free."""
+"""Dispatch slices, release slots and detect queue backlogs."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ if TYPE_CHECKING:
 _log = logging.getLogger("outbox.slots")
 
 ENOUGH = 1_000
-"""Messages that keep the workers busy until the next tick."""
+"""The number of queued messages that keeps the workers busy until the next tick."""
 
 
 def dispatch_slice(store: TenantStore, runtime: Runtime) -> bool:
-    """Take a free slot and hint a slice with it; say whether one was offered. Never raises: a sweep covers it.
+    """Take a free slot, send it in a slice hint, and return whether that succeeded. The sweep tick covers failures.
 
-    Where all slots are taken the tenant's slices are on their way. The message carries the slot, so offers can never
-    outnumber the slots; a hint that is lost costs its slot for SLOT_HOLD.
+    If no slot is free, the tenant's slices are already queued or running. Each message carries a slot, so messages
+    cannot outnumber slots. A lost hint blocks its slot for SLOT_HOLD.
     """
     try:
         token = store.slots.take(Lane.SLICE, runtime.limits.slot_hold)
     except TransientError as error:
-        # Whoever offers has rows in hand, or has just made some: neither may suffer from this.
-        _log.info("tenant %s: no slice is offered, a sweep will find it: %s", store.tenant_id, error)
+        # Raising would disrupt the effects that the caller has just claimed or created.
+        _log.info("tenant %s: could not dispatch a slice; the sweep tick will retry: %s", store.tenant_id, error)
         return False
     if token is None:
         return False
@@ -39,23 +39,22 @@ def dispatch_slice(store: TenantStore, runtime: Runtime) -> bool:
 
 
 def release_slot(store: TenantStore, lane: Lane, token: str) -> bool:
-    """Give `token` back; return whether all slots were taken until now. One that is not held changes nothing."""
+    """Release the slot if it is held, and return whether all slots were taken before."""
     try:
         return store.slots.give_back(lane, token)
     except TransientError as error:
-        _log.info("tenant %s: a %s slot ends by itself: %s", store.tenant_id, lane, error)
+        _log.info("tenant %s: could not release a %s slot; it will expire: %s", store.tenant_id, lane, error)
         return False
 
 
 def queue_is_backlogged(runtime: Runtime, lane: Lane, offers: int) -> bool:
-    """Say whether so much waits that not even all `offers` at once could have made it, and no less than ENOUGH.
+    """Return whether the lane's queue holds at least `offers` messages, and at least ENOUGH.
 
-    While long bots hold every process of a lane, the slots of its messages end and the tenants would be offered again,
-    and again. What waits is then surplus; once processes are free they are through with it at once, and the next tick
-    offers what is left (C06).
+    While slow bots occupy every process, the slots of queued messages expire and each tick would dispatch the same
+    tenants again. Free workers discard the surplus quickly, and the next tick dispatches the remaining work (C06).
     """
-    waiting = runtime.hints.waiting(lane)
-    enough = waiting >= max(ENOUGH, offers)
-    if enough:
-        _log.info("no %s is offered: %d wait for a worker", lane, waiting)
-    return enough
+    queued = runtime.hints.waiting(lane)
+    backlogged = queued >= max(ENOUGH, offers)
+    if backlogged:
+        _log.info("skipping %s dispatch: %d messages are waiting for a worker", lane, queued)
+    return backlogged

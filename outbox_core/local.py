@@ -1,4 +1,4 @@
-"""Local mode: a whole outbox in one process, on the in-memory twin, worked in the calling thread."""
+"""Local mode: an outbox on the in-memory store that runs effects in the calling thread."""
 
 from __future__ import annotations
 
@@ -40,21 +40,21 @@ ProjectorsGiven: TypeAlias = Mapping[str, Callable[..., Any]] | Iterable[Callabl
 _log = logging.getLogger("outbox.local")
 
 _MOST_TURNS = 10_000
-"""After this many drains and slices in one go something makes work as fast as it is done."""
+"""More consecutive drains and slices than this are treated as an endless loop."""
 
 _MOST_ROUNDS = 1_000
-"""The same, for rounds through all tenants."""
+"""The same limit for passes over all tenants."""
 
 _ALL_TENANTS = 1_000_000
 
 
 class LocalOutbox(Outbox):
-    """What `Outbox.local()` returns: the same calls, no services, and nothing that outlives the process or `close`.
+    """The in-memory outbox that `Outbox.local()` returns. Its data is lost on `close` or when the process exits.
 
-    What an append calls for has run when the append returns, in the calling thread: drained, matched, and its bots
-    called. A bot's own appends follow when the bot is done. Where another thread is at work already, that one does it.
-    Retries and what was put off are run by `settle_all`, or by a later append, once they are due. Bots are not
-    interrupted. What docs/guarantees.md marks "both stores" holds; a forked child begins empty.
+    An append runs its effects before returning, unless another thread is already running effects and takes them over. A
+    bot's own appends are processed after it returns. Retries and postponed effects run, once due, on `settle_all` or a
+    later append. Bots are not interrupted, and a forked child starts empty. The guarantees marked "both stores" in
+    docs/guarantees.md apply.
     """
 
     def __init__(
@@ -67,48 +67,47 @@ class LocalOutbox(Outbox):
         entropy: Entropy | None = None,
         at_once: bool = True,
     ) -> None:
-        """`Outbox.local` is the usual way. Not `at_once`, nothing runs but by `settle_all`."""
+        """Most callers use `Outbox.local`. With `at_once=False`, effects run only in `settle_all`."""
         self._turns = Turns(self, at_once=at_once)
         self._bots = choose_bots(bots)
         self._projectors = choose_projectors(projectors)
         self._clock = clock
         self._entropy = entropy or SystemEntropy()
-        # Not from the environment: this is no part of a deployment.
+        # Local mode ignores the environment.
         settings = Settings.model_construct(limits=limits or Limits())
         super().__init__(settings, hints=self._turns, offers=self._turns, stopping=lambda: False)
 
     def settle_all(self) -> None:
-        """Drain every tenant, and run every row that is due now.
+        """Drain every tenant and run every effect that is due now, without waiting for retries.
 
-        A row that fails is due again later, so it is run once. Waits for another thread that is at work; within a bot
-        it does nothing, since what waits runs after the bot. Raises OutboxError where there is no end, as with a bot
-        that appends what launches it.
+        Waits if another thread is running effects. Does nothing inside a bot, because queued work runs after the bot.
+        Raises OutboxError on an endless loop, such as a bot that triggers itself.
         """
-        with self._turns.taken() as taken:
-            if taken:
+        with self._turns.taken() as acquired:
+            if acquired:
                 self._settle_all()
 
     def _settle_all(self) -> None:
         maintenance, reached = self.store.maintenance, dict[str, int]()
         for _ in range(_MOST_ROUNDS):
-            moved = False
+            progressed = False
             for tenant in sorted({*maintenance.undrained_tenants("", _ALL_TENANTS), *maintenance.due_tenants()}):
-                drained, ran = self.drain_tenant(tenant), self.run_slice(tenant)
+                drained, report = self.drain_tenant(tenant), self.run_slice(tenant)
                 if drained is not None and drained.reached_seq != reached.get(tenant):
-                    reached[tenant], moved = drained.reached_seq, True
-                moved = moved or (ran is not None and (ran.claimed > 0 or ran.more))
-            if not self._turns.work_off():
+                    reached[tenant], progressed = drained.reached_seq, True
+                progressed = progressed or (report is not None and (report.claimed > 0 or report.more))
+            if not self._turns.run_queued():
                 break
-            if not moved:
+            if not progressed:
                 return
-        raise OutboxError("there is no end of work: something makes it as fast as it is done")
+        raise OutboxError("endless loop: new work keeps being created; check for a bot that triggers itself")
 
     @property
     def twin(self) -> MemoryStore:
         """The in-memory store."""
         store = self.store
         if not isinstance(store, MemoryStore):
-            raise InvariantError("local mode runs on the twin alone")
+            raise InvariantError("local mode requires the in-memory store")
         return store
 
     def _open(self) -> ProcessResources:
@@ -123,7 +122,7 @@ class LocalOutbox(Outbox):
             bots=self._bots,
             projectors=self._projectors,
             observers=observers,
-            outlets=self._outlets,
+            outlets=self._listeners,
             limits=limits,
             worker="local",
             writer=self._entropy.token(),
@@ -132,183 +131,184 @@ class LocalOutbox(Outbox):
         return ProcessResources(store, runtime, meters, lambda: None)
 
     def overview(self, top: int = 20) -> Overview:
-        """See Outbox; what was counted until now is in it."""
+        """Flush the metrics, then return `Outbox.overview`."""
         self.flush_meters()
         return super().overview(top)
 
-    def _start_over(self) -> None:
-        super()._start_over()
-        self._turns.start_over()
+    def _reset_after_fork(self) -> None:
+        super()._reset_after_fork()
+        self._turns.reset()
 
 
 class Turns:
-    """Implements ports.hints.Hints: what a hint calls for is done before it returns, unless somebody is at work.
+    """Implements ports.hints.Hints by running the work synchronously, in one thread at a time.
 
-    One thread at a time is at work; what comes up meanwhile, in a bot too, waits and is done by that thread. Not
-    `at_once`, no hint is taken.
+    Hints that arrive during a run are queued for the thread that owns it. With `at_once=False`, hints are declined.
     """
 
     def __init__(self, outbox: Outbox, *, at_once: bool) -> None:
         self._outbox = outbox
         self._at_once = at_once
-        self.start_over()
+        self.reset()
 
-    def start_over(self) -> None:
-        """Forget who is at work, and what waits."""
+    def reset(self) -> None:
+        """Clear the owner and the queue."""
         self._free = Condition()
-        self._at_work: int | None = None
-        self._waiting: deque[Callable[[], object]] = deque()
+        self._owner_thread: int | None = None
+        self._queue: deque[Callable[[], object]] = deque()
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:
         """See the port."""
-        return self._at_once and self._do(lambda: self._outbox.drain_tenant(tenant_id, token))
+        return self._at_once and self._submit(lambda: self._outbox.drain_tenant(tenant_id, token))
 
     def turn(self, tenant_id: str, token: str | None = None) -> bool:
         """See the port."""
-        return self._at_once and self._do(lambda: self._outbox.run_turn(tenant_id, token))
+        return self._at_once and self._submit(lambda: self._outbox.run_turn(tenant_id, token))
 
     def slice(self, tenant_id: str, token: str) -> bool:
         """See the port."""
-        return self._at_once and self._do(lambda: self._outbox.run_slice(tenant_id, token))
+        return self._at_once and self._submit(lambda: self._outbox.run_slice(tenant_id, token))
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - the port's names
-        """Take nothing: a consumer of this process is polled by its own LifecycleConsumer."""
+        """Decline the hint: a local consumer is polled by its own LifecycleConsumer."""
         return False
 
     def wake(self, tenant_id: str) -> bool:  # noqa: ARG002 - the port's name
-        """Take nothing, as `poll`."""
+        """Decline the hint, as `poll` does."""
         return False
 
     def waiting(self, lane: Lane) -> int:  # noqa: ARG002 - the port's name
-        """Return 0: what was taken is done."""
+        """Return 0: there is no broker queue."""
         return 0
 
     @contextmanager
     def taken(self) -> Iterator[bool]:
-        """Be at work for the time of the block, once nobody else is; False where this thread is already."""
+        """Wait for ownership of the queue and hold it during the block. Yields False if this thread already owns it."""
         with self._free:
-            if self._at_work == get_ident():
-                mine = False
+            if self._owner_thread == get_ident():
+                acquired = False
             else:
-                self._free.wait_for(lambda: self._at_work is None)
-                self._at_work, mine = get_ident(), True
+                self._free.wait_for(lambda: self._owner_thread is None)
+                self._owner_thread, acquired = get_ident(), True
         try:
-            yield mine
+            yield acquired
         except BaseException:
-            if mine:
-                self._leave()
+            if acquired:
+                self._release()
             raise
-        if mine:
-            # What was left to this thread while the block ended would be nobody's.
-            self._leave_when_done()
+        if acquired:
+            # Run work that was queued as the block ended, because no other thread will.
+            self._release_when_done()
 
-    def work_off(self) -> bool:
-        """Do what waits, and what comes of it; False where there is no end. This thread must be at work."""
+    def run_queued(self) -> bool:
+        """Run work until the queue is empty, or return False on an endless loop. The caller must own the queue."""
         for _ in range(_MOST_TURNS):
             with self._free:
-                if not self._waiting:
+                if not self._queue:
                     return True
-                work = self._waiting.popleft()
+                work = self._queue.popleft()
             with suppress(OutboxError):
-                # It is logged; settle_all tries again.
+                # Errors are already logged, and settle_all retries.
                 work()
-        _log.error("%d turns in one go: something makes work as fast as it is done; the rest is left", _MOST_TURNS)
-        self._waiting.clear()
+        _log.error("stopped after %d consecutive turns; check for a bot that triggers itself", _MOST_TURNS)
+        self._queue.clear()
         return False
 
-    def _do(self, work: Callable[[], object]) -> bool:
+    def _submit(self, work: Callable[[], object]) -> bool:
         with self._free:
-            self._waiting.append(work)
-            if self._at_work is not None:
+            self._queue.append(work)
+            if self._owner_thread is not None:
                 return True
-            self._at_work = get_ident()
-        self._leave_when_done()
+            self._owner_thread = get_ident()
+        self._release_when_done()
         return True
 
-    def _leave_when_done(self) -> None:
+    def _release_when_done(self) -> None:
         try:
-            while not self._left():
-                self.work_off()
+            while not self._release_if_idle():
+                self.run_queued()
         except BaseException:
-            # No error of a bot's, but a Ctrl-C: what waits is done with the next hint.
-            self._leave()
+            # An interrupt such as Ctrl-C. The queued work runs with the next hint.
+            self._release()
             raise
 
-    def _left(self) -> bool:
+    def _release_if_idle(self) -> bool:
         with self._free:
-            if not self._waiting:
-                self._leave()
-            return not self._waiting
+            if not self._queue:
+                self._release()
+            return not self._queue
 
-    def _leave(self) -> None:
+    def _release(self) -> None:
         with self._free:
-            self._at_work = None
+            self._owner_thread = None
             self._free.notify_all()
 
 
 def choose_bots(given: BotsGiven | None) -> BotRegistry:
-    """Return the bots that are given: by their ids, or as registered functions; None means all that are registered.
+    """Build a registry from a mapping by id or a list of `@bot` functions. None selects all registered bots.
 
-    A function that is registered keeps its declaration. Raises ConfigurationError for what is no bot.
+    A registered function keeps its options. Raises ConfigurationError for an invalid bot.
     """
     if given is None:
         return registry
     if not isinstance(given, Iterable):
-        raise ConfigurationError(f"bots: takes a list of bots, or a dict of functions by id, and not {given!r}")
+        raise ConfigurationError(f"bots: takes a list of bots, or a dict of functions by id, not {given!r}")
     chosen = BotRegistry()
     if isinstance(given, Mapping):
-        for bot_id, one in given.items():
-            known = _registered(one)
-            fits = known is not None and known.bot_id == bot_id
-            chosen.add(known if known is not None and fits else _bot(bot_id, one))
+        for bot_id, handler in given.items():
+            registered = _registered(handler)
+            same_id = registered is not None and registered.bot_id == bot_id
+            chosen.add(registered if registered is not None and same_id else _bot(bot_id, handler))
         return chosen
-    for one in given:
-        known = _registered(one)
-        if known is None:
+    for handler in given:
+        registered = _registered(handler)
+        if registered is None:
             raise ConfigurationError(
-                f"bots: {one!r} is not registered; decorate it with @bot, or give {{'its-id': it}}"
+                f"bots: {handler!r} is not registered; decorate it with @bot, or give {{'its-id': it}}"
             )
-        chosen.add(known)
+        chosen.add(registered)
     return chosen
 
 
 def choose_projectors(given: ProjectorsGiven | None) -> ProjectorRegistry:
-    """Return the projectors that are given: by their kinds, or as registered functions; None means all registered.
+    """Build a registry from a mapping by kind or a list of `@projector` functions. None selects all registered ones.
 
-    Raises ConfigurationError for what is no projector.
+    Raises ConfigurationError for an invalid projector.
     """
     if given is None:
         return projectors
     if not isinstance(given, Iterable):
-        raise ConfigurationError(f"projectors: takes a list of them, or a dict of functions by kind, and not {given!r}")
+        raise ConfigurationError(
+            f"projectors: takes a list of projectors, or a dict of functions by kind, not {given!r}"
+        )
     chosen = ProjectorRegistry()
     if isinstance(given, Mapping):
         for kind, function in given.items():
             chosen.add(Projector(kind=kind, function=_callable(kind, function)))
         return chosen
-    for one in given:
-        known = next((known for known in projectors if known.function is one), None)
-        if known is None:
+    for handler in given:
+        registered = next((registered for registered in projectors if registered.function is handler), None)
+        if registered is None:
             raise ConfigurationError(
-                f"projectors: {one!r} is not registered; decorate it with @projector, or give {{'its-kind': it}}"
+                f"projectors: {handler!r} is not registered; decorate it with @projector, or give {{'its-kind': it}}"
             )
-        chosen.add(known)
+        chosen.add(registered)
     return chosen
 
 
-def _registered(one: Callable[..., Any] | Bot) -> Bot | None:
-    if isinstance(one, Bot):
-        return one
-    return next((known for known in registry if known.function is one), None)
+def _registered(handler: Callable[..., Any] | Bot) -> Bot | None:
+    if isinstance(handler, Bot):
+        return handler
+    return next((registered for registered in registry if registered.function is handler), None)
 
 
-def _bot(bot_id: str, one: Callable[..., Any] | Bot) -> Bot:
-    function = one.function if isinstance(one, Bot) else one
+def _bot(bot_id: str, handler: Callable[..., Any] | Bot) -> Bot:
+    function = handler.function if isinstance(handler, Bot) else handler
     return Bot(bot_id=bot_id, function=_callable(bot_id, function))
 
 
 def _callable(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     if not callable(function):
-        raise ConfigurationError(f"{name!r}: {function!r} is no function")
+        raise ConfigurationError(f"{name!r}: {function!r} is not callable")
     require_synchronous(function, repr(name), ConfigurationError)
     return function

@@ -1,4 +1,4 @@
-"""Ask a store again while it does not answer, up to a bound."""
+"""Retry transient store errors until a deadline."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-_FIRST_PAUSE = 0.02
-_LONGEST_PAUSE = 1.0
+_INITIAL_BACKOFF_S = 0.02
+_MAX_BACKOFF_S = 1.0
 
 
-def retry_transient(clock: Clock, give_up: float, call: Callable[[], _T], *, retry_denied: bool = False) -> _T:
-    """Call until it does not raise TransientError, pausing longer each time; raise the last one from `give_up` on.
+def retry_transient(clock: Clock, deadline: float, call: Callable[[], _T], *, retry_denied: bool = False) -> _T:
+    """Retry `call` on TransientError with exponential backoff, and raise the last error at `deadline`.
 
-    `give_up` is on the clock's monotonic time. The call must be one that may be repeated. AccessDeniedError is
-    raised at once unless `retry_denied` is set, which is for writes whose loss would repeat finished work.
+    `deadline` is in monotonic time, and `call` must be safe to repeat. AccessDeniedError is raised immediately unless
+    `retry_denied` is set, which is for writes whose loss would repeat finished work.
     """
-    pause = _FIRST_PAUSE
+    backoff = _INITIAL_BACKOFF_S
     while True:
         try:
             return call()
         except TransientError as error:
-            if clock.monotonic() + pause >= give_up or (isinstance(error, AccessDeniedError) and not retry_denied):
+            if clock.monotonic() + backoff >= deadline or (isinstance(error, AccessDeniedError) and not retry_denied):
                 raise
-        clock.sleep(pause)
-        pause = min(2 * pause, _LONGEST_PAUSE)
+        clock.sleep(backoff)
+        backoff = min(2 * backoff, _MAX_BACKOFF_S)

@@ -1,6 +1,6 @@
-"""The settings of a deployment, from OUTBOX_* variables; every wrong one is refused at start, by name.
+"""Load and validate a deployment's settings from OUTBOX_* environment variables.
 
-A limit is the variable OUTBOX_<NAME> of the field in `domain.limits.Limits`, which is where its default lives.
+Each field of `domain.limits.Limits`, which defines the defaults, is set by OUTBOX_<NAME>.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ _UNIT_SECONDS = {
 _NUMBER = re.compile(r"\d{1,9}(?:\.\d{1,9})?", re.ASCII)
 _DURATION_PART = re.compile(rf"({_NUMBER.pattern})\s*({'|'.join(_UNIT_SECONDS)})(?![a-z])\s*", re.ASCII)
 _DURATION = re.compile(rf"(?:{_DURATION_PART.pattern}){{1,6}}", re.ASCII)
-_LONGEST = timedelta(days=3_650)
+_MAX_DURATION = timedelta(days=3_650)
 _COUNT = re.compile(r"\d{1,12}", re.ASCII)
 _MODULE = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
 _DATABASE = re.compile(r"[A-Za-z0-9_-]{1,63}", re.ASCII)
 _HOST = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*\.?", re.ASCII)
-_SECRET_PREFIX = "whsec_"  # noqa: S105 - it says what a secret is, and is none
+_SECRET_PREFIX = "whsec_"  # noqa: S105 - a prefix, not a secret
 _SHORTEST_KEY, _LONGEST_KEY = 24, 64
 _SECRETS_FORM = 'must be a JSON object of names and secrets, for example {"shop": "whsec_…"}'
 _SWITCH = {"on": True, "true": True, "1": True, "off": False, "false": False, "0": False}
@@ -59,41 +59,41 @@ _SESSION_TOKEN = re.compile(r"AWS_SESSION_TOKEN(?::|%3A)([^,]+)", re.ASCII | re.
 
 _OTEL_HEADERS = ("OTEL_EXPORTER_OTLP_HEADERS", "OTEL_EXPORTER_OTLP_TRACES_HEADERS")
 
-_OTHERS = ("OUTBOX_TEST_", "OUTBOX_DEV_")
+_IGNORED_PREFIXES = ("OUTBOX_TEST_", "OUTBOX_DEV_")
 """Variables of the tests and of the development stack, read elsewhere."""
 
-# Kubernetes puts these into every pod beside a service whose name begins with "outbox".
+# Kubernetes sets these in every pod if the namespace has a service whose name begins with "outbox".
 _SERVICE_LINK = re.compile(r"OUTBOX_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP)(_\w+)?)?)")
 
 
 def parse_duration(text: str) -> timedelta:
     """Parse "500ms", "5min", "1h30m", "2 days", "1w" or a number of seconds. Raises ValueError otherwise."""
-    spelled = text.strip() + ("s" if _NUMBER.fullmatch(text.strip()) else "")
-    if _DURATION.fullmatch(spelled) is None:
-        raise ValueError(f"{_shown(text)} is not a duration; use for example 500ms, 30s, 10m, 2h or 1d")
-    seconds = sum(float(number) * _UNIT_SECONDS[unit] for number, unit in _DURATION_PART.findall(spelled))
-    if seconds > _LONGEST.total_seconds():
-        raise ValueError(f"{_shown(text)} is longer than ten years; use for example 30s")
+    normalized = text.strip() + ("s" if _NUMBER.fullmatch(text.strip()) else "")
+    if _DURATION.fullmatch(normalized) is None:
+        raise ValueError(f"{_safe_repr(text)} is not a duration; use for example 500ms, 30s, 10m, 2h or 1d")
+    seconds = sum(float(number) * _UNIT_SECONDS[unit] for number, unit in _DURATION_PART.findall(normalized))
+    if seconds > _MAX_DURATION.total_seconds():
+        raise ValueError(f"{_safe_repr(text)} is longer than ten years; use for example 30s")
     duration = timedelta(seconds=seconds)
     if timedelta(0) < duration < timedelta(milliseconds=1):
-        raise ValueError(f"{_shown(text)} is shorter than a millisecond; use for example 500ms")
+        raise ValueError(f"{_safe_repr(text)} is shorter than a millisecond; use for example 500ms")
     return duration
 
 
 def parse_count(text: str) -> int:
     """Read a whole number; raise ValueError otherwise."""
     if _COUNT.fullmatch(text.strip()) is None:
-        raise ValueError(f"{_shown(text)} is not a whole number; use for example 200")
+        raise ValueError(f"{_safe_repr(text)} is not a whole number; use for example 200")
     return int(text)
 
 
-def _shown(text: str) -> str:
-    """An address or a secret that stands in the wrong variable is not repeated: it may carry a password."""
+def _safe_repr(text: str) -> str:
+    """Quote a value for an error message, unless it looks like a URL or a secret."""
     return "the value given" if any(mark in text for mark in ("@", "://", _SECRET_PREFIX)) else repr(text[:40])
 
 
 def _mongo_url(value: object) -> object:
-    """Check the form alone, and never echo the value: it may carry a password."""
+    """Check only the scheme. Never echo the value, which may contain a password."""
     text = _secret_text(value)
     if text is not None and not text.startswith(("mongodb://", "mongodb+srv://")):
         raise ValueError(
@@ -107,12 +107,12 @@ def _broker_url(value: object) -> object:
     if text is not None:
         scheme, port = _scheme_and_port(text.split(";")[0])
         if scheme not in {"redis", "rediss", "sentinel", "memory"} or port == 0:
-            raise ValueError("must be a Redis address, for example redis://host:6379/0")
+            raise ValueError("must be a Redis URL, for example redis://host:6379/0")
     return value
 
 
 def _scheme_and_port(url: str) -> tuple[str, int | None]:
-    """Return the port as 0 where it is none."""
+    """Return the scheme and port, with 0 for an invalid port."""
     parts = urlsplit(url)
     try:
         return parts.scheme, parts.port
@@ -122,7 +122,7 @@ def _scheme_and_port(url: str) -> tuple[str, int | None]:
 
 def _github_secret(value: object) -> object:
     if _secret_text(value) == "":
-        raise ValueError("is empty; leave it unset to take deliveries without a signature")
+        raise ValueError("is empty; leave it unset to accept deliveries without a signature")
     return value
 
 
@@ -131,19 +131,19 @@ def _webhook_secrets(value: object) -> object:
     if not isinstance(value, str):
         return value
     try:
-        given = json.loads(value)
+        parsed = json.loads(value)
     except ValueError:
         raise ValueError(_SECRETS_FORM) from None
-    if not isinstance(given, dict):
-        raise ValueError(_SECRETS_FORM)  # noqa: TRY004 - pydantic takes a ValueError for the input's
-    read: dict[str, tuple[str, ...]] = {}
-    for name, secrets in given.items():
-        read[name] = tuple(secrets) if isinstance(secrets, list) else (secrets,)
+    if not isinstance(parsed, dict):
+        raise ValueError(_SECRETS_FORM)  # noqa: TRY004 - pydantic requires ValueError
+    by_name: dict[str, tuple[str, ...]] = {}
+    for name, secrets in parsed.items():
+        by_name[name] = tuple(secrets) if isinstance(secrets, list) else (secrets,)
         if not is_id(name):
-            raise ValueError(f"{_shown(name)} is no name of a secret; use up to 64 of A-Z a-z 0-9 . _ -")
-        if not read[name] or not all(_is_webhook_secret(secret) for secret in read[name]):
-            raise ValueError(f"{name}: a secret is whsec_ and the Base64 of 24 to 64 random bytes")
-    return read
+            raise ValueError(f"{_safe_repr(name)} is not a valid secret name; use up to 64 of A-Z a-z 0-9 . _ -")
+        if not by_name[name] or not all(_is_webhook_secret(secret) for secret in by_name[name]):
+            raise ValueError(f"{name}: a secret must be whsec_ followed by 24 to 64 random bytes in Base64")
+    return by_name
 
 
 def _is_webhook_secret(secret: object) -> bool:
@@ -167,7 +167,7 @@ def _allow_private(value: object) -> object:
     for name in names:
         if not _is_network(name) and (_HOST.fullmatch(name) is None or name.replace(".", "").isdigit()):
             raise ValueError(
-                f"{_shown(name)} is no host or network; use on, off, or for example 10.0.0.0/8,hooks.internal"
+                f"{_safe_repr(name)} is not a host or network; use on, off, or for example 10.0.0.0/8,hooks.internal"
             )
     return names
 
@@ -188,7 +188,7 @@ def _secret_text(value: object) -> str | None:
 
 def _database(value: object) -> object:
     if isinstance(value, str) and _DATABASE.fullmatch(value) is None:
-        raise ValueError(f"{_shown(value)} is no name of a database; use up to 63 of A-Z a-z 0-9 _ -")
+        raise ValueError(f"{_safe_repr(value)} is not a valid database name; use up to 63 of A-Z a-z 0-9 _ -")
     return value
 
 
@@ -198,7 +198,7 @@ def _modules(value: object) -> object:
     modules = tuple(part.strip() for part in value.split(",") if part.strip())
     for module in modules:
         if _MODULE.fullmatch(module) is None:
-            raise ValueError(f"{_shown(module)} is no name of a module; use for example shop.bots,billing.bots")
+            raise ValueError(f"{_safe_repr(module)} is not a valid module name; use for example shop.bots,billing.bots")
     return modules
 
 
@@ -206,29 +206,26 @@ def _switch(value: object) -> object:
     if not isinstance(value, str):
         return value
     if value.lower() not in _SWITCH:
-        raise ValueError(f"{_shown(value)} is neither on nor off")
+        raise ValueError(f"{_safe_repr(value)} is neither on nor off")
     return _SWITCH[value.lower()]
 
 
-def _one_of(*words: str) -> BeforeValidator:
+def _one_of(*choices: str) -> BeforeValidator:
     def check(value: object) -> object:
         if not isinstance(value, str):
             return value
-        if value.lower() not in words:
-            raise ValueError(f"{_shown(value)} is none of {', '.join(words)}")
+        if value.lower() not in choices:
+            raise ValueError(f"{_safe_repr(value)} is not one of {', '.join(choices)}")
         return value.lower()
 
     return BeforeValidator(check)
 
 
 class Settings(BaseSettings):
-    """What a process must know of its deployment; `load_settings` reads it from the environment.
+    """A deployment's settings, normally read by `load_settings`. See docs/reference/settings.md.
 
-    `bots` are modules to import. `hints` off means that nothing but ticks finds work.
-    Addresses are secrets, since they may carry a password. `webhook_secrets` are the signing secrets of the webhook bot
-    by name, the newest first; `webhook_allow_private` are hosts and networks that it may reach though not public.
-    `log_format` is that of the processes that are ours. `traces` says whose provider makes spans: the application's, or
-    where it has none, one of OTEL_* variables (`env`).
+    URLs are held as secrets because they may contain passwords. Each entry of `webhook_secrets` lists its newest secret
+    first.
     """
 
     model_config = SettingsConfigDict(
@@ -249,10 +246,9 @@ class Settings(BaseSettings):
 
 
 def load_settings() -> Settings:
-    """Read the environment; raise ConfigurationError, in one line that names each wrong variable.
+    """Read settings from the environment. Raises ConfigurationError naming every invalid variable in one line.
 
-    A variable that begins with OUTBOX_ and is none of ours is refused: it is a typo of one. OUTBOX_TEST_* and
-    OUTBOX_DEV_* are left alone.
+    Unknown OUTBOX_* variables are rejected as typos, except OUTBOX_TEST_* and OUTBOX_DEV_*.
     """
     variables = {name: text for name, text in os.environ.items() if name.startswith(PREFIX)}
     problems = [*_unknown(variables)]
@@ -268,23 +264,23 @@ def load_settings() -> Settings:
     try:
         settings = Settings()
     except ValidationError as error:
-        problems += _lines_of(error)
+        problems += _error_messages(error)
     if problems or settings is None:
         raise ConfigurationError("; ".join(problems))
     return settings.model_copy(update={"limits": Limits(**limits)})
 
 
 def _password(url: str) -> str:
-    """Return the password in an address, of which nothing else needs to be right; empty where there is none."""
-    whole = url.partition("://")[2]
-    place = re.split(r"[/?#]", whole, maxsplit=1)[0]
-    user, at, _ = (place if "@" in place else whole).rpartition("@")
+    """Return the password in a possibly malformed URL, or "" if it has none."""
+    rest = url.partition("://")[2]
+    authority = re.split(r"[/?#]", rest, maxsplit=1)[0]
+    user, at, _ = (authority if "@" in authority else rest).rpartition("@")
     return user.partition(":")[2] if at else ""
 
 
-def _secret_options(address: str) -> Iterator[str]:
-    """Yield the secrets among the options of addresses, as they are written there."""
-    for option in re.split(r"[?&;]", address):
+def _secret_options(url: str) -> Iterator[str]:
+    """Yield the secrets in a URL's query options."""
+    for option in re.split(r"[?&;]", url):
         name, _, value = option.partition("=")
         if "password" in name.lower():
             yield value
@@ -293,14 +289,14 @@ def _secret_options(address: str) -> Iterator[str]:
 
 
 def secrets_of(settings: Settings) -> Iterator[str]:
-    """Yield every secret that these settings hold, and those of OTEL_* headers, in each form in which it is written."""
-    for address in (settings.mongo_url, settings.broker_url):
-        text = address.get_secret_value()
+    """Yield every secret in the settings and the OTEL_* headers, in both encoded and decoded forms."""
+    for url in (settings.mongo_url, settings.broker_url):
+        text = url.get_secret_value()
         for secret in (*map(_password, text.split(";")), *_secret_options(text)):
             yield from (secret, unquote(secret), unquote_plus(secret))
     if settings.github_secret is not None:
         yield settings.github_secret.get_secret_value()
-    for signing in (one.get_secret_value() for secrets in settings.webhook_secrets.values() for one in secrets):
+    for signing in (secret.get_secret_value() for secrets in settings.webhook_secrets.values() for secret in secrets):
         yield from (signing, signing.removeprefix(_SECRET_PREFIX))
     for variable in _OTEL_HEADERS:
         for header in os.environ.get(variable, "").split(","):
@@ -321,13 +317,15 @@ def _limit_defaults() -> Mapping[str, object]:
 def _unknown(variables: Iterable[str]) -> Iterator[str]:
     known = variable_names()
     for variable in sorted(variables):
-        if variable in known or variable.startswith(_OTHERS) or _SERVICE_LINK.fullmatch(variable):
+        if variable in known or variable.startswith(_IGNORED_PREFIXES) or _SERVICE_LINK.fullmatch(variable):
             continue
-        near = difflib.get_close_matches(variable, known, n=1, cutoff=0.7)
-        yield f"{variable} is no setting" + (f"; did you mean {near[0]}?" if near else "; remove it")
+        suggestions = difflib.get_close_matches(variable, known, n=1, cutoff=0.7)
+        yield f"{variable} is not a known setting" + (
+            f"; did you mean {suggestions[0]}?" if suggestions else "; remove it"
+        )
 
 
-def _lines_of(error: ValidationError) -> Iterator[str]:
+def _error_messages(error: ValidationError) -> Iterator[str]:
     for problem in error.errors(include_url=False, include_input=False, include_context=False):
         text = problem["msg"].removeprefix("Value error, ")
         yield f"{PREFIX}{str(problem['loc'][0]).upper()}: {text}"

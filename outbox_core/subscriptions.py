@@ -1,4 +1,4 @@
-"""Create a rule that matches what comes from now on."""
+"""Create, validate, update and enable subscriptions."""
 
 from __future__ import annotations
 
@@ -19,70 +19,69 @@ if TYPE_CHECKING:
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store, TenantStore
 
-SECRET_PREFIX = "whsec_"  # noqa: S105 - it says what a secret is, and is none
-"""How the signing secret of a webhook begins (Standard Webhooks)."""
+SECRET_PREFIX = "whsec_"  # noqa: S105 - a prefix, not a secret
+"""The prefix of a Standard Webhooks signing secret."""
 
 
 @dataclass(frozen=True, slots=True)
 class Added:
-    """The rule as it is stored, and whether it is new."""
+    """The stored subscription, and whether this call created it."""
 
     rule: Subscription
     fresh: bool
 
 
-def add_subscription(store: TenantStore, rule: Subscription) -> Added:
-    """Store a rule; return it with its horizon (E07).
+def add_subscription(store: TenantStore, subscription: Subscription) -> Added:
+    """Store a subscription and return it with its horizon (E07).
 
-    History does not fire: what the log holds at this moment is behind the horizon, a number that is still missing is
-    not. A read error creates nothing. A repeat returns the rule that is there, with its own horizon, its switch and
-    its origin as they are. Raises InvalidInputError where the id is another rule's, which is left as it is, and where
-    the rule could not be stored, or holds a secret: rules are stored and listed as they are.
+    Events already in the log never match; an event that later fills a gap can. A read error creates nothing.
+    Idempotent: an identical subscription keeps its horizon, enabled state and origin. Raises InvalidInputError if a
+    different subscription has the id or `require_storable` fails.
     """
-    require_storable(rule)
+    require_storable(subscription)
     cursor = store.progress.load()
-    born = replace(rule, horizon=store.log.horizon(cursor.seq), created_at=cursor.now)
-    if store.subscriptions.add(born):
-        return Added(born, fresh=True)
-    named = f"tenant {store.tenant_id} has a subscription {rule.sub_id!r} already"
-    known = store.subscriptions.get([rule.sub_id]).get(rule.sub_id)
-    if known is None:
-        raise TransientError(f"{named}, which comes or goes just now; try again")
-    if isinstance(known, str):
-        raise InvalidInputError(f"{named}, which cannot be read ({known}); remove it first")
-    if differ := differences(known, rule):
+    created = replace(subscription, horizon=store.log.horizon(cursor.seq), created_at=cursor.now)
+    if store.subscriptions.add(created):
+        return Added(created, fresh=True)
+    prefix = f"tenant {store.tenant_id} already has a subscription {subscription.sub_id!r}"
+    existing = store.subscriptions.get([subscription.sub_id]).get(subscription.sub_id)
+    if existing is None:
+        raise TransientError(f"{prefix}, which is being created or removed; try again")
+    if isinstance(existing, str):
+        raise InvalidInputError(f"{prefix}, which cannot be read ({existing}); remove it first")
+    if conflicts := differences(existing, subscription):
         raise InvalidInputError(
-            f"{named}, with other content: {'; '.join(differ)}; "
+            f"{prefix}, with different content: {'; '.join(conflicts)}; "
             "change it with update_subscription() or `outbox subscriptions update`"
         )
-    return Added(known, fresh=False)
+    return Added(existing, fresh=False)
 
 
-def require_storable(rule: Subscription) -> None:
-    """Raise InvalidInputError where a rule could not be stored, is over a limit, or holds a secret."""
-    require_json(dict(rule.vars), "vars", MAX_VARS_BYTES)
-    texts = {name: getattr(rule, name) for name in ("repo", "mode", "args_var", "origin", "created_by")}
-    whole = {**texts, "match": asdict(rule.match), "consume_labels": rule.consume_labels}
-    require_json(whole, f"subscription {rule.sub_id}", MAX_RULE_BYTES)
-    for name, value in rule.vars.items():
-        if any(SECRET_PREFIX in text for text in _texts_in(value)):
+def require_storable(subscription: Subscription) -> None:
+    """Raise InvalidInputError if the subscription cannot be stored, exceeds a limit or contains a secret."""
+    require_json(dict(subscription.vars), "vars", MAX_VARS_BYTES)
+    strings = {name: getattr(subscription, name) for name in ("repo", "mode", "args_var", "origin", "created_by")}
+    document = {**strings, "match": asdict(subscription.match), "consume_labels": subscription.consume_labels}
+    require_json(document, f"subscription {subscription.sub_id}", MAX_RULE_BYTES)
+    for name, value in subscription.vars.items():
+        if any(SECRET_PREFIX in text for text in _strings_in(value)):
             raise InvalidInputError(
-                f"vars: {name} holds a secret itself ({SECRET_PREFIX}…), and rules are listed as they are; "
+                f"vars: {name} contains a secret ({SECRET_PREFIX}…), but subscriptions are stored in plain text; "
                 "put the secret into OUTBOX_WEBHOOK_SECRETS and give its name"
             )
 
 
-def _texts_in(value: Any) -> Iterator[str]:  # noqa: ANN401 - a value of a JSON object
+def _strings_in(value: Any) -> Iterator[str]:  # noqa: ANN401 - a value of a JSON object
     match value:
         case str():
             yield value
         case Mapping():
             for key, inner in value.items():
                 yield key
-                yield from _texts_in(inner)
+                yield from _strings_in(inner)
         case list() | tuple():
             for inner in value:
-                yield from _texts_in(inner)
+                yield from _strings_in(inner)
         case _:
             pass
 
@@ -111,15 +110,18 @@ def update_subscription(
         check(updated)
         return updated
 
-    rule = store.tenant(tenant).subscriptions.update(sub_id, change)
+    subscription = store.tenant(tenant).subscriptions.update(sub_id, change)
     if "bot_id" in changes:
         # Effects may have been waiting for the old bot's pause. After a crash here, the repair tick resumes them.
         release_paused(store, runtime, [(tenant, sub_id)])
-    return rule
+    return subscription
 
 
 def enable_subscription(store: TenantStore, sub_id: str) -> bool:
-    """Enable a rule with a fresh horizon (E07); say whether it was disabled. SubscriptionNotFoundError."""
+    """Enable a subscription with a new horizon (E07), and return whether it was disabled.
+
+    Raises SubscriptionNotFoundError.
+    """
     if sub_id not in store.subscriptions.get([sub_id]):
         raise SubscriptionNotFoundError(f"tenant {store.tenant_id} has no subscription {sub_id!r}")
     horizon = store.log.horizon(store.progress.load().seq)

@@ -1,6 +1,6 @@
-"""Test your own bots and rules: a whole outbox in memory, on a clock that the test moves.
+"""Test bots and subscriptions on an in-memory outbox with a manual clock.
 
-docs/testing.md shows it by examples. Nothing here needs a test framework, or a service.
+Needs no services or test framework. See docs/how-to/testing.md for examples.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ _PAGE = 1_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ran:
-    """A row as it stands. `state` is pending, claimed, done or failed, `outcome` says why it is done.
+    """A snapshot of an effect. `state` is pending, claimed, done or failed, and `outcome` is why it is done.
 
-    `attempts` counts spent tries, `claims` every try; `error` is what the last one that went wrong said, `result` what
-    the bot returned. `due` is when a pending row runs next. `sub_id` and `bot_id` are "" on a projection.
+    `attempts` counts toward the retry limit, while `claims` counts every claim. `error` is the last error, `result` the
+    bot's return value, and `due` the time of the next run. `sub_id` and `bot_id` are "" for a projection.
     """
 
     effect_id: str
@@ -51,7 +51,7 @@ class Ran:
 
     @property
     def delivered(self) -> bool:
-        """Whether the bot ran to its end."""
+        """Whether the bot finished successfully."""
         return (self.state, self.outcome) == (State.DONE, "delivered")
 
     @property
@@ -61,20 +61,21 @@ class Ran:
 
     @property
     def waits(self) -> bool:
-        """Whether it runs again: after a failure, because the bot asked to, or because nobody knows the bot."""
+        """Whether it will run again, for example after a failure or RetryLater, or because its bot is unknown."""
         return self.state in {state.value for state in LIVE}
 
     def __str__(self) -> str:
-        said = f", {self.error}" if self.error else ""
-        return f"{self.effect_id}: {self.bot_id or self.kind} {self.state} {self.outcome}, {self.attempts} spent{said}"
+        error = f", {self.error}" if self.error else ""
+        return (
+            f"{self.effect_id}: {self.bot_id or self.kind} {self.state} {self.outcome}, attempts={self.attempts}{error}"
+        )
 
 
 class OutboxTest:
-    """An outbox for one test. Nothing runs until `drain_and_run_all`, and time stands still but for `advance`.
+    """An outbox for one test. Nothing runs until `drain_and_run_all`, and time moves only with `advance`.
 
-    `bots` maps ids to functions, or lists functions that `@bot` registered, `projectors` likewise by kinds; None
-    means what is registered in this process. `outbox` is the facade, for the code under test: `append`, `subscribe`,
-    `run_in_transaction`, `boards`, `ingest_github` and the rest work on it. The waits after a failure have no jitter.
+    `bots` is a mapping of ids to functions, or a list of `@bot` functions; `projectors` is the same by kind. Both
+    default to everything registered. Pass `outbox`, a full `Outbox`, to the code under test. Retries have no jitter.
     """
 
     def __init__(
@@ -89,13 +90,18 @@ class OutboxTest:
         self.tenant = tenant
         self._clock = MemoryClock(start, frozen=True)
         self.outbox = LocalOutbox(
-            bots=bots, projectors=projectors, limits=limits, clock=self._clock, entropy=_InOrder(), at_once=False
+            bots=bots,
+            projectors=projectors,
+            limits=limits,
+            clock=self._clock,
+            entropy=_SequentialEntropy(),
+            at_once=False,
         )
 
-    # What a test does.
+    # Actions
 
     def subscribe(self, sub_id: str, bot_id: str, **rule: Any) -> Subscription:  # noqa: ANN401 - as Outbox.subscribe
-        """Make a rule of the test's tenant; keywords as in `Outbox.subscribe`."""
+        """Create a subscription for the test's tenant; keywords as in `Outbox.subscribe`."""
         return self.outbox.subscribe(self.tenant, sub_id, bot_id, **rule)
 
     def append(self, **event: Any) -> Appended:  # noqa: ANN401 - as Outbox.append
@@ -104,67 +110,75 @@ class OutboxTest:
 
     @property
     def now(self) -> datetime:
-        """The time, by the store's clock."""
+        """The current time on the test's clock."""
         return self._clock.now()
 
     def advance(self, delta: timedelta) -> None:
-        """Let time pass; nothing runs by that alone. Raises ValueError for a time that goes back."""
+        """Move the clock forward without running anything. Raises ValueError if `delta` is negative."""
         if delta < timedelta(0):
-            raise ValueError(f"advance: time goes forward, not by {delta}")
+            raise ValueError(f"advance: the clock only moves forward; got {delta}")
         self._clock.advance(delta)
 
     def drain_and_run_all(self) -> list[Ran]:
-        """Run what every worker would run now; return the rows that were tried, as they stand then.
+        """Drain all events, run all due effects, and return the effects that were attempted.
 
-        A row that fails waits for its next time: `advance`, and call again. An empty list means that nothing was due.
-        Raises OutboxError where there is no end, as with a bot that appends what launches it.
+        To retry a failed effect, `advance` the clock and call again. Raises OutboxError on an endless loop, such as a
+        bot that triggers itself.
         """
-        before = {row.effect_id: row.claims for row in self._rows()}
+        before = {effect.effect_id: effect.claims for effect in self._all_effects()}
         self.outbox.settle_all()
-        return [row for row in self._rows() if row.claims > before.get(row.effect_id, 0)]
+        return [effect for effect in self._all_effects() if effect.claims > before.get(effect.effect_id, 0)]
 
     def run_to_the_end(self, within: timedelta = timedelta(days=2)) -> list[Ran]:
-        """Run all, and again whenever something is due next, until nothing waits; return the rows that were tried.
+        """Run effects and advance the clock until none is waiting. Returns the effects that were attempted.
 
-        Raises AssertionError where something still waits after `within`, or is due and run by nobody, as what a paused
-        tenant has.
+        Raises AssertionError if an effect is still waiting after `within`, or is due but cannot run, as when its tenant
+        is paused.
         """
-        tried: dict[str, Ran] = {}
-        until = self.now + within
+        attempted: dict[str, Ran] = {}
+        deadline = self.now + within
         while True:
             ran = self.drain_and_run_all()
-            tried |= {row.effect_id: row for row in ran}
-            waits = [row.due for row in self._rows() if row.waits and row.due is not None]
-            if not waits:
-                return list(tried.values())
-            # What is due and was left alone is no sooner run for waiting; something else may be.
-            due = min((one for one in waits if ran or one > self.now), default=None)
+            attempted |= {effect.effect_id: effect for effect in ran}
+            due_times = [effect.due for effect in self._all_effects() if effect.waits and effect.due is not None]
+            if not due_times:
+                return list(attempted.values())
+            # If nothing ran, the effects that are already due are blocked. Skip to the next future one.
+            due = min((due_at for due_at in due_times if ran or due_at > self.now), default=None)
             if due is None:
-                raise AssertionError(f"due, and nobody runs it; is its tenant paused?\n{_listed(self._rows())}")
-            if due > until:
-                raise AssertionError(f"still waiting after {within}:\n{_listed(self._rows())}")
+                raise AssertionError(
+                    f"an effect is due but did not run; is its tenant paused?\n{_format_effects(self._all_effects())}"
+                )
+            if due > deadline:
+                raise AssertionError(f"still waiting after {within}:\n{_format_effects(self._all_effects())}")
             self.advance(max(due - self.now, timedelta(0)))
 
-    # What a test looks at.
+    # Queries and assertions
 
     def effects(self, *, bot_id: str | None = None, sub_id: str | None = None) -> list[Ran]:
-        """Return the rows of every tenant, in the order in which they came to be; of one bot or rule, if given."""
-        return [row for row in self._rows() if bot_id in {None, row.bot_id} and sub_id in {None, row.sub_id}]
+        """Return the effects of all tenants in creation order, optionally filtered by bot or subscription."""
+        return [
+            effect
+            for effect in self._all_effects()
+            if bot_id in {None, effect.bot_id} and sub_id in {None, effect.sub_id}
+        ]
 
     def effect(self, *, bot_id: str | None = None, sub_id: str | None = None) -> Ran:
-        """Return the one row that there is, of a bot or rule if given; raise AssertionError for none or several."""
+        """Return the only matching effect. Raises AssertionError unless there is exactly one."""
         found = self.effects(bot_id=bot_id, sub_id=sub_id)
         if len(found) != 1:
-            raise AssertionError(f"one effect was expected, there are {len(found)}:\n{_listed(self._rows())}")
+            raise AssertionError(
+                f"one effect was expected, there are {len(found)}:\n{_format_effects(self._all_effects())}"
+            )
         return found[0]
 
     @property
     def dead_letters(self) -> list[Ran]:
-        """The rows that nobody tries any more."""
-        return [row for row in self._rows() if row.dead]
+        """The dead-lettered effects."""
+        return [effect for effect in self._all_effects() if effect.dead]
 
-    def events(self, type: str | None = None) -> list[Event]:  # noqa: A002 - the word of the log
-        """Return the events of the test's tenant, in order; of one type, if given."""
+    def events(self, type: str | None = None) -> list[Event]:  # noqa: A002 - the event field's name
+        """Return the events of the test's tenant in order, optionally filtered by type."""
         found: list[Event] = []
         log, after = self.outbox.tenant(self.tenant).log, 0
         while entries := log.read_after(after, _PAGE):
@@ -173,34 +187,36 @@ class OutboxTest:
         return [event for event in found if type in {None, event.attributes.type}]
 
     def assert_delivered(self, bot_id: str, times: int = 1) -> None:
-        """Raise AssertionError, with every row, unless the bot ran to its end for this many events."""
-        self._assert_count(f"{bot_id} delivered", [row for row in self.effects(bot_id=bot_id) if row.delivered], times)
+        """Assert that the bot succeeded for exactly `times` effects. A failure lists all effects."""
+        self._assert_count(
+            f"{bot_id} delivered", [effect for effect in self.effects(bot_id=bot_id) if effect.delivered], times
+        )
 
     def assert_dead(self, bot_id: str, times: int = 1, *, says: str = "") -> None:
-        """Raise AssertionError, with every row, unless the bot left this many dead letters whose error holds `says`."""
-        found = [row for row in self.effects(bot_id=bot_id) if row.dead and says in row.error]
+        """Assert that the bot has `times` dead letters whose error contains `says`. A failure lists all effects."""
+        found = [effect for effect in self.effects(bot_id=bot_id) if effect.dead and says in effect.error]
         self._assert_count(f"{bot_id} dead" + (f" saying {says!r}" if says else ""), found, times)
 
     def assert_quiet(self) -> None:
-        """Raise AssertionError, with every row, where a row waits, or an event is not drained."""
+        """Assert that every event is drained and no effect is waiting. A failure lists all effects."""
         undrained = self.outbox.store.maintenance.undrained_tenants("", _PAGE)
-        waiting = [row for row in self._rows() if row.waits]
+        waiting = [effect for effect in self._all_effects() if effect.waits]
         if waiting or undrained:
-            owed = f"{len(waiting)} rows wait; undrained tenants: {', '.join(undrained) or 'none'}"
-            raise AssertionError(f"{owed}\n{_listed(self._rows())}")
+            summary = f"{len(waiting)} effects are waiting; undrained tenants: {', '.join(undrained) or 'none'}"
+            raise AssertionError(f"{summary}\n{_format_effects(self._all_effects())}")
 
     def _assert_count(self, what: str, found: Sequence[Ran], times: int) -> None:
         if len(found) != times:
-            raise AssertionError(f"{what}: {len(found)} times, not {times}\n{_listed(self._rows())}")
+            raise AssertionError(f"{what}: {len(found)} times, not {times}\n{_format_effects(self._all_effects())}")
 
-    def _rows(self) -> list[Ran]:
+    def _all_effects(self) -> list[Ran]:
         database = self.outbox.twin.database
         with database.lock:
             stored = list(database.documents("trigger_effects").values())
-            return [_ran(row, database.get("runs", row["_id"]) or {}) for row in stored]
+            return [_snapshot(document, database.get("runs", document["_id"]) or {}) for document in stored]
 
 
-class _InOrder:
+class _SequentialEntropy:
     """Implements ports.runtime.Entropy: ids in order, no jitter."""
 
     def __init__(self) -> None:
@@ -215,24 +231,24 @@ class _InOrder:
         return 1.0
 
 
-def _ran(row: Mapping[str, Any], run: Mapping[str, Any]) -> Ran:
-    waits = row["state"] in {state.value for state in LIVE}
+def _snapshot(document: Mapping[str, Any], run: Mapping[str, Any]) -> Ran:
+    is_live = document["state"] in {state.value for state in LIVE}
     return Ran(
-        effect_id=row["_id"],
-        tenant=row["tenant_id"],
-        event_id=row.get("event_id", ""),
-        kind=row["kind"],
-        sub_id=row.get("sub_id", ""),
-        bot_id=row.get("bot_id", ""),
-        state=str(row["state"]),
-        outcome=row.get("outcome") or "",
-        attempts=row.get("attempts", 0),
-        claims=row.get("claims", 0),
-        error=row.get("last_error") or "",
+        effect_id=document["_id"],
+        tenant=document["tenant_id"],
+        event_id=document.get("event_id", ""),
+        kind=document["kind"],
+        sub_id=document.get("sub_id", ""),
+        bot_id=document.get("bot_id", ""),
+        state=str(document["state"]),
+        outcome=document.get("outcome") or "",
+        attempts=document.get("attempts", 0),
+        claims=document.get("claims", 0),
+        error=document.get("last_error") or "",
         result=run.get("result"),
-        due=row.get("not_before") if waits else None,
+        due=document.get("not_before") if is_live else None,
     )
 
 
-def _listed(rows: Iterable[Ran]) -> str:
-    return "\n".join(str(row) for row in rows) or "there is no effect"
+def _format_effects(effects: Iterable[Ran]) -> str:
+    return "\n".join(str(effect) for effect in effects) or "there is no effect"

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ProcessResources:
-    """What belongs to one process: a connection does not survive a fork, nor does a worker's name."""
+    """The resources that cannot be shared across a fork, such as the connection and the worker name."""
 
     store: Store
     runtime: Runtime
@@ -43,7 +43,7 @@ class ProcessResources:
     disconnect: Callable[[], None]
 
     def close(self) -> None:
-        """Hand on what was counted, and end the connection."""
+        """Flush the metrics and close the connection."""
         self.meters.close()
         self.disconnect()
 
@@ -61,10 +61,10 @@ class Wiring:
         outlets: ProcessListeners | None = None,
         scope: RunScope = no_scope,
     ) -> None:
-        """Wire it; nothing is sent yet. `from_settings` is the usual way."""
+        """Configure the outbox without connecting. Most callers use `from_settings`."""
         self._settings = settings
         register_secrets(secrets_of(settings))
-        self._outlets = outlets or ProcessListeners(settings.limits.audit_bound)
+        self._listeners = outlets or ProcessListeners(settings.limits.audit_bound)
         self._hints = hints
         self._offers = offers
         require_callbacks(stopping=stopping, scope=scope)
@@ -74,58 +74,58 @@ class Wiring:
         self._inherited: list[ProcessResources] = []
         self._opened: ProcessResources | None = None
         self._lock = threading.Lock()
-        _start_over_in_children(self)
+        _register_fork_reset(self)
 
     @property
     def settings(self) -> Settings:
-        """What it was made from."""
+        """The settings that this outbox was created with."""
         return self._settings
 
     @property
     def store(self) -> Store:
-        """The store, for reading rows, rules and counts; its handles are bound to one tenant each."""
+        """The store, for reading effects, subscriptions and counts through per-tenant handles."""
         return self._process.store
 
     @property
     def runtime(self) -> Runtime:
-        """What use cases are given in this process."""
+        """This process's clock, hints, handler registries and limits."""
         return self._process.runtime
 
     def tenant(self, tenant: Id) -> TenantStore:
-        """Return one tenant's handle; InvalidInputError where that is no id."""
+        """Return one tenant's store. Raises InvalidInputError for an invalid id."""
         return self._process.store.tenant(as_id(tenant))
 
     def close(self) -> None:
-        """Close this process's connection; the next call makes another."""
+        """Close this process's connection. The next use reconnects."""
         with self._lock:
-            opened, self._opened = self._opened, None
-        if opened is not None:
-            opened.close()
+            resources, self._opened = self._opened, None
+        if resources is not None:
+            resources.close()
 
     def listen(self, listener: Callable[[LifecycleEvent], object]) -> Callable[[], None]:
-        """Have a function called with each deletion and restore that this process commits; return what ends that.
+        """Call `listener` for each deletion and restore that this process commits. Returns a function that removes it.
 
-        It is called at once, in the thread that made the change, after the commit; what it raises is logged. Changes of
-        other processes come through a consumer.
+        It runs in the committing thread, right after the commit, and its exceptions are logged. Use a consumer to
+        observe other processes.
         """
-        return self._outlets.listen(listener)
+        return self._listeners.listen(listener)
 
     def flush_meters(self) -> None:
-        """Hand on what this process has counted; nothing where it has asked nothing of the store yet."""
-        if (opened := self._opened) is not None:
-            opened.meters.flush()
+        """Write this process's buffered metrics, if it has connected."""
+        if (resources := self._opened) is not None:
+            resources.meters.flush()
 
     def flush_spans(self) -> None:
-        """Send the spans of this process that still wait, where OUTBOX_TRACES is `env`; two seconds at most."""
+        """Export this process's pending spans if OUTBOX_TRACES is `env`. Waits at most two seconds."""
         if self._settings.traces == "env":
             from outbox_core.adapters import otel_provider  # noqa: PLC0415 - as in _spans
 
             otel_provider.flush_spans()
 
     def ensure_schema(self) -> Sequence[str]:
-        """Bring the database up to date; return the steps applied now. A repeat does nothing.
+        """Apply pending schema steps and return them. Idempotent.
 
-        Raises ConfigurationError where the database is not fit for this.
+        Raises ConfigurationError if the database is unsuitable.
         """
         applied = self.store.maintenance.ensure_schema()
         self._schema_ready = True
@@ -138,11 +138,11 @@ class Wiring:
 
     @property
     def _process(self) -> ProcessResources:
-        opened = self._opened
-        if opened is None:
+        resources = self._opened
+        if resources is None:
             with self._lock:
-                opened = self._opened = self._opened or self._open()
-        return opened
+                resources = self._opened = self._opened or self._open()
+        return resources
 
     def _open(self) -> ProcessResources:
         settings, clock, entropy = self._settings, SystemClock(), SystemEntropy()
@@ -157,7 +157,7 @@ class Wiring:
             bots=registry,
             projectors=projectors,
             observers=observers,
-            outlets=self._outlets,
+            outlets=self._listeners,
             interrupt=SignalInterrupt(may_interrupt),
             limits=settings.limits,
             meters=meters,
@@ -169,21 +169,21 @@ class Wiring:
         )
         return ProcessResources(store, runtime, meters, database.client.close)
 
-    def _start_over(self) -> None:
-        """In a forked child: another thread may have held the lock, and the parent's connection is the parent's."""
+    def _reset_after_fork(self) -> None:
+        """Replace the lock, which another thread may have held, and stop using the parent's connection."""
         self._lock = threading.Lock()
         if self._opened is not None:
-            # Kept, not closed: closing would speak over the parent's sockets.
+            # Keep a reference, because closing it would write to the parent's sockets.
             self._inherited.append(self._opened)
             self._opened = None
 
 
 def _spans(traces: str) -> Spans:
-    """Return what OUTBOX_TRACES asks for; ConfigurationError where OpenTelemetry is not installed."""
+    """Return the tracer that OUTBOX_TRACES selects. Raises ConfigurationError if it needs a missing package."""
     if traces == "off":
         return NoSpans()
     try:
-        from outbox_core.adapters import otel_provider  # noqa: PLC0415 - an extra: whoever wants no spans needs none
+        from outbox_core.adapters import otel_provider  # noqa: PLC0415 - an optional dependency
     except ModuleNotFoundError as error:
         raise ConfigurationError(
             f"OUTBOX_TRACES is {traces}, and {error.name} is not installed: pip install 'effect-outbox[otel]'"
@@ -191,11 +191,11 @@ def _spans(traces: str) -> Spans:
     return otel_provider.application_spans() if traces == "app" else otel_provider.environment_spans()
 
 
-def _start_over_in_children(outbox: Wiring) -> None:
+def _register_fork_reset(outbox: Wiring) -> None:
     reference = weakref.ref(outbox)
 
-    def start_over() -> None:
-        if (alive := reference()) is not None:
-            alive._start_over()  # noqa: SLF001 - this module's own class
+    def reset() -> None:
+        if (instance := reference()) is not None:
+            instance._reset_after_fork()  # noqa: SLF001 - this module's own class
 
-    os.register_at_fork(after_in_child=start_over)
+    os.register_at_fork(after_in_child=reset)

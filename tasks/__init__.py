@@ -14,7 +14,7 @@ try:
 except ConfigurationError as error:
     if click.get_current_context(silent=True) is None:
         raise
-    # A command line loads us: one line and an exit code say it better than a traceback.
+    # On the command line, exit with a one-line error instead of a traceback.
     raise SystemExit(tell(error)) from None
 
 __all__ = ["app", "outbox"]

@@ -1,6 +1,6 @@
-"""The Celery application: queues, ticks, and a configuration that outlives its broker.
+"""The Celery app, with its queues, beat schedule and settings for surviving broker outages.
 
-`outbox` here is the one that sends hints; applications and task bodies share it.
+`outbox` is the instance that sends hints. Applications and tasks share it.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _ROUTES = {
 
 
 def ticks(limits: Limits) -> dict[str, dict[str, object]]:
-    """Return beat's schedule: the table, with the deployment's intervals in the place of the defaults."""
+    """Return the beat schedule with the deployment's intervals."""
     return {
         tick.name: {
             "task": tick.task,
@@ -98,7 +98,7 @@ app = WorkerApp(
 object.__setattr__(app.conf, "__class__", IsolatedSettings)  # Celery has no option for the class of its settings.
 app.conf.update(
     **broker_settings(settings),
-    broker_channel_error_retry=True,  # Else a broker that became read-only ends the worker.
+    broker_channel_error_retry=True,  # Otherwise a read-only broker crashes the worker.
     broker_connection_max_retries=None,
     broker_connection_retry_on_startup=True,
     task_publish_retry_policy={"max_retries": 1, "interval_start": 0, "interval_step": 0.2, "interval_max": 0.2},
@@ -106,7 +106,7 @@ app.conf.update(
     task_serializer="json",
     result_accept_content=["json"],
     task_ignore_result=True,
-    task_acks_late=False,  # The row is the truth; a late ack would only run a settled slice again.
+    task_acks_late=False,  # Leases recover lost work; a late ack would only repeat a settled slice.
     task_queues=[Queue(name) for name in (DRAIN, EFFECTS, LIFECYCLE, MAINTENANCE)],  # type: ignore[no-untyped-call]  # kombu's
     task_default_queue=MAINTENANCE,
     task_create_missing_queues=False,
@@ -115,10 +115,10 @@ app.conf.update(
     worker_disable_prefetch=True,
     worker_prefetch_multiplier=1,
     worker_proc_alive_timeout=30,
-    worker_send_task_events=True,  # Else Flower stays empty.
+    worker_send_task_events=True,  # Required by Flower.
     task_send_sent_event=False,
     worker_cancel_long_running_tasks_on_connection_loss=False,
-    beat_scheduler="tasks.beat:Scheduler",  # In memory: the stored ticks are in the database.
+    beat_scheduler="tasks.beat:Scheduler",  # In memory; tick times are stored in the database.
     beat_max_loop_interval=5,
     beat_schedule=ticks(settings.limits),
     enable_utc=True,
@@ -132,5 +132,5 @@ outbox = Outbox.from_settings(
 
 
 def slice_hard_limit_s(longest_bot_s: float) -> float:
-    """Return after how many seconds a slice's process is killed; the last line of defence, never the usual one."""
+    """Return the hard time limit in seconds, after which a slice's process is killed as a last resort."""
     return (settings.limits.slice_time + settings.limits.kill_grace).total_seconds() + longest_bot_s

@@ -1,7 +1,6 @@
-"""A beat that sends no tick of which the like may still wait: workers that are slower than it find no pile of them.
+"""A beat scheduler that keeps ticks from piling up while workers are busy.
 
-A tick says "look now"; one that waits says it as well as many. Celery's own scheduler, or any other, is harmless too,
-but what it sends to workers whose processes are all held by long bots gathers.
+One queued tick is as good as many. Other schedulers are safe too, but their ticks accumulate behind slow bots.
 """
 
 from __future__ import annotations
@@ -21,41 +20,40 @@ _logger = logging.getLogger(__name__)
 
 
 class Scheduler(UpstreamScheduler):
-    """Celery's in-memory scheduler, which looks into a tick's queue before it sends.
+    """Celery's in-memory scheduler, with a queue check before each tick.
 
-    It sends a tick where its queue is empty, or was found empty since this beat last sent one of that kind. So of each
-    kind no more than one for each running beat waits, whatever the time and however often beats are restarted, and no
-    kind takes another's place. What was left out comes at its next time, once what waits has been taken and the
-    queue is found empty. A queue that nothing takes from has no use for more.
+    A tick is sent only if its queue has been seen empty since this beat last sent that kind of tick. So at most one
+    tick of each kind is queued per running beat, even across restarts, and no kind starves another. A skipped tick is
+    considered again at its next interval.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:  # noqa: ANN401 - as Celery's
-        """As Celery's; a beat that has just started does not know what waits, so it may send only into an empty one."""
-        self._unsent: dict[str, set[str]] = {}
+        """Start with no sendable ticks, because a new beat does not know what is queued."""
+        self._sendable: dict[str, set[str]] = {}
         super().__init__(*args, **options)
 
     def apply_entry(self, entry: ScheduleEntry, producer: Any = None) -> None:  # noqa: ANN401 - kombu's
-        """Send what is due, if it is worth it; never raises, as Celery's own."""
+        """Send a due tick unless one may already be queued. Never raises."""
         clock.check_in_background("beat")
-        if self._is_worth_sending(entry, producer):
+        if self._should_send(entry, producer):
             super().apply_entry(entry, producer=producer)
         else:
-            _logger.debug("tick %s is not sent: its like may wait in the queue", entry.name)
+            _logger.debug("tick %s skipped: one may already be queued", entry.name)
 
-    def _is_worth_sending(self, entry: ScheduleEntry, producer: Any) -> bool:  # noqa: ANN401 - kombu's
+    def _should_send(self, entry: ScheduleEntry, producer: Any) -> bool:  # noqa: ANN401 - kombu's
         queue = entry.options.get("queue")
         if queue is None:
             return True
-        unsent = self._unsent.setdefault(queue, set())
+        sendable = self._sendable.setdefault(queue, set())
         try:
             waiting = waiting_in(producer, queue)
-        except Exception as error:  # noqa: BLE001 - the broker's edge: beat must outlive whatever it is
-            # Publishing says what is wrong, or mends it, just as without a look.
-            _logger.warning("beat cannot look into the queue %s: %s", queue, type(error).__name__)
-            unsent.discard(entry.name)
+        except Exception as error:  # noqa: BLE001 - beat must survive any broker error
+            # Send anyway: publishing either reconnects or reports the error.
+            _logger.warning("beat cannot inspect queue %s: %s", queue, type(error).__name__)
+            sendable.discard(entry.name)
             return True
         if not waiting:
-            unsent.update(self.schedule)
-        worth_it = entry.name in unsent
-        unsent.discard(entry.name)
-        return worth_it
+            sendable.update(self.schedule)
+        should_send = entry.name in sendable
+        sendable.discard(entry.name)
+        return should_send

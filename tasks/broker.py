@@ -68,7 +68,7 @@ def _configured_url(settings: Settings) -> str:
 
 
 def _sentinel(url: str) -> tuple[str, dict[str, Any]]:
-    """Return the URL for kombu and its transport options. What one address says about the master applies to all."""
+    """Return the URL for kombu and its transport options. Master options on any node apply to all."""
     nodes = [urlsplit(node if "://" in node else f"sentinel://{node}") for node in url.split(";") if node]
     query = {name: value for node in nodes for name, value in parse_qsl(node.query)}
     master, username, password = (query.pop(name, None) for name in _SENTINEL_OPTIONS)

@@ -1,8 +1,8 @@
-"""Whether this process's clock agrees with the database's.
+"""Detect skew between this process's clock and the database's.
 
-The database's decides what is due, so a wrong clock runs nothing early. But Celery lets messages expire by the clocks
-of who sends and who takes them: a worker that is far ahead discards them all, and whoever is far behind sends what all
-others discard. Nothing else tells of that.
+The database clock decides what is due, so skew runs nothing early. But Celery expires messages by the sender's and
+receiver's clocks: a worker far ahead discards every message, and a sender far behind has all of its messages discarded.
+Nothing else reports this.
 """
 
 from __future__ import annotations
@@ -27,38 +27,38 @@ if TYPE_CHECKING:
     from outbox_core.ports.telemetry import Meters
 
 TOLERATED_SHARE = 0.1
-"""Clocks may differ by this share of TICK_EXPIRY: what waits is then still worth its message."""
+"""The tolerated skew, as a fraction of TICK_EXPIRY."""
 
 _logger = logging.getLogger("outbox.clock")
 _looks = {"worker": LogThrottle(), "beat": LogThrottle(), "discarded": LogThrottle(timedelta(minutes=1))}
 _alarms = LogThrottle()
 _discarded = 0
-_NONE = NoMeters()
+_NO_METERS = NoMeters()
 
 
 def note_discarded() -> None:
-    """Take note of a message that was discarded as expired, and look whether the clock is why."""
+    """Count an expired message, and check whether clock skew is the cause."""
     global _discarded  # noqa: PLW0603 - a process has one clock
     _discarded += 1
     check_in_background("discarded")
 
 
 def check_in_background(why: str) -> None:
-    """Compare the clocks once in a while, aside: whoever asks is neither held up nor told."""
+    """Compare the clocks in a background thread, throttled separately for each `why`."""
     if _looks[why].is_time(why, time.monotonic()):
-        # A process that may have no more threads goes without this look.
+        # Skip the check if no thread can be started.
         with suppress(RuntimeError):
             threading.Thread(target=_look, name="outbox-clock", daemon=True).start()
 
 
 def _look() -> None:
-    # A connection of its own, and a short one: the process may fork, and its own may be in use.
+    # Use a separate, short-lived connection: the process may fork, and its main connection may be in use.
     with closing(Outbox.from_settings(settings)) as outbox:
         compare(outbox.store.maintenance, outbox.runtime.meters)
 
 
-def compare(maintenance: Maintenance, meters: Meters = _NONE) -> None:
-    """Raise the alarm, once an hour, where this process's clock is off; a database that is away tells nothing."""
+def compare(maintenance: Maintenance, meters: Meters = _NO_METERS) -> None:
+    """Raise an alarm if the clock is skewed, logging at most once an hour. Skipped if the database is unavailable."""
     before = datetime.now(UTC)
     try:
         server = maintenance.now()
@@ -67,21 +67,21 @@ def compare(maintenance: Maintenance, meters: Meters = _NONE) -> None:
         return
     after = datetime.now(UTC)
     expiry = settings.limits.tick_expiry
-    # The answer's time lies between the two, so neither its way nor a slow connection looks like a difference.
-    for direction, off, lost in (
-        ("ahead of", before - server, "this process discards the messages it takes"),
+    # The server read its clock between `before` and `after`, so latency cannot be mistaken for skew.
+    for direction, skew, consequence in (
+        ("ahead of", before - server, "this process discards the messages it receives"),
         ("behind", server - after, "other workers discard the messages that this process sends"),
     ):
-        if off <= TOLERATED_SHARE * expiry:
+        if skew <= TOLERATED_SHARE * expiry:
             continue
-        meters.alarm(Alarm.CLOCK_OFF, socket.gethostname(), f"{off.total_seconds():.0f} s {direction}")
+        meters.alarm(Alarm.CLOCK_OFF, socket.gethostname(), f"{skew.total_seconds():.0f} s {direction}")
         if _alarms.is_time(direction, time.monotonic()):
             _logger.error(
-                "this process's clock is %.0f s %s the database's: %s that much too early, and from TICK_EXPIRY (%s) on"
-                " every one; set the clock right, no restart is needed (discarded here so far: %d)",
-                off.total_seconds(),
+                "this process's clock is %.0f s %s the database's: %s that much too early, and all of them once the"
+                " skew reaches TICK_EXPIRY (%s); correct the clock, no restart is needed (discarded here so far: %d)",
+                skew.total_seconds(),
                 direction,
-                lost,
+                consequence,
                 duration_text(expiry),
                 _discarded,
             )

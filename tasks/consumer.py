@@ -1,12 +1,10 @@
-"""A Celery consumer that no message can end, and that takes from a message no more than our tasks need.
+"""A Celery consumer that rejects malformed messages and strips the options that outbox tasks do not use.
 
-Celery builds a request from a message's headers and body before any of its guards: a body that is not a list of three,
-a task that is no text, a compressed body that is none, raises in the worker's main process. That ends the worker, the
-message goes back to its queue, and the next worker ends on it. Here such a message is refused.
+Celery builds a request before its error handling applies, so a malformed body or task name crashes the worker's main
+process. The message is then requeued and crashes the next worker.
 
-A message may also tell a worker what to do beside its task: to publish others (callbacks, chains, chords), to kill a
-process after another time (`timelimit`), to hold it in memory until a year (`eta`), to name it otherwise in the log.
-Ours carry none of that, so of one for our tasks nothing is left but the task, its id, its expiry and its arguments.
+A message can also publish other tasks (callbacks, chains, chords), override the time limit, stay in memory until its
+`eta`, or change its logged name. Outbox messages keep only their task, id, expiry and arguments.
 """
 
 from __future__ import annotations
@@ -25,24 +23,24 @@ if TYPE_CHECKING:
 
 OURS = "outbox."
 BUILT_IN = "celery."
-"""Tasks that every Celery application has; some publish, or run, whatever their arguments name."""
+"""The prefix of Celery's built-in tasks, some of which publish or run any task named in their arguments."""
 
-# What wrong content raises. The broker's own errors are none of these, and must pass: they make the worker reconnect.
-_WRONG_CONTENT = (AttributeError, LookupError, TypeError, ValueError, ArithmeticError)
-_SHOWN_CHARS = 200
+# Errors caused by malformed content. Broker errors must propagate, so that the worker reconnects.
+_CONTENT_ERRORS = (AttributeError, LookupError, TypeError, ValueError, ArithmeticError)
+_MAX_REPR_CHARS = 200
 
 _logger = logging.getLogger(__name__)
 
 
 class RefusedMessageError(Exception):
-    """A message is not of the form that ours have; its text is one line for the log."""
+    """A message is malformed. The error message is a single log line."""
 
 
 class Consumer(UpstreamConsumer):
-    """Celery's consumer, with every message's content taken for hostile."""
+    """Celery's consumer, treating all message content as untrusted."""
 
     def create_task_handler(self, *args: Any, **options: Any) -> Callable[[Any], object]:  # noqa: ANN401 - Celery's own
-        """Return Celery's handler of one message; what its content raises refuses the message."""
+        """Wrap Celery's message handler to reject messages whose content causes an error."""
         handle = super().create_task_handler(*args, **options)
 
         def guarded(message: Any) -> object:  # noqa: ANN401 - kombu's message
@@ -54,17 +52,17 @@ class Consumer(UpstreamConsumer):
                 message.reject_log_error(_logger, self.connection_errors)
                 signals.task_rejected.send(sender=self, message=message, exc=error)
                 return None
-            except _WRONG_CONTENT as error:
+            except _CONTENT_ERRORS as error:
                 return self.on_invalid_task(None, message, error)
 
         return guarded
 
 
 def reduce_to_essentials(message: Any, tasks: Container[str]) -> None:  # noqa: ANN401 - kombu's message
-    """Take from a message for one of our tasks all but its task, id, expiry and named arguments.
+    """Strip an outbox message down to its task, id, expiry and keyword arguments.
 
-    Raises RefusedMessageError where it has not got these, or is for no task. One for a task that an application has
-    added to ours is left as it is.
+    Raises RefusedMessageError if these are invalid or the task is unknown. Messages for application tasks are
+    unchanged.
     """
     headers = message.headers
     name = headers.get("task") if isinstance(headers, dict) else None
@@ -75,30 +73,30 @@ def reduce_to_essentials(message: Any, tasks: Container[str]) -> None:  # noqa: 
     if not name.startswith(OURS):
         return
     if not is_id(headers.get("id")):
-        raise RefusedMessageError(f"for {name}: its id {headers.get('id')!r:.80} is none")
-    named = _named_arguments(message, name)
+        raise RefusedMessageError(f"for {name}: its id {headers.get('id')!r:.80} is invalid")
+    kwargs = _keyword_arguments(message, name)
     expires = headers.get("expires")
     if not isinstance(expires, str | None):
-        raise RefusedMessageError(f"for {name}: its expiry {expires!r:.80} is no time")
-    shown = {"argsrepr": "()", "kwargsrepr": f"{named!r:.{_SHOWN_CHARS}}"}
-    message.headers = {"lang": "py", "task": name, "id": headers["id"], "expires": expires, **shown}
-    message.properties = {key: value for key, value in message.properties.items() if key in _OF_THE_TRANSPORT}
-    message.body = json.dumps([[], named, {}]).encode()
+        raise RefusedMessageError(f"for {name}: its expiry {expires!r:.80} is not a timestamp")
+    reprs = {"argsrepr": "()", "kwargsrepr": f"{kwargs!r:.{_MAX_REPR_CHARS}}"}
+    message.headers = {"lang": "py", "task": name, "id": headers["id"], "expires": expires, **reprs}
+    message.properties = {key: value for key, value in message.properties.items() if key in _TRANSPORT_PROPERTIES}
+    message.body = json.dumps([[], kwargs, {}]).encode()
     message.content_type, message.content_encoding = "application/json", "utf-8"
-    message._decoded_cache = None  # noqa: SLF001 - it holds what the body was
+    message._decoded_cache = None  # noqa: SLF001 - caches the original body
 
 
-_OF_THE_TRANSPORT = ("delivery_tag", "delivery_info", "delivery_mode", "body_encoding")
-"""Properties that the transport reads when it acknowledges; no reply is ever owed."""
+_TRANSPORT_PROPERTIES = ("delivery_tag", "delivery_info", "delivery_mode", "body_encoding")
+"""The properties that the transport needs to acknowledge a message. Outbox tasks never reply."""
 
 
-def _named_arguments(message: Any, name: str) -> dict[str, object]:  # noqa: ANN401 - kombu's message
+def _keyword_arguments(message: Any, name: str) -> dict[str, object]:  # noqa: ANN401 - kombu's message
     try:
         body = message.payload
-    except Exception as error:  # noqa: BLE001 - decoding speaks to nobody, so whatever it raises is the content's
+    except Exception as error:  # noqa: BLE001 - decoding does no I/O, so any error comes from the content
         raise RefusedMessageError(f"for {name}: {type(error).__name__}: {str(error)!r:.200}") from None
     match body:
-        case [[], dict() as named, _] if all(isinstance(one, str) for one in named):
-            return named
+        case [[], dict() as kwargs, _] if all(isinstance(key, str) for key in kwargs):
+            return kwargs
         case _:
-            raise RefusedMessageError(f"for {name}: its arguments are not by name")
+            raise RefusedMessageError(f"for {name}: expected only keyword arguments")

@@ -1,26 +1,26 @@
-"""The tasks that do a tenant's work; each is one use case call, and a message that lies to it changes nothing."""
+"""The Celery tasks that drain events and run effects. An invalid message changes nothing."""
 
 from __future__ import annotations
 
 from outbox_core.domain.errors import OutboxError
 from tasks.app import app, outbox
 
-# What a newer sender adds to a message is left alone, so that old and new share one broker.
+# Unknown keyword arguments are ignored, so that old and new versions can share a broker.
 
 
 @app.task(name="outbox.drain_tenant", throws=(OutboxError,))
 def drain_tenant(*, tenant: object = None, token: object = None, **_newer: object) -> None:
-    """Materialize what one tenant's events owe."""
+    """Create the effects for one tenant's new events."""
     outbox.drain_tenant(tenant, token)
 
 
 @app.task(name="outbox.run_turn", throws=(OutboxError,))
 def run_turn(*, tenant: object = None, token: object = None, **_newer: object) -> None:
-    """Materialize what one tenant's next events owe, and run it at once."""
+    """Create the effects for one tenant's next events and run them immediately."""
     outbox.run_turn(tenant, token)
 
 
 @app.task(name="outbox.run_slice", throws=(OutboxError,))
 def run_slice(*, tenant: object = None, token: object = None, **_newer: object) -> None:
-    """Claim, run and settle one tenant's due rows, for about a second."""
+    """Claim, run and settle one tenant's due effects for about SLICE_TIME."""
     outbox.run_slice(tenant, token)

@@ -1,7 +1,6 @@
-"""Hints as Celery messages: sent from a background thread, dropped rather than waited for.
+"""Send hints as Celery messages from a background thread, dropping them rather than blocking.
 
-Latency comes from hints, correctness from the ticks. So an append never waits for the broker, a broker that hangs costs
-hints for a moment, and a fork starts over with nothing queued.
+Hints only reduce latency; ticks guarantee progress. An append therefore never waits for the broker.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 
 CAPACITY = 1_000
 PAUSE_S = 1.0
-"""How long nothing is sent after a failure: a hung broker then costs a thread half a second in three halves."""
+"""How long hints are dropped after a failure. A hung broker then blocks the thread for 0.5 s in every 1.5 s."""
 
 FLUSH_S = 1.0
 _SOCKET_S = 0.25
@@ -37,22 +36,22 @@ _logger = logging.getLogger(__name__)
 
 
 class Sender(Protocol):
-    """An open way to the broker; used by one thread of one process."""
+    """A broker connection, used by a single thread."""
 
     def send(self, task: str, arguments: Mapping[str, object]) -> None:
         """Send within a bounded time, or raise."""
         ...
 
     def close(self) -> None:
-        """Let go of it."""
+        """Close the connection."""
         ...
 
 
 class BackgroundSender:
-    """A bounded queue and the one thread that empties it; `offer` never blocks and never raises.
+    """A bounded queue with one sender thread. `offer` never blocks or raises.
 
-    After a failure what is queued is dropped, and for PAUSE_S so is what comes. A forked child starts with an empty
-    queue and a connection of its own; what its parent had queued the parent sends.
+    A failure drops the queued messages, and new ones for PAUSE_S. A forked child starts with an empty queue and its own
+    connection; the parent sends what it had queued.
     """
 
     _changed: threading.Condition
@@ -67,14 +66,13 @@ class BackgroundSender:
         self._capacity = capacity
         self._pause_s = pause_s
         self.dropped = 0
-        self._start_over()
-        _forget_in_children(self)
+        self._reset()
+        _register_fork_reset(self)
 
     def offer(self, task: str, arguments: Mapping[str, object]) -> bool:
-        """Queue a message; False where it was dropped: the queue is full, or the broker has just failed."""
+        """Queue a message. Returns False if it was dropped because the queue is full or the broker just failed."""
         with self._changed:
             if (task, arguments) in self._queued:
-                # What is not sent yet says it already.
                 return True
             if len(self._queued) >= self._capacity or time.monotonic() < self._paused_until:
                 self.dropped += 1
@@ -87,11 +85,11 @@ class BackgroundSender:
             return True
 
     def flush(self, timeout_s: float = FLUSH_S) -> bool:
-        """Wait until all is sent or dropped, at most `timeout_s`; say whether it is."""
+        """Wait up to `timeout_s` for every message to be sent or dropped. Returns False on timeout."""
         with self._changed:
             return self._changed.wait_for(lambda: not self._queued and not self._sending, timeout_s)
 
-    def _start_over(self) -> None:
+    def _reset(self) -> None:
         self._changed = threading.Condition()
         self._queued = deque()
         self._thread = None
@@ -111,7 +109,7 @@ class BackgroundSender:
             try:
                 sender = sender or self._connect()
                 sender.send(task, arguments)
-            except Exception as error:  # noqa: BLE001 - the hint queue's edge: whatever it is, a tick covers it
+            except Exception as error:  # noqa: BLE001 - ticks cover any lost hint
                 _close(sender)
                 sender = None
                 self._pause(error)
@@ -126,12 +124,12 @@ class BackgroundSender:
             first, self._failing = not self._failing, True
         if first:
             cause = redact(f"{type(error).__name__}: {error}")
-            _logger.warning("hints are paused, ticks find the work: the broker failed with %s", cause)
+            _logger.warning("hints are paused, so work waits for ticks: the broker failed with %s", cause)
 
     def _resumed(self) -> None:
         if self._failing:
             self._failing = False
-            _logger.info("hints flow again")
+            _logger.info("hints resumed")
 
 
 def _close(sender: Sender | None) -> None:
@@ -140,19 +138,19 @@ def _close(sender: Sender | None) -> None:
             sender.close()
 
 
-def _forget_in_children(sender: BackgroundSender) -> None:
-    """Another thread may hold the lock at the moment of a fork, and threads do not survive one."""
+def _register_fork_reset(sender: BackgroundSender) -> None:
+    """Reset the sender after a fork, which loses its thread and may leave its lock held."""
     reference = weakref.ref(sender)
 
-    def start_over() -> None:
-        if (alive := reference()) is not None:
-            alive._start_over()  # noqa: SLF001 - this module's own class
+    def reset() -> None:
+        if (instance := reference()) is not None:
+            instance._reset()  # noqa: SLF001 - this module's own class
 
-    os.register_at_fork(after_in_child=start_over)
+    os.register_at_fork(after_in_child=reset)
 
 
 class CeleryHints:
-    """Implements ports.hints.Hints over a Celery application; each kind is a message that carry ids only."""
+    """Implements ports.hints.Hints with Celery messages that carry only ids."""
 
     def __init__(self, app: Celery, expires_s: float) -> None:
         self._app = app
@@ -173,12 +171,12 @@ class CeleryHints:
         return self._background.offer(_TASKS[Lane.SLICE], {"tenant": tenant_id, "token": token})
 
     def waiting(self, lane: Lane) -> int:
-        """See the port. Over a connection for this question alone: a tick asks it once."""
+        """See the port. Uses a temporary connection, because it is called only once per tick."""
         producer = _Producer(self._app, self._expires_s)
         try:
             return producer.waiting(_TASKS[lane])
-        except Exception as error:  # noqa: BLE001 - the hint queue's edge: an offer then finds out by itself
-            _logger.info("the broker does not say what waits: %s", type(error).__name__)
+        except Exception as error:  # noqa: BLE001 - the dispatch that follows handles broker errors
+            _logger.info("could not read the broker's queue length: %s", type(error).__name__)
             return 0
         finally:
             _close(producer)
@@ -192,16 +190,16 @@ class CeleryHints:
         return self._background.offer("outbox.wake_consumers", {"tenant": tenant_id})
 
     def prune(self) -> None:
-        """Ask for a pruning of what is old; it is done once however many ask, and not again before it is due."""
+        """Request pruning of the lifecycle streams. It runs only when due, however many workers ask."""
         self._background.offer("outbox.prune", {})
 
     def flush(self, timeout_s: float = FLUSH_S) -> bool:
-        """Wait until all is sent or dropped; best effort, before a process ends."""
+        """Wait for every hint to be sent or dropped before the process exits. Best effort."""
         return self._background.flush(timeout_s)
 
 
 class _Producer:
-    """A connection of its own, with short time-outs: the application's may wait for minutes."""
+    """A dedicated connection with short timeouts, because the application's may block for minutes."""
 
     def __init__(self, app: Celery, expires_s: float) -> None:
         options = {"socket_timeout": _SOCKET_S, "socket_connect_timeout": _SOCKET_S, "max_retries": 1}

@@ -30,7 +30,7 @@ class Host:
         self._django: Any = None
 
     def attach(self) -> None:
-        """Call in a worker process once the application's modules are imported. A repeat does nothing."""
+        """Call in a worker process once the application's modules are imported. Idempotent."""
         if self._worker_tasks:
             return
         self._worker_tasks = frozenset(self._worker_app.tasks)

@@ -1,7 +1,6 @@
-"""How a worker and a beat log: Celery sets its handlers up, and they write in the format of OUTBOX_LOG_FORMAT.
+"""Apply OUTBOX_LOG_FORMAT to the log handlers of Celery workers and beat.
 
-What Celery decides stays its own: levels, files, and what is printed becoming lines. `plain` leaves its form as well,
-without the secrets that a line may hold (O07).
+Celery still controls levels, files and stdout redirection. `plain` keeps its format and only redacts secrets (O07).
 """
 
 from __future__ import annotations
@@ -19,6 +18,6 @@ if TYPE_CHECKING:
 
 @signals.after_setup_logger.connect
 @signals.after_setup_task_logger.connect
-def _write_in_format(logger: logging.Logger, **_given: object) -> None:
+def _apply_log_format(logger: logging.Logger, **_kwargs: object) -> None:
     apply_format(logger, settings.log_format)
     configure_structlog(settings.log_format)

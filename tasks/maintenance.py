@@ -1,4 +1,4 @@
-"""The ticks: each looks whether anything is due, and offers it."""
+"""The Celery tasks for the drain, sweep and repair ticks."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from tasks.app import app, outbox
 
 @app.task(name="outbox.drain_tick", throws=(OutboxError,))
 def drain_tick(**_newer: object) -> None:
-    """Offer a drain of every tenant that has undrained events."""
+    """Dispatch a drain for every tenant with undrained events."""
     outbox.drain_tick()
 
 
 @app.task(name="outbox.sweep_tick", throws=(OutboxError,))
 def sweep_tick(**_newer: object) -> None:
-    """Offer slices to every tenant that has due rows."""
+    """Dispatch a slice for every tenant with due effects."""
     outbox.sweep_tick()
 
 
 @app.task(name="outbox.repair_undrained", throws=(OutboxError,))
 def repair_undrained(**_newer: object) -> None:
-    """Find tenants whose undrained flag is wrong, and set it right."""
+    """Restore missing undrained flags."""
     outbox.repair_undrained()

@@ -1,4 +1,4 @@
-"""How much waits in a queue."""
+"""Read the length of a broker queue."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from typing import Any
 
 
 def waiting_in(producer: Any, queue: str) -> int:  # noqa: ANN401 - kombu's producer
-    """Return how many messages wait there, over all priorities; raises what the broker's client raises.
+    """Return the number of queued messages across all priorities. Broker errors propagate.
 
-    Declared as the workers declare it: the same again changes nothing, and where there is none yet there is one then.
+    Declares the queue with the same options as the workers, which creates it if it is missing.
     """
     found = producer.channel.queue_declare(queue=queue, durable=True, exclusive=False, auto_delete=False)
     return int(found.message_count)

@@ -1,11 +1,10 @@
-"""A Redis transport that outlives its broker and what stands in its queues, under kombu's own names.
+"""Redis transports that survive broker outages and malformed queue entries.
 
-When the broker dies while a worker holds unacked messages, kombu's channel restores them through a new pool, which it
-builds from a connection whose client is already None. The AttributeError ends the worker's main process. Said as what
-it is, a lost connection, the same moment makes the worker reconnect. Naming a transport class in the settings instead
-of replacing the alias would break Flower's broker pages.
+If the broker dies while a worker holds unacked messages, kombu restores them through a connection whose client is
+already None, and the AttributeError crashes the worker. Raising ConnectionError makes it reconnect instead. A queue
+entry that is not a message envelope would also crash the worker, so it is dropped.
 
-A line in a queue that is not even an envelope would likewise end the process that takes it; here it is dropped.
+The transports replace kombu's aliases, because naming a transport class in the settings breaks Flower's broker pages.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _logger = logging.getLogger(__name__)
 
 
 class Message(UpstreamMessage):
-    """kombu's message, which says what is wrong of headers and properties that are none in the way that is dropped."""
+    """A message that raises TypeError for invalid headers or properties, so that the channel drops it."""
 
     def __init__(self, payload: Any, channel: Any = None, **options: Any) -> None:  # noqa: ANN401 - kombu's own
         for name in ("headers", "properties"):
@@ -32,23 +31,23 @@ class Message(UpstreamMessage):
         super().__init__(payload, channel, **options)  # type: ignore[no-untyped-call]  # kombu's
 
 
-class _Sturdy:
+class _ResilientChannelMixin:
     """Mixed into kombu's channels."""
 
-    Message = Message  # kombu's way of choosing one
+    Message = Message  # kombu's extension point
     connection: Any
 
     def _brpop_read(self, **options: Any) -> bool:  # noqa: ANN401 - kombu's own
         try:
             read: bool = super()._brpop_read(**options)  # type: ignore[misc]
         except (KeyError, TypeError, ValueError) as error:
-            _logger.warning("a line in a queue is no message and was dropped: %s", type(error).__name__)
+            _logger.warning("a malformed queue entry was dropped: %s", type(error).__name__)
             return True
         return read
 
     def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002 - kombu's signature
         if self.connection is None or self.connection.client is None:
-            raise redis.exceptions.ConnectionError("the broker's connection was closed meanwhile")
+            raise redis.exceptions.ConnectionError("the broker's connection was closed")
         parameters: dict[str, Any] = super()._connparams(asynchronous=asynchronous)  # type: ignore[misc]
         return parameters
 
@@ -64,30 +63,30 @@ class _TLSConnection(redis.SSLConnection):
             ) from error
 
 
-class Channel(_Sturdy, upstream.Channel):
+class Channel(_ResilientChannelMixin, upstream.Channel):
     """kombu's channel, which reports a closed connection as lost."""
 
     connection_class_ssl: Any = _TLSConnection
 
 
-class SentinelChannel(_Sturdy, upstream.SentinelChannel):
-    """The same behind Sentinel."""
+class SentinelChannel(_ResilientChannelMixin, upstream.SentinelChannel):
+    """The Sentinel version of `Channel`."""
 
 
 class Transport(upstream.Transport):
-    """kombu's transport with that channel."""
+    """kombu's Redis transport, using `Channel`."""
 
-    Channel = Channel  # type: ignore[mutable-override]  # kombu's way of choosing one
+    Channel = Channel  # type: ignore[mutable-override]  # kombu's extension point
 
 
 class SentinelTransport(upstream.SentinelTransport):
-    """The same behind Sentinel."""
+    """The Sentinel version of `Transport`."""
 
     Channel = SentinelChannel  # type: ignore[mutable-override]  # as above
 
 
 def register() -> None:
-    """Put these transports in the place of kombu's, for this process; a repeat changes nothing."""
+    """Replace kombu's Redis transports in this process. Idempotent."""
     for alias in ("redis", "rediss"):
         TRANSPORT_ALIASES[alias] = f"{__name__}:Transport"
     TRANSPORT_ALIASES["sentinel"] = f"{__name__}:SentinelTransport"

@@ -1,4 +1,4 @@
-"""What rules and bound boards owe one event: the rows of the drain, of a repair, and of an explanation."""
+"""Match an event against subscriptions and board bindings. Shared by the drain, repair and explain."""
 
 from __future__ import annotations
 
@@ -19,42 +19,47 @@ if TYPE_CHECKING:
 OBSERVATIONAL = "observational"
 MACHINE_CAUSED = "machine_caused"
 BY_RULES = frozenset({"", OBSERVATIONAL, MACHINE_CAUSED})
-"""The skips of events for which the rules are asked all the same, and "" for none: see `owed`."""
+"""The skip reasons that `effects_for_event` can return; "" means not skipped."""
 
 _MOST_TOGETHER = 1_024
-"""Rules that share a number: a value costs as many bits as there are such rules, so that more take several numbers."""
+"""Subscriptions per index shard. Each indexed value costs one bit per subscription in its shard."""
 
-_FEW = 3
-"""So many rules are sooner asked one by one."""
+_LINEAR_SCAN_MAX = 3
+"""Up to this many subscriptions, a linear scan is faster than the index."""
 
-_MOST_KEPT = 16
-"""Indexes that are kept for the next batch: to build one costs as much as to ask each of its rules about one event."""
+_INDEX_CACHE_SIZE = 16
+"""Indexes cached between batches. Building one costs about as much as a linear scan for one event."""
 
 
 def effects_for_event(
-    event: Event, rules: Iterable[Subscription], bound: Container[str], trace: Mapping[str, str], *, again: bool = False
+    event: Event,
+    subscriptions: Iterable[Subscription],
+    bound_boards: Container[str],
+    trace: Mapping[str, str],
+    *,
+    again: bool = False,
 ) -> tuple[tuple[NewEffect, ...], str]:
-    """Return the rows that an event is owed, and why it launches nothing whatever the rules say, "" where they decide.
+    """Return the event's effects, and the reason why it cannot launch any bot ("" if it can).
 
-    `rules` are enabled ones; those that do not match are left out here. `bound` are the boards that have a binding: a
-    move there is owed to no subscription, and whoever made it (E22). `again` is that of the rows.
+    `subscriptions` must be enabled. A card move on one of `bound_boards` gets a projection regardless of subscriptions
+    and of who moved the card (E22). `again` sets `NewEffect.again`.
     """
-    seen = event.attributes
-    rows = []
-    if seen.tells_of_move and seen.snapshot.board in bound:
-        rows.append(_row(event, PROJECTION, trace, again=again))
-    skip = OBSERVATIONAL if seen.observational else MACHINE_CAUSED if seen.machine_caused else ""
+    attributes = event.attributes
+    effects = []
+    if attributes.tells_of_move and attributes.snapshot.board in bound_boards:
+        effects.append(_new_effect(event, PROJECTION, trace, again=again))
+    skip = OBSERVATIONAL if attributes.observational else MACHINE_CAUSED if attributes.machine_caused else ""
     if not skip:
-        rows.extend(
-            _row(event, LAUNCH, trace, rule, again=again)
-            for rule in rules
-            if not rule.horizon.covers(event.seq) and mismatch(rule, seen) is None
+        effects.extend(
+            _new_effect(event, LAUNCH, trace, subscription, again=again)
+            for subscription in subscriptions
+            if not subscription.horizon.covers(event.seq) and mismatch(subscription, attributes) is None
         )
-    return tuple(rows), skip
+    return tuple(effects), skip
 
 
-def _row(
-    event: Event, kind: str, trace: Mapping[str, str], rule: Subscription | None = None, *, again: bool
+def _new_effect(
+    event: Event, kind: str, trace: Mapping[str, str], subscription: Subscription | None = None, *, again: bool
 ) -> NewEffect:
     return NewEffect(
         tenant_id=event.tenant_id,
@@ -62,62 +67,56 @@ def _row(
         event_id=event.event_id,
         kind=kind,
         attributes=event.attributes,
-        sub_id="" if rule is None else rule.sub_id,
-        bot_id="" if rule is None else rule.bot_id,
+        sub_id="" if subscription is None else subscription.sub_id,
+        bot_id="" if subscription is None else subscription.bot_id,
         trace=trace,
-        paused=rule is not None and rule.paused,
+        paused=subscription is not None and subscription.paused,
         again=again,
     )
 
 
-# Which of many rules an event may match, found by the event's own values instead of by asking rule after rule.
-#
-# A rule is one bit of a number. Each term holds, for every value that a rule names there, the rules that name it, and
-# apart from them the rules that name none, which take any. One `and` per term then leaves the rules that take all values
-# of an event, in their order, in about the time of one comparison, however many they are.
-
-
 class RuleIndex:
-    """Rules by what they name. None is left out that `mismatch` would take; which it takes, that alone says."""
+    """A bitmap index that finds the subscriptions an event may match. `mismatch` makes the final decision.
 
-    def __init__(self, rules: Sequence[Subscription]) -> None:
-        self._few = rules if len(rules) <= _FEW else ()
-        starts = range(0, len(rules), _MOST_TOGETHER)
-        self._parts = [_Part(rules[start : start + _MOST_TOGETHER]) for start in starts]
+    Each subscription is one bit. Each match term keeps a mask per value, and a mask of the subscriptions that accept
+    any value. One AND per term leaves the candidates, in order, with no false negatives.
+    """
+
+    def __init__(self, subscriptions: Sequence[Subscription]) -> None:
+        self._unindexed = subscriptions if len(subscriptions) <= _LINEAR_SCAN_MAX else ()
+        starts = range(0, len(subscriptions), _MOST_TOGETHER)
+        self._shards = [_Shard(subscriptions[start : start + _MOST_TOGETHER]) for start in starts]
 
     def candidates(self, attributes: Attributes) -> Iterator[Subscription]:
-        """Yield the rules that may match an event, in their order."""
-        if self._few or not self._parts:
-            yield from self._few
+        """Yield the subscriptions that may match an event, in order."""
+        if self._unindexed or not self._shards:
+            yield from self._unindexed
             return
-        asked = _asked(attributes)
-        for part in self._parts:
-            left = part.taking(asked)
-            while left:
-                lowest = left & -left
-                yield part.rules[lowest.bit_length() - 1]
-                left ^= lowest
+        event_values = _event_values(attributes)
+        for shard in self._shards:
+            mask = shard.candidate_mask(event_values)
+            while mask:
+                lowest = mask & -mask
+                yield shard.subscriptions[lowest.bit_length() - 1]
+                mask ^= lowest
 
 
-def index_of(rules: Sequence[Subscription]) -> RuleIndex:
-    """Return the index of these rules, the known one where the same rules were asked for before.
-
-    The rules are read again for every batch, and compared one by one: only what follows from them is kept.
-    """
-    return _index_of(_Rules(tuple(rules)))
+def index_of(subscriptions: Sequence[Subscription]) -> RuleIndex:
+    """Return a cached index. The key compares whole subscriptions, so any edit builds a new index."""
+    return _index_of(_CacheKey(tuple(subscriptions)))
 
 
 @dataclass(frozen=True, slots=True)
-class _Rules:
-    rules: tuple[Subscription, ...]
+class _CacheKey:
+    subscriptions: tuple[Subscription, ...]
 
     def __hash__(self) -> int:
-        return hash(tuple(rule.sub_id for rule in self.rules))
+        return hash(tuple(subscription.sub_id for subscription in self.subscriptions))
 
 
-@lru_cache(maxsize=_MOST_KEPT)
-def _index_of(key: _Rules) -> RuleIndex:
-    return RuleIndex(key.rules)
+@lru_cache(maxsize=_INDEX_CACHE_SIZE)
+def _index_of(key: _CacheKey) -> RuleIndex:
+    return RuleIndex(key.subscriptions)
 
 
 @dataclass(slots=True)
@@ -126,61 +125,61 @@ class _Term:
     by_value: dict[str, int] = field(default_factory=dict)
 
 
-class _Part:
-    def __init__(self, rules: Sequence[Subscription]) -> None:
-        self.rules = rules
+class _Shard:
+    def __init__(self, subscriptions: Sequence[Subscription]) -> None:
+        self.subscriptions = subscriptions
         self._terms: tuple[_Term, ...] = ()
-        demanded = Counter(label for rule in rules for label in _folded(rule.match.labels))
-        for place, rule in enumerate(rules):
-            bit, named = 1 << place, _named(rule, demanded)
-            self._terms = self._terms or tuple(_Term() for _ in named)
-            for term, values in zip(self._terms, named, strict=True):
+        label_counts = Counter(label for subscription in subscriptions for label in _folded(subscription.match.labels))
+        for position, subscription in enumerate(subscriptions):
+            bit, term_values = 1 << position, _subscription_values(subscription, label_counts)
+            self._terms = self._terms or tuple(_Term() for _ in term_values)
+            for term, values in zip(self._terms, term_values, strict=True):
                 if not values:
                     term.any_value |= bit
                 for value in values:
                     term.by_value[value] = term.by_value.get(value, 0) | bit
 
-    def taking(self, asked: Sequence[Iterable[str]]) -> int:
-        """Return the rules that take one of the values that are asked about in every term."""
-        left = -1
-        for term, values in zip(self._terms, asked, strict=True):
-            taking = term.any_value
+    def candidate_mask(self, event_values: Sequence[Iterable[str]]) -> int:
+        """Return the mask of subscriptions that accept one of the event's values in every term."""
+        mask = -1
+        for term, values in zip(self._terms, event_values, strict=True):
+            term_mask = term.any_value
             for value in values:
-                taking |= term.by_value.get(value, 0)
-            left &= taking
-            if not left:
+                term_mask |= term.by_value.get(value, 0)
+            mask &= term_mask
+            if not mask:
                 break
-        return left
+        return mask
 
 
-def _named(rule: Subscription, demanded: Counter[str]) -> tuple[tuple[str, ...], ...]:
-    """Return what the rule names in each term. All its labels must be there: the rarest stands for them."""
-    match, labels = rule.match, _folded(rule.match.labels)
+def _subscription_values(subscription: Subscription, label_counts: Counter[str]) -> tuple[tuple[str, ...], ...]:
+    """Return the accepted values for each term. All labels are required, so only the rarest is indexed."""
+    match, labels = subscription.match, _folded(subscription.match.labels)
     return (
         tuple(match.types),
-        _folded((rule.repo,)) if rule.repo else (),
+        _folded((subscription.repo,)) if subscription.repo else (),
         tuple(match.sources),
         _folded(match.actions),
         _folded(match.repos),
         _folded(match.authors),
         tuple(match.subject_states),
-        (min(labels, key=demanded.__getitem__),) if labels else (),
+        (min(labels, key=label_counts.__getitem__),) if labels else (),
     )
 
 
-def _asked(attributes: Attributes) -> tuple[tuple[str, ...], ...]:
-    """Return an event's values in the order of `_named`."""
-    seen = attributes.snapshot
-    repo = (seen.repo.casefold(),)
+def _event_values(attributes: Attributes) -> tuple[tuple[str, ...], ...]:
+    """Return an event's values in the order of `_subscription_values`."""
+    snapshot = attributes.snapshot
+    repo = (snapshot.repo.casefold(),)
     return (
         (attributes.type,),
         repo,
         (attributes.source,),
         (attributes.action.casefold(),),
         repo,
-        (seen.author.casefold(),),
-        (seen.state,),
-        _folded(seen.labels),
+        (snapshot.author.casefold(),),
+        (snapshot.state,),
+        _folded(snapshot.labels),
     )
 
 

@@ -1,4 +1,4 @@
-"""Decide what a batch of a log owes, before anything is written."""
+"""Plan the effects for a batch of log entries, before anything is written."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ _log = logging.getLogger("outbox.drain")
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """The first `length` entries, the rows they owe, the numbers that owe none for a reason, and the poison counts.
+    """The plan for the first `length` entries: effects (`rows`), skip reasons by sequence number, and poison counts.
 
-    `rules` and `bindings` are what was read to decide it: the enabled rules, and the bound boards that events moved on.
+    `rules` and `bindings` are the enabled subscriptions and the board bindings that the plan used.
     """
 
     length: int
@@ -56,67 +56,67 @@ class Batch:
 def plan_batch(
     store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry], refused: Mapping[int, str]
 ) -> Batch:
-    """Normalize, match and encode every entry; cut before the first that fails, and after the one that is too much.
+    """Match and validate entries, ending the batch before the first failure or once it has BATCH_ROWS effects.
 
-    `refused` names numbers whose rows the store would not take. An entry that fails every time is counted, at most
-    once per poison interval, and becomes a dead event when its count is full; one that does not decode at once.
-    Raises TransientError where the store does not answer: then nothing is decided at all (E10).
+    `refused` maps sequence numbers to the reason why the store rejected their effects. A failure counts at most once
+    per POISON_INTERVAL, and the event is dead-lettered at POISON_TICKS. An undecodable entry is dead-lettered
+    immediately. Raises TransientError, with nothing planned, if the store is unavailable (E10).
     """
-    around = surroundings(store, runtime, entries)
+    context = surroundings(store, runtime, entries)
     with runtime.spans.drain(store.tenant_id, [entry for entry in entries if isinstance(entry, Event)]):
-        judged = _judge_as_far_as_taken(store, runtime, entries, refused, around)
-    failing = {entry.seq: verdict.failure for entry, verdict in judged if verdict.failure}
+        verdicts = _match_until_full(store, runtime, entries, refused, context)
+    failing = {entry.seq: verdict.failure for entry, verdict in verdicts if verdict.failure}
     poison = cursor.poison.counted(failing, cursor.now, runtime.limits.poison_interval)
-    rows: list[NewEffect] = []
+    effects: list[NewEffect] = []
     skips: list[tuple[int, str]] = []
     length = 0
-    for entry, found in judged:
-        verdict = found
+    for entry, original in verdicts:
+        verdict = original
         if verdict.failure:
             if poison.counts.get(entry.seq, 0) < runtime.limits.poison_ticks or not isinstance(entry, Event):
                 break
             dead = _dead_event(store, entry, verdict.failure, verdict.failure_class)
             verdict = Verdict(rows=(dead,), skip=POISON)
         length += 1
-        rows.extend(verdict.rows)
+        effects.extend(verdict.rows)
         if verdict.skip:
             skips.append((entry.seq, verdict.skip))
-        if len(rows) >= runtime.limits.batch_rows:
+        if len(effects) >= runtime.limits.batch_rows:
             break
-    return Batch(length, tuple(rows), tuple(skips), poison, around.enabled, around.bindings)
+    return Batch(length, tuple(effects), tuple(skips), poison, context.enabled, context.bindings)
 
 
-def _judge_as_far_as_taken(
+def _match_until_full(
     store: TenantStore,
     runtime: Runtime,
     entries: Sequence[LogEntry],
     refused: Mapping[int, str],
-    around: MatchContext,
+    context: MatchContext,
 ) -> list[tuple[LogEntry, Verdict]]:
-    """Judge every entry up to the one at which the batch is full; with many rules the rest would cost many times that.
+    """Match entries until the batch is full, because matching the rest is expensive with many subscriptions.
 
-    Where one fails the batch ends before it, and the rest is judged all the same: what fails there counts as well.
+    After a failure all remaining entries are matched, so that their failures are counted in the same pass.
     """
-    judged: list[tuple[LogEntry, Verdict]] = []
-    rows, failed = 0, False
+    verdicts: list[tuple[LogEntry, Verdict]] = []
+    effect_count, failed = 0, False
     for entry in entries:
-        verdict = _refused(refused[entry.seq]) if entry.seq in refused else _judge(store, runtime, entry, around)
-        judged.append((entry, verdict))
-        rows += len(verdict.rows)
+        verdict = _refused(refused[entry.seq]) if entry.seq in refused else _match_entry(store, runtime, entry, context)
+        verdicts.append((entry, verdict))
+        effect_count += len(verdict.rows)
         failed = failed or bool(verdict.failure)
-        if rows >= runtime.limits.batch_rows and not failed:
+        if effect_count >= runtime.limits.batch_rows and not failed:
             break
-    return judged
+    return verdicts
 
 
-def _judge(store: TenantStore, runtime: Runtime, entry: LogEntry, around: MatchContext) -> Verdict:
+def _match_entry(store: TenantStore, runtime: Runtime, entry: LogEntry, context: MatchContext) -> Verdict:
     match entry:
         case Tombstone():
             return Verdict(skip=VOID)
         case Undecodable():
             return Verdict(rows=(_dead_event(store, entry, entry.error, "UndecodableEvent"),), skip=UNDECODABLE)
         case Event():
-            return match_event(store, runtime, entry, around)
+            return match_event(store, runtime, entry, context)
 
 
 def _refused(reason: str) -> Verdict:
@@ -139,7 +139,7 @@ def _dead_event(store: TenantStore, entry: Event | Undecodable, error: str, erro
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Rows, the reason why there are none whatever the rules say, or what failed, with its class."""
+    """The result of matching one entry: its effects, a skip reason, or a failure and its error class."""
 
     rows: tuple[NewEffect, ...] = ()
     skip: str = ""
@@ -148,64 +148,74 @@ class Verdict:
 
 
 def match_event(
-    store: TenantStore, runtime: Runtime, event: Event, around: MatchContext, *, again: bool = False
+    store: TenantStore, runtime: Runtime, event: Event, context: MatchContext, *, again: bool = False
 ) -> Verdict:
-    """Decide from what the event recorded, never from what its card is now (E17); the card must only still exist.
+    """Match the event's recorded attributes. Its card must still exist, but its current state is ignored (E17).
 
-    `again` is that of the rows. Raises TransientError where the store does not answer; whatever else goes wrong is the
-    event's own failure.
+    `again` sets `NewEffect.again`. Raises TransientError if the store is unavailable; any other error is returned as
+    the event's failure.
     """
     try:
-        return _match(store, runtime, event, around, again=again)
+        return _match(store, runtime, event, context, again=again)
     except TransientError:
         raise
-    except Exception as error:  # noqa: BLE001 - the named edge: normalizing and matching one event
+    except Exception as error:  # noqa: BLE001 - one bad event must not crash the drain
         name = type(error).__name__
         return Verdict(failure=bounded(f"{name}: {error}"), failure_class=classed(name))
 
 
-def _match(store: TenantStore, runtime: Runtime, event: Event, around: MatchContext, *, again: bool) -> Verdict:
-    seen = event.attributes
-    if seen.concerns_card and not seen.tells_of_deletion and seen.subject not in around.standing:
+def _match(store: TenantStore, runtime: Runtime, event: Event, context: MatchContext, *, again: bool) -> Verdict:
+    attributes = event.attributes
+    if (
+        attributes.concerns_card
+        and not attributes.tells_of_deletion
+        and attributes.subject not in context.existing_cards
+    ):
         return Verdict(skip=CARD_GONE)
-    # A context of its own is made only where there is one to continue.
+    # Start a span only if the event has a trace to continue.
     with runtime.spans.drained(event) if event.trace else _UNTRACED as trace:
-        rows, skip = effects_for_event(event, around.rules.candidates(seen), around.bindings, trace, again=again)
-        for row in rows:
-            store.effects.check(row)
-    return Verdict(rows=rows, skip=skip)
+        effects, skip = effects_for_event(
+            event, context.index.candidates(attributes), context.bindings, trace, again=again
+        )
+        for effect in effects:
+            store.effects.check(effect)
+    return Verdict(rows=effects, skip=skip)
 
 
 @dataclass(frozen=True, slots=True)
 class MatchContext:
-    """What the events of a batch are judged by, each read once."""
+    """The state that a batch is matched against, read once per batch."""
 
     enabled: Sequence[Subscription]
-    rules: RuleIndex
-    standing: frozenset[str]
+    index: RuleIndex
+    existing_cards: frozenset[str]
     bindings: Mapping[str, Binding | str]
 
 
 def surroundings(store: TenantStore, runtime: Runtime, entries: Sequence[LogEntry]) -> MatchContext:
-    """Return what these entries are judged by now; raises TransientError where the store does not answer.
+    """Read the match context for these entries. Raises TransientError if the store is unavailable.
 
-    A rule that cannot be read matches nothing, and raises an alarm.
+    An unreadable subscription matches nothing and raises an alarm.
     """
-    # After the events: a rule that was answered for before an event was appended is then among these.
+    # Read after the events, so that every subscription created before an append is included.
     enabled = store.subscriptions.enabled(lambda error: _raise_alarm(store, runtime, error))
-    seen = [entry.attributes for entry in entries if isinstance(entry, Event)]
-    cards = {one.subject for one in seen if one.concerns_card and not one.tells_of_deletion}
-    boards = {one.snapshot.board for one in seen if one.tells_of_move}
+    all_attributes = [entry.attributes for entry in entries if isinstance(entry, Event)]
+    cards = {
+        attributes.subject
+        for attributes in all_attributes
+        if attributes.concerns_card and not attributes.tells_of_deletion
+    }
+    boards = {attributes.snapshot.board for attributes in all_attributes if attributes.tells_of_move}
     return MatchContext(
         enabled=enabled,
-        rules=index_of(enabled),
-        standing=store.cards.standing(cards) if cards else frozenset(),
+        index=index_of(enabled),
+        existing_cards=store.cards.standing(cards) if cards else frozenset(),
         bindings=store.boards.bindings(boards) if boards else {},
     )
 
 
 def _raise_alarm(store: TenantStore, runtime: Runtime, error: str) -> None:
     runtime.meters.alarm(Alarm.UNREADABLE_RULE, store.tenant_id, error)
-    said = f"tenant {store.tenant_id}: a subscription cannot be read, so it matches nothing: {error}"
-    if runtime.said.is_time(said, runtime.clock.monotonic()):
-        _log.error(said)
+    message = f"tenant {store.tenant_id}: a subscription cannot be read, so it matches nothing: {error}"
+    if runtime.said.is_time(message, runtime.clock.monotonic()):
+        _log.error(message)

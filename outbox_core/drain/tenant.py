@@ -1,4 +1,4 @@
-"""Drain a tenant's log: every match becomes a durable row before the cursor moves."""
+"""Drain a tenant's log: store an effect for every match, then advance the cursor."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("outbox.drain")
 
-_FIRST_PAUSE = 0.005
-_LONGEST_PAUSE = 0.25
+_INITIAL_BACKOFF_S = 0.005
+_MAX_BACKOFF_S = 0.25
 _FILL_CHUNK = 1_000
 
 
 class Step(Enum):
-    """What one look at the log came to."""
+    """The result of one drain step."""
 
     ADVANCED = "advanced"
     CAUGHT_UP = "caught up"
@@ -50,7 +50,7 @@ class Step(Enum):
 
 @dataclass(frozen=True, slots=True)
 class DrainReport:
-    """What a look, or a whole drain, came to: how the last look ended, how far the cursor is, how many rows are new."""
+    """The result of a drain: its last step, the cursor position, and the number of effects created (`rows`)."""
 
     step: Step
     reached_seq: int
@@ -64,22 +64,22 @@ class Preclaimer(Protocol):
     def claimed(self) -> object | None:
         """The claim on inserted effects, or None while there are none."""
 
-    def cursor_is_read(self) -> None:
+    def before_cursor_read(self) -> None:
         """Note that the drain is about to read the cursor again."""
 
     def preclaim(self, batch: Batch, entries: Sequence[LogEntry], now: datetime) -> Sequence[NewEffect]:
         """Return the batch's effects, with a lease on those that this worker will run."""
 
-    def inserted(self, new_ids: Collection[str]) -> bool:
+    def record_inserted(self, new_ids: Collection[str]) -> bool:
         """Record which effects were new, and return whether this worker holds all of them."""
 
 
 def drain_tenant(store: TenantStore, runtime: Runtime, token: str | None = None) -> DrainReport | None:
-    """Drain one tenant for about a slice's time; None where its drain slot is taken, or `token` is not held.
+    """Drain one tenant for about SLICE_TIME. Returns None if its drain slot is taken or `token` is not held.
 
-    Any number of drains may race: rows collapse on their keys, and one of them moves the cursor (E13). A death
-    anywhere, then another drain, ends in the same rows (E14). Raises TransientError with the cursor where it was
-    (E10). Source: the materialization order of the effect outbox decision, docs/decisions/0001.
+    Concurrent drains are safe: effects are deduplicated by key, and only one drain advances the cursor (E13). Draining
+    again after a crash produces the same effects (E14). Raises TransientError without advancing the cursor (E10). See
+    docs/decisions/0001 for the order of writes.
     """
     return drain_into(None, store, runtime, token)
 
@@ -87,7 +87,7 @@ def drain_tenant(store: TenantStore, runtime: Runtime, token: str | None = None)
 def drain_into(
     preclaimer: Preclaimer | None, store: TenantStore, runtime: Runtime, token: str | None = None
 ) -> DrainReport | None:
-    """Drain as `drain_tenant` does; with `preclaimer`, only until that holds rows, and whoever is free goes on."""
+    """Like `drain_tenant`, but stop once `preclaimer` has a claim and leave the rest to another worker."""
     with bound(tenant=store.tenant_id, worker=runtime.worker):
         return _drain(preclaimer, store, runtime, token)
 
@@ -95,65 +95,69 @@ def drain_into(
 def _drain(
     preclaimer: Preclaimer | None, store: TenantStore, runtime: Runtime, token: str | None
 ) -> DrainReport | None:
-    ends = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
-    pause, rows, moved, look = _FIRST_PAUSE, 0, False, None
+    deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
+    backoff, created, advanced, report = _INITIAL_BACKOFF_S, 0, False, None
     entered = store.progress.enter(token, runtime.limits.slot_hold)
     while entered is not None:
         cursor, slot = entered
-        look = _look(store, runtime, cursor, slot, preclaimer)
-        full = preclaimer is not None and preclaimer.claimed is not None
-        if preclaimer is not None and not full:
-            preclaimer.cursor_is_read()
-        rows += look.rows
-        moved = moved or look.step in {Step.ADVANCED, Step.CAUGHT_UP}
-        over = full or look.step is Step.BLOCKED or runtime.clock.monotonic() >= ends or runtime.stopping()
-        if look.step is Step.CAUGHT_UP:
-            entered = _clear(store, runtime, look.reached_seq, over=over)
-        elif over:
-            _hand_on(store, runtime, slot, look.step, moved=moved)
+        report = _drain_step(store, runtime, cursor, slot, preclaimer)
+        has_claim = preclaimer is not None and preclaimer.claimed is not None
+        if preclaimer is not None and not has_claim:
+            preclaimer.before_cursor_read()
+        created += report.rows
+        advanced = advanced or report.step in {Step.ADVANCED, Step.CAUGHT_UP}
+        must_stop = (
+            has_claim or report.step is Step.BLOCKED or runtime.clock.monotonic() >= deadline or runtime.stopping()
+        )
+        if report.step is Step.CAUGHT_UP:
+            entered = _clear_undrained(store, runtime, report.reached_seq, must_stop=must_stop)
+        elif must_stop:
+            _requeue(store, runtime, slot, report.step, advanced=advanced)
             entered = None
         else:
-            entered = _again(store, runtime, slot, 0.0 if look.step is Step.ADVANCED else pause)
-        pause = _FIRST_PAUSE if look.step is Step.ADVANCED else min(2 * pause, _LONGEST_PAUSE)
-    return None if look is None else replace(look, rows=rows)
+            entered = _reload_cursor(store, runtime, slot, 0.0 if report.step is Step.ADVANCED else backoff)
+        backoff = _INITIAL_BACKOFF_S if report.step is Step.ADVANCED else min(2 * backoff, _MAX_BACKOFF_S)
+    return None if report is None else replace(report, rows=created)
 
 
-def _again(store: TenantStore, runtime: Runtime, slot: str, pause: float) -> tuple[Cursor, str]:
-    if pause:
-        runtime.clock.sleep(pause)
-    with _left_on_error(store, slot):
+def _reload_cursor(store: TenantStore, runtime: Runtime, slot: str, backoff: float) -> tuple[Cursor, str]:
+    if backoff:
+        runtime.clock.sleep(backoff)
+    with _release_on_error(store, slot):
         return store.progress.load(), slot
 
 
-def _clear(store: TenantStore, runtime: Runtime, reached_seq: int, *, over: bool) -> tuple[Cursor, str] | None:
-    """Clear the undrained flag; enter again where more was given out meanwhile.
+def _clear_undrained(
+    store: TenantStore, runtime: Runtime, reached_seq: int, *, must_stop: bool
+) -> tuple[Cursor, str] | None:
+    """Clear the undrained flag, or take the slot again if more sequence numbers were allocated meanwhile.
 
-    The slot is free already: an append after the clearing hints, and its drain must find it so.
+    The slot must already be free, because the next append after the flag is cleared starts a drain that needs it.
     """
     if store.log.clear_undrained(reached_seq):
         return None
-    if not over:
+    if not must_stop:
         return store.progress.enter(None, runtime.limits.slot_hold)
-    # The flag stays set, so no append hints: one that is under way just now would wait for a tick.
+    # Appends send no hint while the flag is set, so one in progress would otherwise wait for a tick.
     runtime.hints.turn(store.tenant_id)
     return None
 
 
-def _hand_on(store: TenantStore, runtime: Runtime, slot: str, step: Step, *, moved: bool) -> None:
-    """Let a turn go on at the tail of the queue, in the same slot; one that got nowhere leaves it to the tick.
+def _requeue(store: TenantStore, runtime: Runtime, slot: str, step: Step, *, advanced: bool) -> None:
+    """Queue a turn that continues in the same slot. A drain that made no progress is left to the next tick.
 
-    A turn, whoever hands on: it lasts for one batch, where a drain goes on for a second and leaves rows for slices.
+    Always a turn, because it drains only one batch; a drain would run for SLICE_TIME and leave its effects to slices.
     """
     if step is Step.ADVANCED and runtime.hints.turn(store.tenant_id, slot):
         return
     release_slot(store, Lane.DRAIN, slot)
-    if moved and step in {Step.WAITING, Step.AGAIN}:
-        # As in _clear; but a hole that no look got past stays for its grace.
+    if advanced and step in {Step.WAITING, Step.AGAIN}:
+        # Hint as in _clear_undrained. Without any progress, the gap is left to wait for GAP_GRACE.
         runtime.hints.turn(store.tenant_id)
 
 
 @contextmanager
-def _left_on_error(store: TenantStore, slot: str) -> Iterator[None]:
+def _release_on_error(store: TenantStore, slot: str) -> Iterator[None]:
     try:
         yield
     except BaseException:
@@ -161,35 +165,35 @@ def _left_on_error(store: TenantStore, slot: str) -> Iterator[None]:
         raise
 
 
-def _look(
+def _drain_step(
     store: TenantStore, runtime: Runtime, cursor: Cursor, slot: str, preclaimer: Preclaimer | None
 ) -> DrainReport:
-    """Read what follows the cursor; materialize what follows without a hole, or see to the hole.
+    """Materialize the contiguous entries after the cursor, or handle the gap that follows it.
 
-    Where it is caught up, and where it raises, the slot is free afterwards.
+    Releases the slot when caught up and on any error.
     """
-    with _left_on_error(store, slot):
+    with _release_on_error(store, slot):
         entries = store.log.read_after(cursor.seq, runtime.limits.event_batch)
         length = contiguous_length(cursor.seq, [entry.seq for entry in entries])
         if length:
-            last_read = length == len(entries) < runtime.limits.event_batch
-            return _materialize(store, runtime, cursor, slot, entries[:length], preclaimer, last_read=last_read)
-        look = _see_to_hole(store, runtime, cursor, [entry.seq for entry in entries])
-    if look.step is Step.CAUGHT_UP:
+            at_log_end = length == len(entries) < runtime.limits.event_batch
+            return _materialize(store, runtime, cursor, slot, entries[:length], preclaimer, at_log_end=at_log_end)
+        report = _handle_gap(store, runtime, cursor, [entry.seq for entry in entries])
+    if report.step is Step.CAUGHT_UP:
         release_slot(store, Lane.DRAIN, slot)
-    return look
+    return report
 
 
-def _see_to_hole(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Sequence[int]) -> DrainReport:
-    """Fill what is missing and over age (E04); else note down how far the numbers have come, and wait (E03)."""
+def _handle_gap(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Sequence[int]) -> DrainReport:
+    """Tombstone gaps older than GAP_GRACE (E04). Otherwise record the log head, to date the gap, and wait (E03)."""
     limits = runtime.limits
     head = store.log.head()
     if head.last_seq < cursor.seq:
-        told = f"counter {head.last_seq}, cursor {cursor.seq}"
-        runtime.meters.alarm(Alarm.COUNTER_BELOW_CURSOR, store.tenant_id, told)
+        detail = f"counter {head.last_seq}, cursor {cursor.seq}"
+        runtime.meters.alarm(Alarm.COUNTER_BELOW_CURSOR, store.tenant_id, detail)
         _log.error(
-            "tenant %s: its counter stands at %d, below its cursor at %d, as after a restore of an older copy; what is"
-            " numbered below the cursor would be passed unseen, so nothing is drained",
+            "tenant %s: sequence counter %d is below its cursor at %d, possibly after restoring an older backup;"
+            " draining is blocked because events below the cursor would be skipped",
             store.tenant_id,
             head.last_seq,
             cursor.seq,
@@ -197,15 +201,15 @@ def _see_to_hole(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Seq
         return DrainReport(Step.BLOCKED, cursor.seq)
     if not seqs and head.last_seq <= cursor.seq:
         return DrainReport(Step.CAUGHT_UP, cursor.seq)
-    # Beyond a full batch nothing was read, so nothing there is known to be missing.
-    known_upto = seqs[-1] if len(seqs) == limits.event_batch else head.last_seq
-    fillable = min(over_age(cursor.marks, cursor.now, limits.gap_grace), known_upto)
-    holes = missing_between(cursor.seq, seqs, fillable)
-    # No more of them than one look fills: a counter that somebody set wrong may be ahead by any number.
-    missing = list(islice((seq for first, last in holes for seq in range(first, last + 1)), _FILL_CHUNK))
+    # Entries beyond a full batch were not read, so they cannot be assumed missing.
+    read_up_to = seqs[-1] if len(seqs) == limits.event_batch else head.last_seq
+    fill_up_to = min(over_age(cursor.marks, cursor.now, limits.gap_grace), read_up_to)
+    gaps = missing_between(cursor.seq, seqs, fill_up_to)
+    # Bounded, because a corrupted counter may be arbitrarily far ahead.
+    missing = list(islice((seq for first, last in gaps for seq in range(first, last + 1)), _FILL_CHUNK))
     if missing:
-        _fill(store, runtime, missing)
-        # The cursor moves only over numbers that were read, never over numbers just written.
+        _tombstone_gaps(store, runtime, missing)
+        # Read again: the cursor advances only over entries that were read from the log.
         return DrainReport(Step.AGAIN, cursor.seq)
     mark = Mark(head.last_seq, head.now)
     marks = with_mark(cursor.marks, mark, cursor.seq, limits.mark_interval, limits.gap_grace)
@@ -214,16 +218,18 @@ def _see_to_hole(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Seq
     return DrainReport(Step.WAITING, cursor.seq)
 
 
-def _fill(store: TenantStore, runtime: Runtime, missing: Sequence[int]) -> None:
+def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]) -> None:
     try:
         filled = store.log.fill(missing)
     except TransientError as error:
-        _log.info("tenant %s: holes from %d on could not be filled yet: %s", store.tenant_id, missing[0], error)
+        _log.info(
+            "tenant %s: could not tombstone the gaps starting at %d; will retry: %s", store.tenant_id, missing[0], error
+        )
         return
     if filled:
         runtime.meters.count(Count.HOLES_FILLED, filled)
         _log.warning(
-            "tenant %s: %d numbers from %d on were missing for longer than the grace; a tombstone fills each",
+            "tenant %s: tombstoned %d sequence numbers starting at %d, missing for longer than OUTBOX_GAP_GRACE",
             store.tenant_id,
             filled,
             missing[0],
@@ -238,77 +244,81 @@ def _materialize(
     entries: Sequence[LogEntry],
     preclaimer: Preclaimer | None,
     *,
-    last_read: bool,
+    at_log_end: bool,
 ) -> DrainReport:
-    batch, kept, new_ids = _make_durable(store, runtime, cursor, entries, preclaimer)
-    due_ids = new_ids - {row.effect_id for row in batch.rows if row.birth.target is not State.PENDING}
-    all_held = preclaimer is not None and preclaimer.inserted(due_ids)
+    batch, subscription_set_id, new_ids = _insert_effects(store, runtime, cursor, entries, preclaimer)
+    due_ids = new_ids - {effect.effect_id for effect in batch.rows if effect.birth.target is not State.PENDING}
+    all_preclaimed = preclaimer is not None and preclaimer.record_inserted(due_ids)
     if not batch.length:
         if batch.poison != cursor.poison:
             store.progress.commit(cursor, seq=cursor.seq, marks=cursor.marks, poison=batch.poison, entry=None)
         return DrainReport(Step.BLOCKED, cursor.seq)
-    reached = entries[batch.length - 1].seq
+    reached_seq = entries[batch.length - 1].seq
     entry = JournalEntry(
         entry_id=runtime.entropy.token(),
         follows=cursor.entry_id,
         first_seq=cursor.seq + 1,
-        last_seq=reached,
+        last_seq=reached_seq,
         rows=len(batch.rows),
         skips=batch.skips,
-        rules=kept,
+        rules=subscription_set_id,
         boards=tuple(sorted(batch.bindings)),
     )
-    marks = tuple(mark for mark in cursor.marks if mark.last_seq > reached)
-    whole = last_read and batch.length == len(entries)
-    moved = store.progress.commit(
+    marks = tuple(mark for mark in cursor.marks if mark.last_seq > reached_seq)
+    caught_up = at_log_end and batch.length == len(entries)
+    advanced = store.progress.commit(
         cursor,
-        seq=reached,
+        seq=reached_seq,
         marks=marks,
-        poison=batch.poison.above(reached),
+        poison=batch.poison.above(reached_seq),
         entry=entry,
-        slot=Kept(slot) if whole else Kept(slot, runtime.limits.slot_hold),
+        slot=Kept(slot) if caught_up else Kept(slot, runtime.limits.slot_hold),
     )
-    if due_ids and not all_held:
+    if due_ids and not all_preclaimed:
         dispatch_slice(store, runtime)
     if new_ids:
         runtime.meters.count(Count.ROWS_MADE, len(new_ids))
-    if not moved:
+    if not advanced:
         return DrainReport(Step.AGAIN, cursor.seq, len(new_ids))
-    runtime.meters.count(Count.EVENTS_DRAINED, reached - cursor.seq)
-    return DrainReport(Step.CAUGHT_UP if whole else Step.ADVANCED, reached, len(new_ids))
+    runtime.meters.count(Count.EVENTS_DRAINED, reached_seq - cursor.seq)
+    return DrainReport(Step.CAUGHT_UP if caught_up else Step.ADVANCED, reached_seq, len(new_ids))
 
 
-def _make_durable(
+def _insert_effects(
     store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry], preclaimer: Preclaimer | None
 ) -> tuple[Batch, str, frozenset[str]]:
-    """Decide the whole batch, then insert its rows; a row that the store refuses for good fails its event (E15).
+    """Plan a batch and insert its effects. Returns the batch, its subscription set's id, and the new effect ids.
 
-    The rules are kept before a row is made by them, and their name is returned: what made a row can then be told, also
-    of a batch that does not count.
+    An effect that the store permanently rejects fails its event (E15). The subscription set is stored first, so that an
+    effect can be explained even if its batch is never committed.
     """
     refused: dict[int, str] = {}
     new_ids: frozenset[str] = frozenset()
     while True:
         batch = plan_batch(store, runtime, cursor, entries, refused)
-        kept = store.subscriptions.remember(batch.rules) if batch.length else ""
-        rows = batch.rows if preclaimer is None else preclaimer.preclaim(batch, entries, cursor.now)
+        subscription_set_id = store.subscriptions.remember(batch.rules) if batch.length else ""
+        effects = batch.rows if preclaimer is None else preclaimer.preclaim(batch, entries, cursor.now)
         try:
-            new_ids |= store.effects.materialize(rows, cursor.now) if rows else frozenset()
+            new_ids |= store.effects.materialize(effects, cursor.now) if effects else frozenset()
         except RowsRefusedError as error:
             new_ids |= error.inserted
-            found = {row.seq: error.reasons[row.effect_id] for row in batch.rows if row.effect_id in error.reasons}
-            if found.keys() <= refused.keys():
-                raise TransientError(f"rows are refused that were left out: {error}") from error
-            refused |= found
+            newly_refused = {
+                effect.seq: error.reasons[effect.effect_id]
+                for effect in batch.rows
+                if effect.effect_id in error.reasons
+            }
+            if newly_refused.keys() <= refused.keys():
+                raise TransientError(f"the store rejected effects that were already excluded: {error}") from error
+            refused |= newly_refused
             continue
-        for row in batch.rows:
-            if row.kind == DEAD_EVENT and row.effect_id in new_ids:
-                runtime.meters.alarm(Alarm.DEAD_EVENT, store.tenant_id, row.error)
+        for effect in batch.rows:
+            if effect.kind == DEAD_EVENT and effect.effect_id in new_ids:
+                runtime.meters.alarm(Alarm.DEAD_EVENT, store.tenant_id, effect.error)
                 _log.error(
-                    "tenant %s: event %d is parked as dead letter %s: %s",
+                    "tenant %s: event %d was dead-lettered as %s: %s",
                     store.tenant_id,
-                    row.seq,
-                    row.effect_id,
-                    row.error,
+                    effect.seq,
+                    effect.effect_id,
+                    effect.error,
                 )
-        return batch, kept, new_ids
+        return batch, subscription_set_id, new_ids

@@ -1,4 +1,4 @@
-"""Build an event from plain keywords, as applications and bots append it."""
+"""Build, validate and append events, on their own or in the caller's MongoDB session."""
 
 from __future__ import annotations
 
@@ -27,10 +27,19 @@ if TYPE_CHECKING:
 _log = logging.getLogger("outbox.append")
 
 
-def new_event(  # noqa: PLR0913 - the keywords are the public form of an event
+@dataclass(frozen=True, slots=True)
+class Appended:
+    """The result of an append. `duplicate` is true if the event was already in the log."""
+
+    event_id: str
+    seq: int
+    duplicate: bool = False
+
+
+def new_event(  # noqa: PLR0913 - one keyword per event field
     entropy: Entropy,
     *,
-    type: str,  # noqa: A002 - the word of the log
+    type: str,  # noqa: A002 - the event field's name
     action: str = "",
     subject: Id = "",
     source: str = APP,
@@ -46,12 +55,12 @@ def new_event(  # noqa: PLR0913 - the keywords are the public form of an event
     event_id: Id | None = None,
     occurred_at: datetime | None = None,
 ) -> NewEvent:
-    """Return the event; its id is minted here where none is given, before the first try to store it (E46).
+    """Build an event. Raises InvalidInputError naming the invalid field.
 
-    Raises InvalidInputError that names what has the wrong form.
+    A missing id is generated here, so that every attempt to store the event uses the same one (E46).
     """
     if isinstance(labels, str) or not isinstance(labels, Iterable):
-        raise InvalidInputError(f"labels must be a list of texts, not {labels!r:.80}")
+        raise InvalidInputError(f"labels must be a list of strings, not {labels!r:.80}")
     return NewEvent(
         event_id=as_id(event_id) if event_id is not None else entropy.token(),
         attributes=Attributes(
@@ -71,22 +80,12 @@ def new_event(  # noqa: PLR0913 - the keywords are the public form of an event
     )
 
 
-@dataclass(frozen=True, slots=True)
-class Appended:
-    """An event as the log has it; `duplicate` says that it was there before."""
-
-    event_id: str
-    seq: int
-    duplicate: bool = False
-
-
 def append_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent]) -> Sequence[Appended]:
-    """Append events outside a transaction, in their order under one block of numbers.
+    """Append events in order, outside a transaction, with one block of sequence numbers.
 
-    Returns one `Appended` for each, durable on a majority. An event id that the log has, or that stands twice in
-    `events`, gives the number it has (E46). Raises InvalidInputError before anything is written (E09), and
-    TransientError where the store did not answer clearly for GAP_GRACE: appending the same event ids again is then
-    safe, and says what became of them.
+    Returns one `Appended` per event once it is majority-committed. An id that is already in the log, or repeated in
+    `events`, gets its original sequence number (E46). Raises InvalidInputError before writing anything (E09), and
+    TransientError after GAP_GRACE without a clear response; retrying with the same event ids is safe.
     """
     for event in events:
         check_event(event, runtime.limits)
@@ -95,38 +94,106 @@ def append_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEven
 
 
 def _append(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent]) -> Sequence[Appended]:
-    wanted = first_by_id(events)
-    settled: dict[str, Appended] = {}
-    owed = False
-    give_up = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-    while missing := [event for event_id, event in wanted.items() if event_id not in settled]:
-        allocation = retry_transient(runtime.clock, give_up, lambda: store.log.allocate(len(missing)))
-        owed = owed or not allocation.was_undrained
-        settled |= _insert(store, runtime, number_events(store.tenant_id, missing, allocation), give_up)
-    if owed:
-        # Only where this append turned the tenant from drained to undrained: else a drain is owed already.
+    by_id = first_by_id(events)
+    appended: dict[str, Appended] = {}
+    needs_hint = False
+    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+    while missing := [event for event_id, event in by_id.items() if event_id not in appended]:
+        allocation = retry_transient(runtime.clock, deadline, lambda: store.log.allocate(len(missing)))
+        needs_hint = needs_hint or not allocation.was_undrained
+        appended |= _insert(store, runtime, number_events(store.tenant_id, missing, allocation), deadline)
+    if needs_hint:
+        # If the tenant was already undrained, a drain is already pending.
         runtime.hints.turn(store.tenant_id)
-    warn_if_reused(store, events, settled)
-    return [settled[event.event_id] for event in events]
+    warn_if_reused(store, events, appended)
+    return [appended[event.event_id] for event in events]
 
 
-def warn_if_reused(store: TenantStore, events: Sequence[NewEvent], appended: Mapping[str, Appended]) -> None:
-    """Log each event that was discarded as a duplicate although its content differs. Never raises a store error."""
-    duplicates = [event_id for event_id, result in appended.items() if result.duplicate]
-    if not duplicates and len(appended) == len(events):
-        return
-    kept: dict[str, object] = {}
-    with suppress(OutboxError):
-        kept.update(store.log.get(duplicates) if duplicates else {})
+def _insert(store: TenantStore, runtime: Runtime, events: list[Event], deadline: float) -> dict[str, Appended]:
+    """Insert events and return those now in the log. The others need new sequence numbers."""
+    allocated = {event.event_id: event.seq for event in events}
+    try:
+        # A retry sends the same ids and sequence numbers, so it cannot create a second event.
+        retry_transient(runtime.clock, deadline, lambda: store.log.insert(events))
+    except EventConflictError as conflict:
+        # A duplicate with our sequence number is our own write, from an attempt whose response was lost.
+        duplicate_ids = conflict.duplicates
+        stored_seqs = retry_transient(runtime.clock, deadline, lambda: _find_all(store, allocated, duplicate_ids))
+        tombstone_unused_sequences(
+            store, [seq for event_id, seq in allocated.items() if stored_seqs.get(event_id, seq) != seq]
+        )
+        return {
+            event_id: Appended(event_id, seq, duplicate=seq != allocated[event_id])
+            for event_id, seq in stored_seqs.items()
+        }
+    return {event_id: Appended(event_id, seq) for event_id, seq in allocated.items()}
+
+
+def _find_all(store: TenantStore, event_ids: Iterable[str], duplicate_ids: frozenset[str]) -> Mapping[str, int]:
+    """Return the stored sequence numbers by event id. Raises TransientError if a reported duplicate is missing."""
+    stored_seqs = store.log.find(event_ids)
+    if not_found := duplicate_ids - stored_seqs.keys():
+        # The document with this key has a different event id, so a new sequence number would conflict forever.
+        raise TransientError(
+            f"tenant {store.tenant_id}: the log reports event {min(not_found)!r} as a duplicate but cannot find it"
+        )
+    return stored_seqs
+
+
+def append_in_session(
+    store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], session: object
+) -> Sequence[Appended]:
+    """Append events in the caller's open transaction. They become visible only if it commits (E02).
+
+    Returns one `Appended` per event; an id that the transaction already sees gets its original sequence number (E46).
+    Append last: the drain waits at the allocated sequence numbers until the transaction ends, or for GAP_GRACE if it
+    aborts. No hint is sent, because the outbox does not see the commit.
+
+    Raises InvalidInputError for an invalid event or session, ContentionError if a conflict aborted the transaction and
+    it must be retried, and TransientError. Allocated sequence numbers are then tombstoned immediately.
+    """
     for event in events:
-        first = kept.setdefault(event.event_id, event)
-        if isinstance(first, Event | NewEvent) and (first.attributes, first.data) != (event.attributes, event.data):
-            _log.warning(
-                "tenant %s: event_id %r was reused with different content, which was not stored; "
-                "give each event its own id",
-                store.tenant_id,
-                event.event_id,
-            )
+        check_event(event, runtime.limits)
+    with runtime.spans.append(store.tenant_id, events) as carrier:
+        return _append_in_session(store, traced(events, carrier), session)
+
+
+def _append_in_session(store: TenantStore, events: Sequence[NewEvent], session: object) -> Sequence[Appended]:
+    by_id = first_by_id(events)
+    with store.transactions.adopt(session) as transaction:
+        # Read first to pin the snapshot. A sequence number allocated earlier could be lower than that of a transaction
+        # whose writes this one later sees.
+        stored_seqs = store.log.find(by_id, transaction)
+        appended = {event_id: Appended(event_id, seq, duplicate=True) for event_id, seq in stored_seqs.items()}
+        new_events = [event for event_id, event in by_id.items() if event_id not in stored_seqs]
+        if new_events:
+            numbered = number_events(store.tenant_id, new_events, store.log.allocate(len(new_events)))
+            try:
+                store.log.insert(numbered, transaction)
+            except OutboxError:
+                # If the insert did succeed, the tombstone waits for the transaction and cannot replace its event.
+                tombstone_unused_sequences(store, [event.seq for event in numbered])
+                raise
+            appended |= {event.event_id: Appended(event.event_id, event.seq) for event in numbered}
+    warn_if_reused(store, events, appended)
+    return [appended[event.event_id] for event in events]
+
+
+def check_event(event: NewEvent, limits: Limits) -> None:
+    """Raise InvalidInputError if the event cannot be stored or exceeds a limit."""
+    label = f"event {event.event_id}"
+    event.attributes.require_storable(f"{label}: the attributes that subscriptions match")
+    if event.trace:
+        require_json(dict(event.trace), f"{label}: trace", MAX_RULE_ATTRIBUTES_BYTES)
+    if event.data:
+        require_json(dict(event.data), f"{label}: data", limits.max_event_bytes)
+    if not all(isinstance(value, str) for value in event.trace.values()):
+        raise InvalidInputError(f"{label}: trace values must be strings")
+
+
+def traced(events: Sequence[NewEvent], carrier: Mapping[str, str]) -> Sequence[NewEvent]:
+    """Add the trace context `carrier` to events that have none."""
+    return [event if event.trace else replace(event, trace=carrier) for event in events] if carrier else events
 
 
 def first_by_id(events: Iterable[NewEvent]) -> dict[str, NewEvent]:
@@ -137,25 +204,8 @@ def first_by_id(events: Iterable[NewEvent]) -> dict[str, NewEvent]:
     return first
 
 
-def traced(events: Sequence[NewEvent], carrier: Mapping[str, str]) -> Sequence[NewEvent]:
-    """Return the events, those that carry no trace context of their own with this one."""
-    return [event if event.trace else replace(event, trace=carrier) for event in events] if carrier else events
-
-
-def check_event(event: NewEvent, limits: Limits) -> None:
-    """Raise InvalidInputError where an event could not be stored, or is over a limit."""
-    what = f"event {event.event_id}"
-    event.attributes.require_storable(f"{what}: the attributes that rules match")
-    if event.trace:
-        require_json(dict(event.trace), f"{what}: trace", MAX_RULE_ATTRIBUTES_BYTES)
-    if event.data:
-        require_json(dict(event.data), f"{what}: data", limits.max_event_bytes)
-    if not all(isinstance(value, str) for value in event.trace.values()):
-        raise InvalidInputError(f"{what}: trace holds something that is not text")
-
-
 def number_events(tenant_id: str, events: Iterable[NewEvent], allocation: Allocation) -> list[Event]:
-    """Give each event its number and the server's time."""
+    """Assign each event its sequence number and the server time."""
     return [
         Event(
             tenant_id=tenant_id,
@@ -172,72 +222,34 @@ def number_events(tenant_id: str, events: Iterable[NewEvent], allocation: Alloca
 
 
 def tombstone_unused_sequences(store: TenantStore, seqs: Sequence[int]) -> None:
-    """Fill numbers that will hold no event, so that no drain waits for them; failing that, the grace heals it."""
+    """Tombstone unused sequence numbers so that no drain waits GAP_GRACE for them. Best effort."""
     if not seqs:
         return
     try:
         store.log.fill(seqs)
     except OutboxError as error:
-        _log.info("tenant %s: %d unused numbers stay for the grace: %s", store.tenant_id, len(seqs), error)
+        _log.info(
+            "tenant %s: could not tombstone %d sequence numbers; the drain fills them after OUTBOX_GAP_GRACE: %s",
+            store.tenant_id,
+            len(seqs),
+            error,
+        )
 
 
-def _insert(store: TenantStore, runtime: Runtime, events: list[Event], give_up: float) -> dict[str, Appended]:
-    """Insert numbered events; return those that the log now has. What is missing needs fresh numbers."""
-    mine = {event.event_id: event.seq for event in events}
-    try:
-        # After an unclear answer the same documents go again, same numbers, same ids: never a second event.
-        retry_transient(runtime.clock, give_up, lambda: store.log.insert(events))
-    except EventConflictError as conflict:
-        # An id that exists may be our own, from a try whose answer was lost; its number tells.
-        existing = conflict.duplicates
-        present = retry_transient(runtime.clock, give_up, lambda: _find_all(store, mine, existing))
-        tombstone_unused_sequences(store, [seq for event_id, seq in mine.items() if present.get(event_id, seq) != seq])
-        return {event_id: Appended(event_id, seq, duplicate=seq != mine[event_id]) for event_id, seq in present.items()}
-    return {event_id: Appended(event_id, seq) for event_id, seq in mine.items()}
-
-
-def _find_all(store: TenantStore, event_ids: Iterable[str], existing: frozenset[str]) -> Mapping[str, int]:
-    """Return the numbers of the ids that the log has; those that it said exist must be among them."""
-    present = store.log.find(event_ids)
-    if hidden := existing - present.keys():
-        # A fresh number would meet the same answer, for ever: its document stands under another event id.
-        raise TransientError(f"the log of {store.tenant_id} has event {min(hidden)!r}, and cannot find it")
-    return present
-
-
-def append_in_session(
-    store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], session: object
-) -> Sequence[Appended]:
-    """Append events in the open transaction of the caller's own session; they are visible exactly if it commits (E02).
-
-    Returns one `Appended` for each; an event id that the transaction sees gives the number it has (E46). Numbers are
-    taken here, so append last: until the transaction ends the tenant's drain waits before them, and one that is
-    aborted leaves them missing for a grace. No hint is sent, since nobody tells of the commit. Raises InvalidInputError
-    for an event or a session that will not do, ContentionError where the transaction is undone and must run again (an
-    event id that raced, another writer), and TransientError; numbers that were taken are then filled at once.
-    """
+def warn_if_reused(store: TenantStore, events: Sequence[NewEvent], appended: Mapping[str, Appended]) -> None:
+    """Log each event that was discarded as a duplicate although its content differs. Never raises a store error."""
+    duplicates = [event_id for event_id, result in appended.items() if result.duplicate]
+    if not duplicates and len(appended) == len(events):
+        return
+    originals: dict[str, object] = {}
+    with suppress(OutboxError):
+        originals.update(store.log.get(duplicates) if duplicates else {})
     for event in events:
-        check_event(event, runtime.limits)
-    with runtime.spans.append(store.tenant_id, events) as carrier:
-        return _append_in_session(store, traced(events, carrier), session)
-
-
-def _append_in_session(store: TenantStore, events: Sequence[NewEvent], session: object) -> Sequence[Appended]:
-    wanted = first_by_id(events)
-    with store.transactions.adopt(session) as transaction:
-        # The first read pins the transaction's snapshot. A number taken before that could be lower than the number of
-        # a transaction whose writes this one goes on to see.
-        present = store.log.find(wanted, transaction)
-        appended = {event_id: Appended(event_id, seq, duplicate=True) for event_id, seq in present.items()}
-        fresh = [event for event_id, event in wanted.items() if event_id not in present]
-        if fresh:
-            numbered = number_events(store.tenant_id, fresh, store.log.allocate(len(fresh)))
-            try:
-                store.log.insert(numbered, transaction)
-            except OutboxError:
-                # Where an event may be in the transaction after all, the tombstone waits, and is refused.
-                tombstone_unused_sequences(store, [event.seq for event in numbered])
-                raise
-            appended |= {event.event_id: Appended(event.event_id, event.seq) for event in numbered}
-    warn_if_reused(store, events, appended)
-    return [appended[event.event_id] for event in events]
+        first = originals.setdefault(event.event_id, event)
+        if isinstance(first, Event | NewEvent) and (first.attributes, first.data) != (event.attributes, event.data):
+            _log.warning(
+                "tenant %s: event_id %r was reused with different content, which was not stored; "
+                "give each event its own id",
+                store.tenant_id,
+                event.event_id,
+            )

@@ -30,96 +30,97 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-_CONTENTION_PAUSE = 0.02
-_CONTENTION_PAUSE_MAX = 0.5
+_INITIAL_BACKOFF_S = 0.02
+_MAX_BACKOFF_S = 0.5
 
-_Seen = TypeVar("_Seen")
-_Made = TypeVar("_Made")
+_Read = TypeVar("_Read")
+_Written = TypeVar("_Written")
 
 
 class OutboxTransaction:
-    """What the body of a transaction holds: the store's session for its own writes, and `append_event`.
+    """The handle passed to a transaction body, for writing to the database and appending events.
 
-    Appends are buffered; they are numbered and inserted as the transaction's last step, outside of which a number
-    would make every other writer of the tenant wait. `published` tells their numbers after the commit.
+    Appends are buffered, then numbered and inserted just before the commit, so that their sequence numbers hold up the
+    tenant's later events only briefly. After the commit, `published` has the sequence numbers.
     """
 
     def __init__(self, store: TenantStore, runtime: Runtime, transaction: Transaction, unused: list[int]) -> None:
-        """`unused` receives the numbers that an undone commit had taken: fill them once the transaction is left."""
+        """`unused` collects a failed commit's sequence numbers. Tombstone them after leaving the transaction."""
         self._store = store
         self._runtime = runtime
         self._transaction = transaction
-        self._unused = unused
+        self._unused_seqs = unused
         self._buffered: list[NewEvent] = []
-        self._new: set[str] = set()
+        self._must_be_new: set[str] = set()
         self._last_writes: list[Callable[[Transaction], None]] = []
         self._published: dict[str, Appended] = {}
 
     @property
     def transaction(self) -> Transaction:
-        """The port's transaction, for calls of other ports."""
+        """The underlying transaction, to pass to store methods."""
         return self._transaction
 
     @property
-    def session(self) -> Any:  # noqa: ANN401 - the one named leak
-        """The store's own session (pymongo's ClientSession), to be passed to each of the body's writes."""
+    def session(self) -> Any:  # noqa: ANN401 - the driver's type
+        """The driver's session (pymongo's ClientSession). Pass it to every write in the body."""
         return self._transaction.session
 
     @property
-    def database(self) -> Any:  # noqa: ANN401 - the one named leak
-        """The store's own database handle."""
+    def database(self) -> Any:  # noqa: ANN401 - the driver's type
+        """The driver's database handle."""
         return self._transaction.database
 
     @property
     def published(self) -> Mapping[str, Appended]:
-        """After the commit: each appended event by its id."""
+        """The appended events by id, available after the commit."""
         return self._published
 
     def append_event(self, event: NewEvent, *, new: bool = False) -> None:
-        """Append when the transaction commits; an event id that the log has is left out. InvalidInputError at once.
+        """Buffer an event until the commit. Raises InvalidInputError immediately if it is invalid.
 
-        `new` says that the event must not be left out: the commit then raises EventConflictError.
+        An id that is already in the log is skipped. With `new`, the commit raises EventConflictError instead.
         """
         check_event(event, self._runtime.limits)
         if new:
-            self._new.add(event.event_id)
+            self._must_be_new.add(event.event_id)
         with self._runtime.spans.append(self._store.tenant_id, [event]) as carrier:
             self._buffered += traced([event], carrier)
 
     def append(self, **event: Any) -> str:  # noqa: ANN401 - the keywords of new_event
-        """As `append_event`, from the keywords of `new_event`; return the event id."""
+        """Buffer an event built from the keywords of `new_event`, and return its id."""
         built = new_event(self._runtime.entropy, **event)
         self.append_event(built)
         return built.event_id
 
     def at_last(self, write: Callable[[Transaction], None]) -> None:
-        """Have a write done right before the commit: one that others wait for must not stand open for long."""
+        """Defer a write until just before the commit, so that it blocks other writers only briefly."""
         self._last_writes.append(write)
 
     def commit(self, last_write: Callable[[Transaction], None] | None = None) -> None:
-        """Number and insert what was appended, do the last writes, and commit.
+        """Insert the buffered events, run the deferred writes, and commit.
 
-        Raises EventConflictError, ContentionError, or what `last_write` raises, all undone; UnclearCommitError where it
-        may have happened.
+        EventConflictError, ContentionError and errors from `last_write` abort the transaction. UnclearCommitError means
+        that it may have committed.
         """
         log = self._store.log
-        wanted = first_by_id(self._buffered)
-        present = log.find(wanted) if wanted else {}
-        if self._new & present.keys():
-            raise EventConflictError(duplicates=self._new & present.keys())
-        fresh = [event for event_id, event in wanted.items() if event_id not in present]
-        allocation = log.allocate(len(fresh)) if fresh else None
+        by_id = first_by_id(self._buffered)
+        stored_seqs = log.find(by_id) if by_id else {}
+        if self._must_be_new & stored_seqs.keys():
+            raise EventConflictError(duplicates=self._must_be_new & stored_seqs.keys())
+        new_events = [event for event_id, event in by_id.items() if event_id not in stored_seqs]
+        allocation = log.allocate(len(new_events)) if new_events else None
         if allocation is not None:
-            self._unused.extend(allocation.seqs)
-            log.insert(number_events(self._store.tenant_id, fresh, allocation), self._transaction)
+            self._unused_seqs.extend(allocation.seqs)
+            log.insert(number_events(self._store.tenant_id, new_events, allocation), self._transaction)
         for write in (*self._last_writes, *([last_write] if last_write else ())):
             write(self._transaction)
         self._transaction.commit()
-        self._unused.clear()
-        self._published = {event_id: Appended(event_id, seq, duplicate=True) for event_id, seq in present.items()}
+        self._unused_seqs.clear()
+        self._published = {event_id: Appended(event_id, seq, duplicate=True) for event_id, seq in stored_seqs.items()}
         if allocation is not None:
             self._published |= {
-                event.event_id: Appended(event.event_id, seq) for seq, event in zip(allocation.seqs, fresh, strict=True)
+                event.event_id: Appended(event.event_id, seq)
+                for seq, event in zip(allocation.seqs, new_events, strict=True)
             }
             if not allocation.was_undrained:
                 self._runtime.hints.turn(self._store.tenant_id)
@@ -127,22 +128,23 @@ class OutboxTransaction:
 
 
 def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
-    """Run `body` in a transaction, commit it with its appends, and return what it returned (E02).
+    """Run `body` in a transaction, commit its writes and appends together, and return its result (E02).
 
-    The body may run more than once (contention, an event id that raced): it must write through the transaction alone.
-    Raises, everything undone, what the body raises (the driver's own errors too), TransientError where the store did
-    not answer, and after GAP_GRACE of them ContentionError or EventConflictError. Raises UnclearCommitError where the
-    commit may have happened: running again with the same event ids then appends nothing twice, but repeats the body's
-    other writes.
+    The body is retried after a conflict, so it must write only through the transaction. Aborts and raises on any error
+    from the body (driver errors included), with TransientError if the store is unavailable, and with ContentionError
+    after GAP_GRACE of conflicts.
+
+    UnclearCommitError means that the commit may have succeeded. Retrying with the same event ids appends nothing twice,
+    but repeats the body's other writes.
     """
     require_synchronous(body, "body")
-    give_up = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-    pause = _CONTENTION_PAUSE
+    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+    backoff = _INITIAL_BACKOFF_S
     while True:
-        unused: list[int] = []
+        unused_seqs: list[int] = []
         try:
             with store.transactions.begin() as transaction:
-                outbox_transaction = OutboxTransaction(store, runtime, transaction, unused)
+                outbox_transaction = OutboxTransaction(store, runtime, transaction, unused_seqs)
                 result = body(outbox_transaction)
                 # The caller consumes a lazy view of results, but an unstarted function body has written nothing.
                 if not isinstance(result, map) and not (isgenerator(result) and result.__name__ == "<genexpr>"):
@@ -150,31 +152,31 @@ def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Out
                 outbox_transaction.commit()
                 return result
         except (ContentionError, EventConflictError) as error:
-            if runtime.clock.monotonic() >= give_up:
-                raise ContentionError(f"met others for longer than the grace: {error}") from error
+            if runtime.clock.monotonic() >= deadline:
+                raise ContentionError(f"transaction conflicts lasted longer than OUTBOX_GAP_GRACE: {error}") from error
         finally:
-            # A number whose commit is unclear may hold its event: the unique index then refuses the tombstone.
-            tombstone_unused_sequences(store, unused)
-        runtime.clock.sleep(pause * runtime.entropy.jitter())
-        pause = min(2 * pause, _CONTENTION_PAUSE_MAX)
+            # Safe after an unclear commit: if the event was stored, the unique index rejects the tombstone.
+            tombstone_unused_sequences(store, unused_seqs)
+        runtime.clock.sleep(backoff * runtime.entropy.jitter())
+        backoff = min(2 * backoff, _MAX_BACKOFF_S)
 
 
 def retry_transaction(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
-    """Run `body` as `run_in_transaction` does, also again where its commit may have happened: it must find out.
+    """Call `run_in_transaction`, retrying TransientError for up to GAP_GRACE.
 
-    Raises TransientError where the store did not answer for GAP_GRACE.
+    Unclear commits are retried too, so `body` must detect whether it has already committed.
     """
-    give_up = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-    return retry_transient(runtime.clock, give_up, lambda: run_in_transaction(store, runtime, body))
+    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+    return retry_transient(runtime.clock, deadline, lambda: run_in_transaction(store, runtime, body))
 
 
 @dataclass(frozen=True, slots=True)
-class Once(Generic[_Seen, _Made]):
-    """What a transaction read first, and either the number that its event had already, or what it made."""
+class Once(Generic[_Read, _Written]):
+    """The results of `read` (`seen`) and `write` (`made`). `known` is the sequence number of a duplicate event."""
 
-    seen: _Seen
+    seen: _Read
     known: int | None
-    made: _Made | None
+    made: _Written | None
     published: Mapping[str, Appended]
 
 
@@ -182,21 +184,25 @@ def run_once(
     store: TenantStore,
     runtime: Runtime,
     event_id: str,
-    read: Callable[[Transaction], _Seen],
-    write: Callable[[OutboxTransaction, _Seen], _Made],
-) -> Once[_Seen, _Made]:
-    """Run `read`, then `write`, in one transaction; where the log has the event, only `read`.
+    read: Callable[[Transaction], _Read],
+    write: Callable[[OutboxTransaction, _Read], _Written],
+) -> Once[_Read, _Written]:
+    """Run `read` and then `write` in one transaction, skipping `write` if the event is already in the log.
 
-    The log is asked in the transaction: by a read of its own it might not have an event yet whose change `read` sees.
-    `write` must write what `read` has read: whoever commits the same event meanwhile then collides with it. Both may
-    run more than once. Asks a store that does not answer again for GAP_GRACE; raises TransientError after that, and the
-    same call may then be made again.
+    The log is checked inside the transaction, because a separate read could miss an event whose change `read` sees.
+    `write` must modify what `read` read, so that a concurrent commit of the same event conflicts with it. Both may run
+    more than once. Raises TransientError after retrying for GAP_GRACE; the call is safe to repeat.
     """
 
-    def body(transaction: OutboxTransaction) -> tuple[_Seen, int | None, _Made | None, OutboxTransaction]:
-        seen = read(transaction.transaction)
-        known = store.log.find([event_id], transaction.transaction).get(event_id)
-        return seen, known, None if known is not None else write(transaction, seen), transaction
+    def body(transaction: OutboxTransaction) -> tuple[_Read, int | None, _Written | None, OutboxTransaction]:
+        read_result = read(transaction.transaction)
+        existing_seq = store.log.find([event_id], transaction.transaction).get(event_id)
+        return (
+            read_result,
+            existing_seq,
+            None if existing_seq is not None else write(transaction, read_result),
+            transaction,
+        )
 
-    seen, known, made, transaction = retry_transaction(store, runtime, body)
-    return Once(seen, known, made, transaction.published)
+    read_result, existing_seq, write_result, transaction = retry_transaction(store, runtime, body)
+    return Once(read_result, existing_seq, write_result, transaction.published)

@@ -1,4 +1,4 @@
-"""What a slice has in hand of one claim, shared between the thread that runs rows and the heart."""
+"""The state of a claim, the heartbeat that renews its leases, and the data that its effects need."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 _log = logging.getLogger("outbox.heart")
 
 
-_ROW_MAY_HAVE_LEFT = DONE_TTL / 2
-"""A done row stays twice as long; the difference is for a server's clock that was set."""
+_RECREATION_MIN_AGE = DONE_TTL / 2
+"""Half the retention of a done effect. The other half is a margin for adjustments of the server clock."""
 
 
 class ClaimState:
-    """Rows waiting, the one that runs, and outcomes not yet written; one lock decides between runner and heart."""
+    """A claim's waiting effects, running effect and unwritten settlements, shared with the heartbeat thread."""
 
     def __init__(self, claim: Claim, clock: Clock, lease: timedelta) -> None:
         self.claim = claim
@@ -44,95 +44,95 @@ class ClaimState:
         self._lease_ends = claim.lease_ends
         self._waiting = dict.fromkeys(effect.effect_id for effect in claim.effects)
         self._running: str | None = None
-        self._running_until = 0.0
+        self._running_deadline = 0.0
         self._running_lease_ends = 0.0
         self._unrenewed: set[str] = set()
-        self._leaving: list[str] = []
-        self._gave_back = False
-        self._decided: dict[str, Settlement] = {}
+        self._releasing: list[str] = []
+        self._released_any = False
+        self._settlements: dict[str, Settlement] = {}
 
     @property
     def lease_ends(self) -> float:
-        """Until when the rows are ours, on the clock's monotonic time."""
+        """When the claim's lease expires, in monotonic time."""
         return self._lease_ends
 
     @property
-    def lease_is_over(self) -> bool:
-        """The row that runs may be another's: it begins nothing any more.
+    def running_lease_expired(self) -> bool:
+        """Whether the running effect's lease has expired, in which case it must start no further work.
 
-        Beyond its own limit it is renewed no more, while the rows that wait are.
+        This can precede `lease_ends`: an effect past its time limit is no longer renewed, but waiting effects are.
         """
         with self._lock:
             return self._clock.monotonic() >= self._running_lease_ends
 
     @property
-    def gave_back(self) -> bool:
-        """Rows were taken to be released: they are still due."""
-        return self._gave_back
+    def released_any(self) -> bool:
+        """Whether any effects were taken for release, and so are still due."""
+        return self._released_any
 
     def server_now(self) -> datetime:
-        """Return the server's time as this worker knows it: the claim's, and what has passed here since."""
+        """Estimate the server time from the claim's timestamp and the local time elapsed since."""
         return self.claim.claimed_at + timedelta(seconds=self._clock.monotonic() - self._sent_at)
 
     def start(self, effect_id: str, limit: timedelta) -> bool:
-        """Take a row to run it; False where it was released, or where the lease is over before its turn (E27)."""
+        """Mark an effect as running. Returns False if it was released or the lease has expired (E27)."""
         with self._lock:
             now = self._clock.monotonic()
             if effect_id not in self._waiting or now >= self._lease_ends:
                 return False
             del self._waiting[effect_id]
-            self._running, self._running_until = effect_id, now + limit.total_seconds()
+            self._running, self._running_deadline = effect_id, now + limit.total_seconds()
             self._running_lease_ends = self._lease_ends
             return True
 
     def leave_out(self, effect_id: str) -> None:
-        """Do not renew this row: its lease was set for its whole run, and a renewal would undo its transaction."""
+        """Exclude an effect whose lease covers its whole run, because a renewal would abort its transaction."""
         with self._lock:
             self._unrenewed.add(effect_id)
 
     def finish(self, effect_id: str, settlement: Settlement | None) -> None:
-        """Put down what ran; without a settlement nothing is left to write for it."""
+        """Mark the effect as finished, and queue its settlement if it has one."""
         with self._lock:
             self._running = None
             if settlement is not None:
-                self._decided[effect_id] = settlement
+                self._settlements[effect_id] = settlement
 
     def take_waiting(self) -> list[str]:
-        """Take all rows that did not start, to release them; they are given again until they are `let_go`.
+        """Take the unstarted effects for release. Every call returns them until `mark_released`.
 
-        None of them starts any more: a release whose answer was lost may have made it another worker's.
+        They can no longer start, because a release whose response was lost may have passed them to another worker.
         """
         with self._lock:
-            self._leaving += self._waiting
+            self._releasing += self._waiting
             self._waiting.clear()
-            self._gave_back = self._gave_back or bool(self._leaving)
-            return list(self._leaving)
+            self._released_any = self._released_any or bool(self._releasing)
+            return list(self._releasing)
 
-    def let_go(self) -> None:
-        """Note that all that was taken to be released is released."""
+    def mark_released(self) -> None:
+        """Record that the effects from `take_waiting` were released."""
         with self._lock:
-            self._leaving.clear()
+            self._releasing.clear()
 
-    def take_decided(self) -> Mapping[str, Settlement]:
-        """Take the outcomes that are not written yet."""
+    def take_settlements(self) -> Mapping[str, Settlement]:
+        """Remove and return the unwritten settlements."""
         with self._lock:
-            taken, self._decided = self._decided, {}
-            return taken
+            settlements, self._settlements = self._settlements, {}
+            return settlements
 
-    def put_back(self, decided: Mapping[str, Settlement]) -> None:
-        """Keep outcomes whose write failed."""
+    def restore_settlements(self, settlements: Mapping[str, Settlement]) -> None:
+        """Queue settlements again after a failed write."""
         with self._lock:
-            self._decided = {**decided, **self._decided}
+            self._settlements = {**settlements, **self._settlements}
 
     def to_renew(self) -> list[str]:
-        """Return the rows whose lease must go on: all in hand, but one that runs beyond its own limit."""
+        """Return the effects whose leases need renewal. An effect past its time limit is excluded."""
         with self._lock:
-            running = [self._running] if self._running and self._clock.monotonic() < self._running_until else []
-            held = [*self._waiting, *running, *self._decided]
+            running = [self._running] if self._running and self._clock.monotonic() < self._running_deadline else []
+            held = [*self._waiting, *running, *self._settlements]
             return [effect_id for effect_id in held if effect_id not in self._unrenewed]
 
-    def renewed(self, effect_ids: Collection[str], lease_ends: float) -> None:
-        """Note that the lease of these, which `to_renew` gave, goes on until `lease_ends`."""
+    def mark_renewed(self, effect_ids: Collection[str], lease_ends: float) -> None:
+        """Record that these effects from `to_renew` are leased until `lease_ends`."""
         with self._lock:
             self._lease_ends = lease_ends
             if self._running in effect_ids:
@@ -140,17 +140,16 @@ class ClaimState:
 
 
 class ClaimHeartbeat(Heartbeat):
-    """Beats while its block is open.
+    """Renews a claim's leases and extends its slot, at least three times per lease.
 
-    At `slice_ends` it gives back what has not started and writes what is decided, so that one long bot holds neither;
-    every third of a lease it renews what is in hand and lets `extend_slot` keep the slice's slot.
+    At `slice_ends` it releases unstarted effects and writes pending settlements, so that a slow bot delays neither.
     """
 
     def __init__(
         self,
         store: TenantStore,
         runtime: Runtime,
-        hand: ClaimState,
+        state: ClaimState,
         *,
         slice_ends: float,
         write_decided: Callable[[], None],
@@ -158,9 +157,9 @@ class ClaimHeartbeat(Heartbeat):
     ) -> None:
         self._store = store
         self._runtime = runtime
-        self._hand = hand
+        self._state = state
         self._slice_ends = slice_ends
-        self._write_decided = write_decided
+        self._write_settlements = write_decided
         self._extend_slot = extend_slot
         super().__init__("outbox-heart")
 
@@ -179,79 +178,81 @@ class ClaimHeartbeat(Heartbeat):
                     renew_at = now + period
                     self._renew(now)
                 if not ended and now >= end_at:
-                    # Again a moment later where the store does not answer, as at a failover.
+                    # Retry shortly if the store is unavailable, for example during a failover.
                     end_at = now + MAX_WAIT_S
                     self._end_slice()
                     ended = True
-            except Exception:  # noqa: BLE001 - the named edge: the heart
-                # A beat that fails must not stop the heart; what it left undone the lease's end does.
-                _log.exception("tenant %s: a heart beat failed", self._store.tenant_id)
+            except Exception:  # noqa: BLE001 - the heartbeat must survive any error
+                # Lease expiry recovers anything left unfinished.
+                _log.exception("tenant %s: claim heartbeat failed", self._store.tenant_id)
 
     def _end_slice(self) -> None:
-        released = self._hand.take_waiting()
-        if released:
-            self._store.effects.release(self._hand.claim, released)
-            self._hand.let_go()
-        self._write_decided()
+        unstarted = self._state.take_waiting()
+        if unstarted:
+            self._store.effects.release(self._state.claim, unstarted)
+            self._state.mark_released()
+        self._write_settlements()
 
     def _renew(self, now: float) -> None:
-        in_hand = self._hand.to_renew()
+        effect_ids = self._state.to_renew()
         lease = self._runtime.limits.effect_lease
-        if in_hand and self._store.effects.renew(self._hand.claim, in_hand, lease) == len(in_hand):
-            self._hand.renewed(in_hand, now + lease.total_seconds())
+        if effect_ids and self._store.effects.renew(self._state.claim, effect_ids, lease) == len(effect_ids):
+            self._state.mark_renewed(effect_ids, now + lease.total_seconds())
         self._extend_slot()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExecutionContext:
-    """Finished runs by effect, rules by id, events by id, bindings by board; for what cannot be read, why.
+    """The data needed to run a claim's effects. An unreadable subscription or binding is given as its error string.
 
-    `pauses` are those that stand, read where a rule is gone. `just_matched` says that the rows were made by these very
-    rules, as they were read: asked again, they match again.
+    `finished` holds the ids of effects with a successful run. `pauses` is loaded only if a subscription was deleted.
+    `just_matched` means that these same subscriptions created the effects, so matching again is unnecessary.
     """
 
     finished: frozenset[str]
-    rules: Mapping[str, Subscription | str]
+    subscriptions: Mapping[str, Subscription | str]
     events: Mapping[str, Event | Undecodable]
     bindings: Mapping[str, Binding | str]
     pauses: frozenset[Scope] = frozenset()
     just_matched: bool = False
 
-    def waits(self, effect: Effect) -> bool:
-        """Say whether a pause holds this launch: that of its rule or, where it is gone, of its id or its bot."""
-        rule = self.rules.get(effect.sub_id)
-        if rule is None:
+    def is_paused(self, effect: Effect) -> bool:
+        """Return whether the effect's subscription is paused or, if it was deleted, its id or bot is."""
+        subscription = self.subscriptions.get(effect.sub_id)
+        if subscription is None:
             return holds(self.pauses, effect.sub_id, effect.bot_id)
-        return isinstance(rule, Subscription) and rule.enabled and rule.paused
+        return isinstance(subscription, Subscription) and subscription.enabled and subscription.paused
 
 
 def read_context(store: TenantStore, claim: Claim) -> ExecutionContext:
-    """Read what the rows of a claim need, each kind in one call, none for what it does not hold.
+    """Read the data for a claim, with at most one query per kind. Raises TransientError.
 
-    Rules and bindings are read as they are now (E34). Raises TransientError.
+    Subscriptions and bindings are read in their current state (E34).
     """
     launches = [effect for effect in claim.effects if effect.kind != PROJECTION]
     boards = {effect.attributes.snapshot.board for effect in claim.effects if effect.kind == PROJECTION}
     events = store.log.get({effect.event_id for effect in claim.effects})
-    ran = [one.effect_id for one in launches if _may_have_run(one, events.get(one.event_id))]
-    rules = store.subscriptions.get({one.sub_id for one in launches}) if launches else {}
+    maybe_run_ids = [effect.effect_id for effect in launches if _may_have_run(effect, events.get(effect.event_id))]
+    subscriptions = store.subscriptions.get({effect.sub_id for effect in launches}) if launches else {}
     return ExecutionContext(
-        finished=store.effects.finished_runs(ran) if ran else frozenset(),
-        rules=rules,
+        finished=store.effects.finished_runs(maybe_run_ids) if maybe_run_ids else frozenset(),
+        subscriptions=subscriptions,
         events=events,
         bindings=store.boards.bindings(boards) if boards else {},
-        pauses=store.subscriptions.pauses() if any(one.sub_id not in rules for one in launches) else frozenset(),
+        pauses=store.subscriptions.pauses()
+        if any(effect.sub_id not in subscriptions for effect in launches)
+        else frozenset(),
     )
 
 
 def _may_have_run(effect: Effect, event: Event | Undecodable | None) -> bool:
-    """Say whether there may be a run record of an earlier claim: a row that is claimed for the first time has none."""
+    """Return whether an earlier claim may have left a run record."""
     return effect.claims > 1 or not isinstance(event, Event) or may_be_made_again(event, effect.created_at)
 
 
-def may_be_made_again(event: Event, made_at: datetime) -> bool:
-    """Say whether a row that is made now may have been there before: done, and gone with its TTL (E37).
+def may_be_made_again(event: Event, created_at: datetime) -> bool:
+    """Return whether an effect may be a duplicate of one that finished and was removed by its TTL (E37).
 
-    As where a lost cursor has the log drained once more. It is then at least that much younger than its event.
+    This happens if the log is drained again after the cursor is lost. The effect is then much newer than its event.
     """
-    return made_at - event.recorded_at >= _ROW_MAY_HAVE_LEFT
+    return created_at - event.recorded_at >= _RECREATION_MIN_AGE

@@ -1,4 +1,4 @@
-"""Execute one claimed row: decide what it is owed now, and see to it."""
+"""Execute one claimed effect: check it against the current subscription, then launch, project or promote."""
 
 from __future__ import annotations
 
@@ -41,167 +41,165 @@ _log = logging.getLogger("outbox.unknown")
 
 
 def execute_effect(
-    store: TenantStore, runtime: Runtime, hand: ClaimState, effect: Effect, known: ExecutionContext
+    store: TenantStore, runtime: Runtime, state: ClaimState, effect: Effect, context: ExecutionContext
 ) -> Settlement | None:
-    """Decide and run one row; return what is to be written for it, None where that is done, or lost, already.
+    """Run one effect and return its settlement, or None if there is nothing left for this worker to write.
 
-    Never raises for what a bot does; ClaimLostError says that the row is another's, and that nothing was written.
-    Source: the execution of the effect outbox decision, docs/decisions/0001.
+    Bot errors become outcomes. Raises ClaimLostError, with nothing written, if another worker has claimed the effect.
+    See docs/decisions/0001.
     """
-    began = runtime.clock.monotonic()
+    started = runtime.clock.monotonic()
     try:
-        outcome = _outcome(store, runtime, hand, effect, known)
+        outcome = _run_effect(store, runtime, state, effect, context)
     except ClaimLostError:
         raise
     except UnclearCommitError:
-        # What is stored tells the next claim of it.
+        # The next claim reads the stored state to see whether the commit succeeded.
         return None
     except TransientError as error:
-        outcome = contended(runtime, effect, hand.server_now(), error)
+        outcome = contended(runtime, effect, state.server_now(), error)
     except OutboxError as error:
         outcome = Failed(f"{type(error).__name__}: {error}", error_class=type(error).__name__)
     finally:
-        runtime.pace.note(effect.tenant_id, effect.bot_id or effect.kind, runtime.clock.monotonic() - began)
+        runtime.pace.note(effect.tenant_id, effect.bot_id or effect.kind, runtime.clock.monotonic() - started)
     if outcome is None:
         return None
     if isinstance(outcome, PassedOver):
-        raise_unknown_alarm(runtime, effect, outcome, hand.server_now())
-    return settlement(effect, outcome, hand.server_now(), runtime.limits, runtime.entropy.jitter())
+        raise_unknown_alarm(runtime, effect, outcome, state.server_now())
+    return settlement(effect, outcome, state.server_now(), runtime.limits, runtime.entropy.jitter())
 
 
-def _outcome(
-    store: TenantStore, runtime: Runtime, hand: ClaimState, effect: Effect, known: ExecutionContext
+def _run_effect(
+    store: TenantStore, runtime: Runtime, state: ClaimState, effect: Effect, context: ExecutionContext
 ) -> Outcome | None:
     if effect.attempts >= runtime.limits.max_effect_attempts:
         return Hung()
     if effect.owner != effect.tenant_id or effect.tenant_id != store.tenant_id:
-        return Refused(f"the row's key names tenant {effect.owner!r}, the row tenant {effect.tenant_id!r}")
-    if effect.effect_id in known.finished:
+        return Refused(f"tenant mismatch: the effect's key has {effect.owner!r}, its tenant_id is {effect.tenant_id!r}")
+    if effect.effect_id in context.finished:
         return Delivered()
     match effect.kind:
         case effects.LAUNCH:
-            return _launch(store, runtime, hand, effect, known)
+            return _launch(store, runtime, state, effect, context)
         case effects.PROJECTION:
-            event = _event(effect, known)
-            return event if isinstance(event, Failed) else project_move(runtime, effect, event, known)
+            event = _event(effect, context)
+            return event if isinstance(event, Failed) else project_move(runtime, effect, event, context)
         case unknown:
             return PassedOver(f"this worker does not know the kind {unknown!r}")
 
 
-def _launch(  # noqa: PLR0911 - one line a verdict, in the order in which they are asked
-    store: TenantStore, runtime: Runtime, hand: ClaimState, effect: Effect, known: ExecutionContext
+def _launch(  # noqa: PLR0911 - one return per check
+    store: TenantStore, runtime: Runtime, state: ClaimState, effect: Effect, context: ExecutionContext
 ) -> Outcome | None:
-    rule = _current_rule(effect, known)
-    if not isinstance(rule, Subscription):
-        return rule
-    if rule.mode == BOARD_MODE:
-        return promote_card(store, runtime, hand, effect, rule)
-    if rule.mode != DIRECT:
-        return PassedOver(f"this worker does not know the mode {rule.mode!r}")
-    bot = runtime.bots.get(rule.bot_id)
+    subscription = _current_subscription(effect, context)
+    if not isinstance(subscription, Subscription):
+        return subscription
+    if subscription.mode == BOARD_MODE:
+        return promote_card(store, runtime, state, effect, subscription)
+    if subscription.mode != DIRECT:
+        return PassedOver(f"this worker does not know the mode {subscription.mode!r}")
+    bot = runtime.bots.get(subscription.bot_id)
     if bot is None:
-        return PassedOver(f"this worker does not know the bot {rule.bot_id!r}")
-    event = _event(effect, known)
+        return PassedOver(f"this worker does not know the bot {subscription.bot_id!r}")
+    event = _event(effect, context)
     if isinstance(event, Failed):
         return event
-    if rule.consume_labels and not effect.consume_marked:
-        # Last of all before the launch: a label is spent only where its bot can run.
-        not_consumed = consume_labels(store, runtime, hand, effect, rule.consume_labels)
-        if not_consumed is not None:
-            return not_consumed
-        if hand.lease_is_over:
-            # The transaction outlasted the lease: whoever has the row now finds its mark, and launches (E27).
+    if subscription.consume_labels and not effect.consume_marked:
+        # Done last, so that labels are consumed only if the bot can run.
+        outcome = consume_labels(store, runtime, state, effect, subscription.consume_labels)
+        if outcome is not None:
+            return outcome
+        if state.running_lease_expired:
+            # The transaction outlasted the lease. The next claim sees the consume mark and launches the bot (E27).
             return None
-    launch = Launch(bot=bot, effect=effect, rule=rule, event=event, started_at=hand.server_now())
-    return launch_bot(store, runtime, hand, launch)
+    launch = Launch(bot=bot, effect=effect, subscription=subscription, event=event, started_at=state.server_now())
+    return launch_bot(store, runtime, state, launch)
 
 
-def _current_rule(effect: Effect, known: ExecutionContext) -> Subscription | Outcome:
-    """Return the rule as it is now, or what becomes of a row that it does not owe any more (E34).
+def _current_subscription(effect: Effect, context: ExecutionContext) -> Subscription | Outcome:
+    """Return the current subscription, or the effect's outcome if it must not run now (E34).
 
-    A row whose labels were consumed for it is owed its launch whatever the rule's terms have become (E36).
+    An effect that has consumed its labels still runs after the match terms change (E36).
     """
-    if known.waits(effect):
+    if context.is_paused(effect):
         return Paused()
-    rule = known.rules.get(effect.sub_id)
-    if rule is None:
+    subscription = context.subscriptions.get(effect.sub_id)
+    if subscription is None:
         return Dropped(DropReason.SUBSCRIPTION_NOT_FOUND)
-    if isinstance(rule, str):
-        return Failed(f"the subscription cannot be read: {rule}", error_class="UnreadableSubscription")
-    if not rule.enabled:
+    if isinstance(subscription, str):
+        return Failed(f"the subscription cannot be read: {subscription}", error_class="UnreadableSubscription")
+    if not subscription.enabled:
         return Dropped(DropReason.SUBSCRIPTION_DISABLED)
-    if not (effect.consume_marked or known.just_matched) and mismatch(rule, effect.attributes) is not None:
+    if not (effect.consume_marked or context.just_matched) and mismatch(subscription, effect.attributes) is not None:
         return Dropped(DropReason.SUBSCRIPTION_EDITED)
-    return rule
+    return subscription
 
 
-def _event(effect: Effect, known: ExecutionContext) -> Event | Failed:
-    event = known.events.get(effect.event_id)
+def _event(effect: Effect, context: ExecutionContext) -> Event | Failed:
+    event = context.events.get(effect.event_id)
     if isinstance(event, Event):
         return event
-    why = "is not in the log" if event is None else f"cannot be read: {event.error}"
-    return Failed(f"event {effect.event_id} {why}", definitive=True, error_class="EventNotReadable")
+    problem = "is not in the log" if event is None else f"cannot be read: {event.error}"
+    return Failed(f"event {effect.event_id} {problem}", definitive=True, error_class="EventNotReadable")
 
 
 def consume_labels(
-    store: TenantStore, runtime: Runtime, hand: ClaimState, effect: Effect, labels: Iterable[str]
+    store: TenantStore, runtime: Runtime, state: ClaimState, effect: Effect, labels: Iterable[str]
 ) -> Outcome | None:
-    """Remove the labels and mark the row, in one transaction under the row's fence; None where they are consumed.
+    """Remove the labels and mark the effect in one fenced transaction. Returns None on success.
 
-    Whoever dies before the commit has spent nothing, whoever dies after it finds the mark. A card that does not carry
-    all of them any more has been spent by another effect: Dropped. A stalled worker whose row was claimed again
-    changes nothing, since its mark must match: ClaimLostError. UnclearCommitError where it may have happened. A store
-    that does not answer postpones the row.
+    A crash before the commit consumes nothing; after it, the next claim finds the mark. The effect is dropped if the
+    card or a label is gone, and postponed if the store is unavailable. Raises ClaimLostError, with nothing written, if
+    the effect was reclaimed, and UnclearCommitError if the commit may have succeeded.
     """
     try:
         with store.transactions.begin() as transaction:
             card = store.cards.get(effect.attributes.subject, transaction)
-            spent = None if card.gone else without_labels(card, labels)
-            if spent is None:
+            updated = None if card.gone else without_labels(card, labels)
+            if updated is None:
                 return Dropped(DropReason.CARD_GONE if card.gone else DropReason.LABEL_SPENT)
-            store.cards.put(spent, transaction)
-            store.effects.mark_consumed(transaction, hand.claim, effect.effect_id)
+            store.cards.put(updated, transaction)
+            store.effects.mark_consumed(transaction, state.claim, effect.effect_id)
             transaction.commit()
     except CardNotFoundError:
         return Dropped(DropReason.CARD_GONE)
     except UnclearCommitError:
         raise
     except TransientError as error:
-        return contended(runtime, effect, hand.server_now(), error)
+        return contended(runtime, effect, state.server_now(), error)
     return None
 
 
 def promote_card(
-    store: TenantStore, runtime: Runtime, hand: ClaimState, effect: Effect, rule: Subscription
+    store: TenantStore, runtime: Runtime, state: ClaimState, effect: Effect, subscription: Subscription
 ) -> Outcome | None:
-    """Stamp the bot and its arguments, and settle the row, in one transaction; None where that is done (E38).
+    """Assign the bot and its arguments to the card and settle the effect, in one transaction (E38).
 
-    A card that carries the same bot is left as it is. A gone one drops the row. Raises ClaimLostError
-    and UnclearCommitError as `consume_labels` does.
+    Returns None on success. A card that already has this bot is unchanged; a card that is gone drops the effect. Raises
+    the same errors as `consume_labels`.
     """
     try:
         with store.transactions.begin() as transaction:
             card = store.cards.get(effect.attributes.subject, transaction)
             if card.gone:
                 return Dropped(DropReason.CARD_GONE)
-            if card.bot != rule.bot_id:
-                store.cards.put(replace(card, bot=rule.bot_id, bot_args=dict(rule.vars)), transaction)
-            store.effects.settle_in(transaction, hand.claim, effect.effect_id, Settlement(edge=DONE, outcome=PROMOTED))
+            if card.bot != subscription.bot_id:
+                store.cards.put(replace(card, bot=subscription.bot_id, bot_args=dict(subscription.vars)), transaction)
+            store.effects.settle_in(transaction, state.claim, effect.effect_id, Settlement(edge=DONE, outcome=PROMOTED))
             transaction.commit()
     except CardNotFoundError:
         return Dropped(DropReason.CARD_GONE)
     except UnclearCommitError:
         raise
     except TransientError as error:
-        return contended(runtime, effect, hand.server_now(), error)
+        return contended(runtime, effect, state.server_now(), error)
     return None
 
 
 def raise_unknown_alarm(runtime: Runtime, effect: Effect, outcome: PassedOver, now: datetime) -> None:
-    """Raise the alarm where a row that is passed over is older than UNKNOWN_KIND_ALARM.
+    """Raise an alarm if an effect that this worker cannot handle is older than UNKNOWN_KIND_ALARM.
 
-    One Error log for each thing that is not known, in each process at most once an hour, however many rows wait for it;
-    the condition itself stands for as long as rows are passed over.
+    Each process logs each cause at most once an hour. The alarm stays active while effects are being passed over.
     """
     waited = now - effect.created_at
     if waited <= runtime.limits.unknown_kind_alarm:

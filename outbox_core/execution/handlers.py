@@ -1,4 +1,7 @@
-"""Run a launch's bot, in this process and in this claim: there is no second message that could be lost."""
+"""Call bots and projectors, and convert their results and exceptions to outcomes.
+
+They run in the process that holds the claim, so there is no second message to lose.
+"""
 
 from __future__ import annotations
 
@@ -43,18 +46,18 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("outbox.run")
 
-_SHORTEST_S, _LONGEST_S = 0.2, 2.0
-_LONGEST_WAIT = timedelta(minutes=1)
+_MIN_DELAY_S, _MAX_DELAY_S = 0.2, 2.0
+_MAX_BACKOFF = timedelta(minutes=1)
 _JITTER_LOW, _JITTER_WIDTH = 0.8, 0.4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Launch:
-    """A bot that is due to run: what it runs with, and when it began by the server's time."""
+    """One call of a bot. `started_at` is in server time."""
 
     bot: Bot
     effect: Effect
-    rule: Subscription
+    subscription: Subscription
     event: Event
     started_at: datetime
 
@@ -67,18 +70,18 @@ class Launch:
             attempt=self.effect.attempts + 1,
             transaction=transaction,
         )
-        named = {self.rule.args_var: event_argument(self.event)} if self.rule.args_var else {}
-        return result_as_json(self.bot.function(run, **copy_json(self.rule.vars), **named))
+        event_kwarg = {self.subscription.args_var: event_argument(self.event)} if self.subscription.args_var else {}
+        return result_as_json(self.bot.function(run, **copy_json(self.subscription.vars), **event_kwarg))
 
-    def recorder(self, hand: ClaimState) -> Callable[[str], RunRecord]:
-        """Return what makes the record of a run that failed with a text, now."""
-        return lambda error: self.record(hand.server_now(), error=error)
+    def failure_recorder(self, state: ClaimState) -> Callable[[str], RunRecord]:
+        """Return a function that builds a failed run's record from its error message."""
+        return lambda error: self.record(state.server_now(), error=error)
 
     def record(self, finished_at: datetime, result: Any = None, error: str | None = None) -> RunRecord:  # noqa: ANN401
         """Return the record of the run."""
         return RunRecord(
             bot_id=self.bot.bot_id,
-            args=self.rule.vars,
+            args=self.subscription.vars,
             started_at=self.started_at,
             finished_at=finished_at,
             result=result,
@@ -86,70 +89,67 @@ class Launch:
         )
 
 
-def launch_bot(store: TenantStore, runtime: Runtime, hand: ClaimState, launch: Launch) -> Outcome | None:
-    """Run the bot; return what it came to, None where that is written already, or unclear.
+def launch_bot(store: TenantStore, runtime: Runtime, state: ClaimState, launch: Launch) -> Outcome | None:
+    """Run the bot and return its outcome, or None if its transaction committed or may have.
 
-    Never raises for what a bot does; ClaimLostError where the row is another's.
+    Bot errors become outcomes. Raises ClaimLostError if another worker has claimed the effect.
     """
     if launch.bot.transactional:
-        return _in_transaction(store, runtime, hand, launch)
+        return _in_transaction(store, runtime, state, launch)
     try:
         with (
             attempt(runtime, launch.effect, launch.bot.bot_id),
             running(runtime, launch.effect, launch.bot.bot_id, launch.bot.limit(runtime.limits)),
         ):
             result = launch.call()
-    except BaseException as error:  # noqa: BLE001 - the named edge: a bot's call
-        return outcome_from_exception(error, launch.recorder(hand))
-    return Delivered(launch.record(hand.server_now(), result))
+    except BaseException as error:  # noqa: BLE001 - user code may raise anything
+        return outcome_from_exception(error, launch.failure_recorder(state))
+    return Delivered(launch.record(state.server_now(), result))
 
 
-def _in_transaction(store: TenantStore, runtime: Runtime, hand: ClaimState, launch: Launch) -> Outcome | None:
+def _in_transaction(store: TenantStore, runtime: Runtime, state: ClaimState, launch: Launch) -> Outcome | None:
     """Commit the bot's writes, its run record and the done mark together, so the launch happens exactly once (E37)."""
-    effect, claim, limits = launch.effect, hand.claim, runtime.limits
+    effect, claim, limits = launch.effect, state.claim, runtime.limits
     limit = launch.bot.limit(limits)
-    # A renewal inside would undo the transaction, so the lease is set for the whole run before, once.
-    hand.leave_out(effect.effect_id)
+    # A renewal would abort the transaction, so extend the lease for the whole run first.
+    state.leave_out(effect.effect_id)
     if store.effects.renew(claim, [effect.effect_id], limit + TRANSACTIONAL_MARGIN) != 1:
-        raise ClaimLostError(f"{effect.effect_id}: the claim does not hold the row any more")
-    unused: list[int] = []
+        raise ClaimLostError(f"{effect.effect_id}: the claim no longer holds the effect")
+    unused_seqs: list[int] = []
     try:
         with (
             attempt(runtime, effect, launch.bot.bot_id, ClaimLostError, TransientError, EventConflictError),
             store.transactions.begin() as transaction,
         ):
-            inside = OutboxTransaction(store, runtime, transaction, unused)
+            outbox_transaction = OutboxTransaction(store, runtime, transaction, unused_seqs)
             with running(runtime, effect, launch.bot.bot_id, limit):
-                result = launch.call(inside)
-            finished = Delivered(launch.record(hand.server_now(), result))
-            done = settlement(effect, finished, hand.server_now(), limits, jitter=1.0)
-            inside.commit(lambda open_: store.effects.settle_in(open_, claim, effect.effect_id, done))
+                result = launch.call(outbox_transaction)
+            outcome = Delivered(launch.record(state.server_now(), result))
+            done = settlement(effect, outcome, state.server_now(), limits, jitter=1.0)
+            outbox_transaction.commit(lambda txn: store.effects.settle_in(txn, claim, effect.effect_id, done))
     except ClaimLostError:
         raise
     except UnclearCommitError:
-        # The next claim of it finds the run record, or runs it.
+        # The next claim either finds the run record or runs the bot again.
         return None
     except (TransientError, EventConflictError) as error:
-        return contended(runtime, effect, hand.server_now(), error)
-    except BaseException as error:  # noqa: BLE001 - the named edge: a bot's call
-        return outcome_from_exception(error, launch.recorder(hand))
+        return contended(runtime, effect, state.server_now(), error)
+    except BaseException as error:  # noqa: BLE001 - user code may raise anything
+        return outcome_from_exception(error, launch.failure_recorder(state))
     finally:
-        tombstone_unused_sequences(store, unused)
+        tombstone_unused_sequences(store, unused_seqs)
     return None
 
 
-def project_move(runtime: Runtime, effect: Effect, event: Event, known: ExecutionContext) -> Outcome:
-    """Call the projector of the binding's kind; never raises for what it does.
+def project_move(runtime: Runtime, effect: Effect, event: Event, context: ExecutionContext) -> Outcome:
+    """Call the projector for the board's binding. Projector errors become outcomes.
 
-    A board that is bound to nothing now is an error, not a success: the move has nowhere to go (E22). A projector runs
-    at least once; the effect id is its idempotency key.
+    An unbound board is a failure (E22). Projectors run at least once, with the effect id as their idempotency key.
     """
     board = effect.attributes.snapshot.board
-    binding = known.bindings.get(board)
+    binding = context.bindings.get(board)
     if binding is None:
-        return Failed(
-            f"board {board!r} is bound to nothing, so the move has nowhere to go", error_class="BoardNotBound"
-        )
+        return Failed(f"board {board!r} has no binding, so the move cannot be projected", error_class="BoardNotBound")
     if isinstance(binding, str):
         return Failed(f"the binding of board {board!r} cannot be read: {binding}", error_class="UnreadableBinding")
     projector = runtime.projectors.get(binding.kind)
@@ -169,7 +169,7 @@ def project_move(runtime: Runtime, effect: Effect, event: Event, known: Executio
             running(runtime, effect, binding.kind, runtime.limits.effect_time_limit),
         ):
             require_finished(projector.function(projection), "the projector")
-    except BaseException as error:  # noqa: BLE001 - the named edge: a projector's call
+    except BaseException as error:  # noqa: BLE001 - user code may raise anything
         return outcome_from_exception(error)
     return Delivered()
 
@@ -191,26 +191,26 @@ def attempt(runtime: Runtime, effect: Effect, name: str, *not_failures: type[Exc
 
 @contextmanager
 def running(runtime: Runtime, effect: Effect, bot_id: str, limit: timedelta) -> Iterator[None]:
-    """Hold for the block, which is interrupted after `limit`; however it ends, the run counts."""
-    began = runtime.clock.monotonic()
+    """Trace the block, interrupt it after `limit`, and record run metrics even if it fails."""
+    started = runtime.clock.monotonic()
     try:
         with runtime.spans.run(effect, bot_id), runtime.interrupt.limit(limit):
             yield
     finally:
         runtime.meters.count(Count.RUNS, 1, bot_id)
-        runtime.meters.count(Count.RUN_SECONDS, runtime.clock.monotonic() - began, bot_id)
+        runtime.meters.count(Count.RUN_SECONDS, runtime.clock.monotonic() - started, bot_id)
 
 
 def outcome_from_exception(error: BaseException, record: Callable[[str], RunRecord] | None = None) -> Outcome:
-    """Return what an exception of a bot or a projector means; `record` makes the run's record of its text.
+    """Convert an exception from user code to an outcome. `record` builds a run record from the error message.
 
-    RetryLater postpones, a DefinitiveError parks at once, anything else is a try that failed, overstaying too.
+    RetryLater postpones and DefinitiveError dead-letters. Anything else, including a timeout, is a failed attempt.
     """
     reraise_shutdown(error)
-    said = _words_of(error)
+    message = _safe_str(error)
     if isinstance(error, RetryLater):
-        return Postponed(error.delay, said)
-    text = said if isinstance(error, BotOverstayedError) else f"{type(error).__name__}: {said}"
+        return Postponed(error.delay, message)
+    text = message if isinstance(error, BotOverstayedError) else f"{type(error).__name__}: {message}"
     failed = Failed(
         bounded(text),
         definitive=isinstance(error, DefinitiveError),
@@ -220,20 +220,20 @@ def outcome_from_exception(error: BaseException, record: Callable[[str], RunReco
     return failed if record is None else replace(failed, run=record(failed.error))
 
 
-def _words_of(error: BaseException) -> str:
+def _safe_str(error: BaseException) -> str:
     try:
         return str(error)
-    except Exception as worse:  # noqa: BLE001 - the named edge: an error's own text is the bot's code too
-        return f"its text cannot be made, {type(worse).__name__}"
+    except Exception as str_error:  # noqa: BLE001 - __str__ is user code too
+        return f"str() of the exception raised {type(str_error).__name__}"
 
 
 def contended(runtime: Runtime, effect: Effect, now: datetime, error: Exception) -> Postponed:
-    """Return the outcome of contention: again after 0.2 to 2 s, so that those that met do not meet again.
+    """Postpone an effect by a random 0.2 to 2 s, so that conflicting transactions do not collide again.
 
-    A row that has met others for long waits a tenth of that, up to a minute: a bot that undoes its own transaction
-    each time looks the same from here, and must not keep a worker busy for as long as it may.
+    The delay grows to a tenth of the time already waited, up to a minute. A bot that always aborts its own transaction
+    looks like contention, and must not keep a worker busy.
     """
-    share = (runtime.entropy.jitter() - _JITTER_LOW) / _JITTER_WIDTH
-    drawn = timedelta(seconds=_SHORTEST_S + share * (_LONGEST_S - _SHORTEST_S))
+    fraction = (runtime.entropy.jitter() - _JITTER_LOW) / _JITTER_WIDTH
+    delay = timedelta(seconds=_MIN_DELAY_S + fraction * (_MAX_DELAY_S - _MIN_DELAY_S))
     waited = now - (effect.waiting_since or now)
-    return Postponed(max(drawn, min(waited / 10, _LONGEST_WAIT)), f"its transaction was undone: {error}")
+    return Postponed(max(delay, min(waited / 10, _MAX_BACKOFF)), f"its transaction was aborted: {error}")

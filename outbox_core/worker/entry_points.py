@@ -37,96 +37,96 @@ class WorkerEntryPoints(Wiring):
     """The worker's part of `Outbox`. Arguments come from broker messages; invalid ones are logged and ignored."""
 
     def drain_tick(self) -> None:
-        """Offer a drain of every tenant that has undrained events."""
-        with self._working("the drain tick"):
-            dispatch_drains(self.store, self._offering)
+        """Dispatch a drain for every tenant with undrained events."""
+        with self._task_scope("the drain tick"):
+            dispatch_drains(self.store, self._dispatch_runtime)
 
     def sweep_tick(self) -> None:
-        """Offer slices to every tenant that has due rows."""
-        with self._working("the sweep tick"):
-            dispatch_slices(self.store, self._offering)
+        """Dispatch a slice for every tenant with due effects."""
+        with self._task_scope("the sweep tick"):
+            dispatch_slices(self.store, self._dispatch_runtime)
 
     def repair_undrained(self) -> None:
-        """Set undrained flags right that are wrong (E16)."""
-        with self._working("the repair of undrained flags"):
-            repair_undrained(self.store, self._offering)
+        """Restore missing undrained flags (E16)."""
+        with self._task_scope("the repair of undrained flags"):
+            repair_undrained(self.store, self._dispatch_runtime)
 
     def drain_tenant(self, tenant: object, token: object = None) -> DrainReport | None:
-        """Drain one tenant for about a second; None where the message lied, or its slot is not held."""
-        return self._worked("drain_tenant", "a drain", drain_tenant, tenant, token)
+        """Drain one tenant for about SLICE_TIME. Returns None for an invalid message or an unavailable slot."""
+        return self._run_tenant_task("drain_tenant", "a drain", drain_tenant, tenant, token)
 
     def run_turn(self, tenant: object, token: object = None) -> TurnReport | None:
-        """Drain one tenant until there are new rows, and run them; None as with `drain_tenant`."""
-        return self._worked("run_turn", "a turn", run_turn, tenant, token)
+        """Drain one tenant until there are new effects, and run them. Returns None as `drain_tenant` does."""
+        return self._run_tenant_task("run_turn", "a turn", run_turn, tenant, token)
 
     def run_slice(self, tenant: object, token: object = None) -> SliceReport | None:
-        """Claim, run and settle one tenant's due rows for about a second; None where the message lied."""
-        return self._worked("run_slice", "a slice", run_slice, tenant, token)
+        """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
+        return self._run_tenant_task("run_slice", "a slice", run_slice, tenant, token)
 
     def consumers_tick(self) -> None:
-        """Offer a poll to every consumer that is due and has something to do."""
-        with self._working("the consumers' tick"):
-            dispatch_polls(self.store, self._offering)
+        """Dispatch a poll for every consumer that is due and has work."""
+        with self._task_scope("the consumers' tick"):
+            dispatch_polls(self.store, self._dispatch_runtime)
 
     def prune(self) -> None:
-        """Remove what every consumer has acknowledged and is old enough (L13)."""
-        with self._working("the pruning of lifecycle streams"):
-            prune_lifecycle(self.store, self._offering)
+        """Delete old lifecycle events that every consumer has acknowledged (L13)."""
+        with self._task_scope("the pruning of lifecycle streams"):
+            prune_lifecycle(self.store, self._dispatch_runtime)
 
     def wake_consumers(self, tenant: object) -> None:
-        """Offer a poll to the tenant's consumers that wait in idleness."""
-        message = self._checked("wake_consumers", tenant, None)
+        """Dispatch a poll for each of the tenant's idle consumers."""
+        message = self._parse_message("wake_consumers", tenant, None)
         if message is not None:
-            with self._working(f"waking the consumers of tenant {message[0].tenant_id}"):
-                wake_consumers(message[0], self._offering)
+            with self._task_scope(f"waking the consumers of tenant {message[0].tenant_id}"):
+                wake_consumers(message[0], self._dispatch_runtime)
 
     def poll_consumer(self, tenant: object, consumer: object) -> PollReport | None:
-        """Let one consumer observe for about a second, and offer it another poll where more is left.
+        """Deliver events to one consumer for about a second, and dispatch another poll if more remain.
 
-        None where the message lied, or this process has no observer for it.
+        Returns None if the message is invalid or this process has no observer for the consumer.
         """
-        message = self._checked("poll_consumer", tenant, consumer)
-        known = observers.get(message[1]) if message and message[1] else None
-        if message is None or known is None:
+        message = self._parse_message("poll_consumer", tenant, consumer)
+        observer = observers.get(message[1]) if message and message[1] else None
+        if message is None or observer is None:
             return None
         store = message[0]
-        what = f"a poll of consumer {known.consumer_id} of tenant {store.tenant_id}"
-        names = {"tenant": store.tenant_id, "consumer": known.consumer_id, "worker": self.runtime.worker}
-        with bound(**names), self._working(what):
-            report = observe_lifecycle(store, self.runtime, known)
+        description = f"a poll of consumer {observer.consumer_id} of tenant {store.tenant_id}"
+        log_fields = {"tenant": store.tenant_id, "consumer": observer.consumer_id, "worker": self.runtime.worker}
+        with bound(**log_fields), self._task_scope(description):
+            report = observe_lifecycle(store, self.runtime, observer)
         if report.more:
-            self._offers.poll(store.tenant_id, known.consumer_id)
+            self._offers.poll(store.tenant_id, observer.consumer_id)
         return report
 
-    def _worked(
+    def _run_tenant_task(
         self,
         task: str,
-        said: str,
+        description: str,
         work: Callable[[TenantStore, Runtime, str | None], _T | None],
         tenant: object,
         token: object,
     ) -> _T | None:
-        message = self._checked(task, tenant, token)
+        message = self._parse_message(task, tenant, token)
         if message is None:
             return None
         store, slot = message
         with (
             bound(tenant=store.tenant_id, worker=self.runtime.worker),
-            self._working(f"{said} of tenant {store.tenant_id}"),
+            self._task_scope(f"{description} of tenant {store.tenant_id}"),
         ):
             return work(store, self.runtime, slot)
 
     @contextmanager
-    def _working(self, what: str) -> Iterator[None]:
+    def _task_scope(self, description: str) -> Iterator[None]:
         """Require the schema, and log an error in one line before it reaches Celery. A later tick retries."""
         try:
             self.require_schema()
             yield
         except OutboxError as error:
-            _logger.warning("%s ended early, a later tick goes on: %s", what, error)
+            _logger.warning("%s ended early; a later tick will retry: %s", description, error)
             raise
 
-    def _checked(self, task: str, tenant: object, token: object) -> tuple[TenantStore, str | None] | None:
+    def _parse_message(self, task: str, tenant: object, token: object) -> tuple[TenantStore, str | None] | None:
         try:
             return self.tenant(require_id(tenant, "tenant")), None if token is None else require_id(token, "token")
         except InvalidInputError as error:
@@ -134,5 +134,5 @@ class WorkerEntryPoints(Wiring):
             return None
 
     @property
-    def _offering(self) -> Runtime:
+    def _dispatch_runtime(self) -> Runtime:
         return replace(self.runtime, hints=self._offers)

@@ -1,4 +1,4 @@
-"""The drain tick: offer a drain to every tenant that has something to drain."""
+"""The periodic drain, sweep and repair ticks, which find the work that hints missed."""
 
 from __future__ import annotations
 
@@ -20,63 +20,62 @@ _log = logging.getLogger("outbox.repair")
 
 
 def dispatch_drains(store: Store, runtime: Runtime) -> int:
-    """Offer one drain to each undrained tenant, subscriptions or not (E16); return how many were offered.
+    """Dispatch a drain for each undrained tenant, even one with no subscriptions (E16), and return the count.
 
-    A tenant that is being drained is left alone, and all are while enough waits for workers (C06). A tick that
-    another beat's has just done costs one read.
+    Skips tenants that are being drained, and all tenants while the queue is backlogged (C06). A duplicate tick from
+    another beat costs one read.
     """
     limits = runtime.limits
     if not store.maintenance.tick_due("drain", limits.drain_tick * TICK_SHARE):
         return 0
-    offered, after = 0, ""
+    dispatched, after = 0, ""
     while page := store.maintenance.undrained_tenants(after, _PAGE):
         if not after and queue_is_backlogged(runtime, Lane.DRAIN, len(page)):
             return 0
         hold = limits.queue_hold(len(page) - 1)
         for tenant_id, token in store.maintenance.take_slots(Lane.DRAIN, page, hold).items():
             if runtime.hints.drain(tenant_id, token):
-                offered += 1
+                dispatched += 1
             else:
                 release_slot(store.tenant(tenant_id), Lane.DRAIN, token)
         after = page[-1]
-    return offered
+    return dispatched
 
 
 def dispatch_slices(store: Store, runtime: Runtime) -> int:
-    """Offer one slice to each tenant with due rows, subscriptions or not (E16); return how many were offered.
+    """Dispatch a slice for each tenant with due effects, even one with no subscriptions (E16), and return the count.
 
-    A tenant whose slots are all taken, or that is paused, is left alone, and all are while enough waits for workers
-    (C06). Rows that wait for a pause which was lifted go on (O09). A tick that another beat's has just done
-    costs one read.
+    Skips tenants that are paused or have no free slot, and all tenants while the queue is backlogged (C06). Also
+    resumes effects whose pause was lifted (O09). A duplicate tick from another beat costs one read.
     """
     if not store.maintenance.tick_due("sweep", runtime.limits.sweep_tick * TICK_SHARE):
         return 0
-    offered = _offer(store, runtime)
+    dispatched = _dispatch_due(store, runtime)
     sweep_lifted(store, runtime)
-    return offered
+    return dispatched
 
 
-def _offer(store: Store, runtime: Runtime) -> int:
+def _dispatch_due(store: Store, runtime: Runtime) -> int:
     limits = runtime.limits
-    due = store.maintenance.due_tenants()
-    if due and queue_is_backlogged(runtime, Lane.SLICE, len(due) * limits.tenant_slots):
+    due_tenants = store.maintenance.due_tenants()
+    if due_tenants and queue_is_backlogged(runtime, Lane.SLICE, len(due_tenants) * limits.tenant_slots):
         return 0
-    hold = limits.queue_hold((len(due) - 1) * limits.tenant_slots)
-    taken = store.maintenance.take_slots(Lane.SLICE, due, hold)
-    offered = 0
-    for tenant_id, token in taken.items():
+    hold = limits.queue_hold((len(due_tenants) - 1) * limits.tenant_slots)
+    tokens = store.maintenance.take_slots(Lane.SLICE, due_tenants, hold)
+    dispatched = 0
+    for tenant_id, token in tokens.items():
         if runtime.hints.slice(tenant_id, token):
-            offered += 1
+            dispatched += 1
         else:
             release_slot(store.tenant(tenant_id), Lane.SLICE, token)
-    return offered
+    return dispatched
 
 
 def repair_undrained(store: Store, runtime: Runtime) -> int:
-    """Set the flag of each tenant whose counter is ahead of its cursor; return how many were wrong (E16).
+    """Restore the undrained flag of each tenant whose counter is ahead of its cursor, and return the count (E16).
 
-    The flag is a shortcut that every append sets; this looks without it, so a lost flag delays and never loses. Then
-    rules are marked as the pauses say that stand, and paused rows go on that nothing holds any more (O09).
+    A lost flag therefore only delays events. Also updates subscriptions to match the active pauses, and resumes effects
+    with no active pause (O09).
     """
     if not store.maintenance.tick_due("repair", runtime.limits.repair_tick * TICK_SHARE):
         return 0
@@ -93,13 +92,13 @@ def _repair_flags(store: Store) -> int:
         for tenant_id in lagging:
             if store.tenant(tenant_id).log.flag_undrained():
                 repaired += 1
-                _log.warning("tenant %s had something to drain and no flag that said so", tenant_id)
+                _log.warning("tenant %s: restored a missing undrained flag", tenant_id)
     return repaired
 
 
 def _repair_pauses(store: Store, runtime: Runtime) -> None:
     if completed := store.pauses.complete():
-        _log.warning("%d times rules were not marked as the pauses say that stand", completed)
+        _log.warning("repaired %d mismatches between subscriptions and active pauses", completed)
     released = release_paused(store, runtime, free_rules(store, runtime), within=runtime.limits.slice_time)
     if released.rows:
-        _log.info("%d paused rows go on that nothing held any more", released.rows)
+        _log.info("resumed %d effects with no active pause", released.rows)
