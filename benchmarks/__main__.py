@@ -1,4 +1,4 @@
-"""Measure everything, each case as ratios within this one run.
+"""Run the benchmarks and compare the contestants within one run.
 
     python -m benchmarks [--quick] [--cases a,b] [--contestants x,y] [--pairs N] [--out FILE]
 
@@ -27,10 +27,10 @@ ROOT = Path(__file__).parents[1]
 CACHE = ROOT / ".bench"
 ROUNDS, QUICK_ROUNDS = 5, 2
 QUICK = ("outbox", "raw", "celery-redis")
-"""How the names begin of those who take part in a quick run in any case; of the others, those that are prepared."""
+"""Name prefixes that a quick run always includes. Other peers are included if already installed."""
 
 VARIANTS = ("-everysec", "-one-by-one", "-unbatched")
-"""How the names end of a peer's second form, which a quick run leaves out."""
+"""Name suffixes of the peer variants that a quick run skips."""
 
 
 def main() -> None:
@@ -38,7 +38,7 @@ def main() -> None:
     CACHE.mkdir(exist_ok=True)
     wanted = given.cases.split(",") if given.cases else [case.name for case in CASES]
     if unknown := set(wanted) - {case.name for case in CASES}:
-        sys.exit(f"no such case: {', '.join(sorted(unknown))}; there are {', '.join(case.name for case in CASES)}")
+        sys.exit(f"no such case: {', '.join(sorted(unknown))}; choices: {', '.join(case.name for case in CASES)}")
     scratch = Path(tempfile.mkdtemp(prefix="run-", dir=CACHE))
     bench = Bench(
         quick=given.quick,
@@ -87,11 +87,11 @@ def _measured(bench: Bench, case: Any) -> dict[str, Any]:  # noqa: ANN401 - a Ca
 def _contestants(given: argparse.Namespace) -> tuple[str, ...]:
     everyone, missing = known()
     for name, reason in missing.items():
-        print(f"{name} takes no part: {reason}", file=sys.stderr)
+        print(f"{name} is skipped: {reason}", file=sys.stderr)
     if given.contestants:
         chosen = tuple(given.contestants.split(","))
         if unknown := [name for name in chosen if name not in everyone]:
-            sys.exit(f"no such contestant: {', '.join(unknown)}; there are {', '.join(everyone)}")
+            sys.exit(f"no such contestant: {', '.join(unknown)}; choices: {', '.join(everyone)}")
         return chosen
     if given.quick:
         ready = (*QUICK, *(folder.name.replace("_", "-") for folder in CACHE.glob("*/")))
@@ -102,10 +102,10 @@ def _contestants(given: argparse.Namespace) -> tuple[str, ...]:
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="small sizes, two rounds: under five minutes")
-    parser.add_argument("--cases", help=f"some of {','.join(case.name for case in CASES)}")
-    parser.add_argument("--contestants", help="some of them, by name")
-    parser.add_argument("--pairs", type=int, help="how many rounds")
-    parser.add_argument("--out", type=Path, help="where the results go, as JSON")
+    parser.add_argument("--cases", help=f"comma-separated cases: {', '.join(case.name for case in CASES)}")
+    parser.add_argument("--contestants", help="comma-separated contestant names")
+    parser.add_argument("--pairs", type=int, help="number of rounds")
+    parser.add_argument("--out", type=Path, help="path of the JSON results file")
     return parser.parse_args()
 
 

@@ -22,7 +22,7 @@ def describe(folder: Path) -> dict[str, str]:
         "memory": f"{memory:.0f} GB",
         "system": f"{platform.system()} {platform.release()}, Python {platform.python_version()}",
         "disk": f"{_file_system(folder)}; one fsync {_fsync_ms(folder):.2f} ms (median of 50)",
-        "load when it began": f"{load:.1f}",
+        "load at start": f"{load:.1f}",
     }
 
 

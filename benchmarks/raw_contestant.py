@@ -118,7 +118,7 @@ class RawContestant:
             version=f"MongoDB {mongod_version(cache)}, pymongo {pymongo.version}, Python {platform.python_version()}",
             durability="every write w: majority and journaled, on a replica set of one",
             batching="appended by 1,000 at once; worked by 200",
-            notes="no limit but the store's: no logic, no fence, no recovery",
+            notes="store operations only: no logic, no fence, no recovery",
         )
 
     @contextmanager

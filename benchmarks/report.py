@@ -2,8 +2,8 @@
 
     python -m benchmarks.report RESULTS.json [MORE.json …] [--keep] [--no-plots]
 
-Several files are parts of one run on one machine: the later one's cases replace the earlier one's. `--keep` stores what
-was rendered as docs/benchmarks/results.json. What stands outside of the markers stays as it is.
+Several files are merged as one run on one machine; cases in later files replace earlier ones. `--keep` saves the
+merged results as docs/benchmarks/results.json. Text outside the markers is unchanged.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def merged(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 
 def with_block(page: str, name: str, text: str) -> str:
-    """Return the page with what stands between a block's markers replaced; ValueError where it has no such block."""
+    """Replace the text between a block's markers. Raises ValueError if the page has no such block."""
     begin, end = f"<!-- begin {name} -->", f"<!-- end {name} -->"
     before, found, rest = page.partition(begin)
     _, closed, after = rest.partition(end)
@@ -70,12 +70,12 @@ def blocks(results: dict[str, Any], plots: Sequence[str]) -> dict[str, str]:
 
 def _machine(results: dict[str, Any]) -> str:
     lines = [f"- {name}: {value}" for name, value in results["machine"].items()]
-    size = "A **quick** run: small sizes, no figure to quote" if results["quick"] else "A whole run"
-    return "\n".join([f"{size}, {results['rounds']} rounds, begun {results['began']}.", "", *lines])
+    size = "**Quick** run (small sizes, not representative)" if results["quick"] else "Full run"
+    return "\n".join([f"{size}, {results['rounds']} rounds, started {results['began']}.", "", *lines])
 
 
 def _contestants(results: dict[str, Any]) -> str:
-    columns = ("contestant", "version", "durability", "what it batches", "notes")
+    columns = ("contestant", "version", "durability", "batching", "notes")
     rows = [
         [name, *(facts.get(what, "") for what in ("version", "durability", "batching", "notes"))]
         for name, facts in results["contestants"].items()
@@ -88,7 +88,7 @@ def _contestants(results: dict[str, Any]) -> str:
 def _case(name: str, case: dict[str, Any], plots: Sequence[str]) -> str:
     parts = [f"### {case['title']}"]
     if "failed" in case:
-        return "\n\n".join([*parts, f"It failed: {case['failed']}"])
+        return "\n\n".join([*parts, f"This case failed: {case['failed']}"])
     parts += [_table(one, titled=True) for one in case["tables"]]
     parts += [f"![{case['title']}](benchmarks/{plot}.svg)" for plot in PLOTS_OF.get(name, ()) if plot in plots]
     return "\n\n".join(parts)
@@ -102,12 +102,12 @@ def _table(made: dict[str, Any], *, titled: bool) -> str:
 
 
 def _line(cells: Sequence[str]) -> str:
-    told = (" ".join(cell.split()).replace("|", "\\|") for cell in cells)
-    return f"| {' | '.join(told)} |"
+    escaped = (" ".join(cell.split()).replace("|", "\\|") for cell in cells)
+    return f"| {' | '.join(escaped)} |"
 
 
 def draw(results: Path) -> list[str]:
-    """Draw the plots, with what that needs installed on its own; return their names."""
+    """Draw the plots, using a separate virtual environment, and return their names."""
     python = VENV / "bin" / "python"
     if not python.exists():
         subprocess.run([sys.executable, "-m", "venv", str(VENV)], check=True)
@@ -123,8 +123,8 @@ def draw(results: Path) -> list[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("results", type=Path, nargs="+")
-    parser.add_argument("--keep", action="store_true", help="store the results beside the plots")
-    parser.add_argument("--no-plots", action="store_true", help="leave the plots as they are")
+    parser.add_argument("--keep", action="store_true", help="save the results as docs/benchmarks/results.json")
+    parser.add_argument("--no-plots", action="store_true", help="do not redraw the plots")
     given = parser.parse_args()
     results = merged([json.loads(path.read_text("utf-8")) for path in given.results])
     whole = ROOT / ".bench" / "rendered.json"
@@ -137,7 +137,7 @@ def main() -> None:
     PAGE.write_text(page, "utf-8")
     if given.keep:
         (PLOTS / "results.json").write_text(whole.read_text("utf-8"), "utf-8")
-    print(f"{PAGE.relative_to(ROOT)}, and {len(plots)} plots in {PLOTS.relative_to(ROOT)}")
+    print(f"wrote {PAGE.relative_to(ROOT)}; {len(plots)} plots in {PLOTS.relative_to(ROOT)}")
 
 
 if __name__ == "__main__":

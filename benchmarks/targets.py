@@ -63,7 +63,7 @@ TARGETS = (
     Target("throughput against graphile-worker, batching on", 1, None, _against("graphile-worker")),
     Target("throughput against the raw limit", 0.6, None, _figure("throughput", "2", "raw", "ratio", "median")),
     Target(
-        "lone effect, commit to bot start: times Celery's publish to start, median",
+        "lone effect, commit to bot start: relative to Celery's publish to start, median",
         None,
         2,
         _figure("latency", "idle", "ratio", "median"),
@@ -71,10 +71,10 @@ TARGETS = (
     Target("the same, p99", None, 3, _figure("latency", "idle", "ratio", "p99")),
     Target("commands per effect, full batches", None, 0.05, _figure("commands", "full", "total")),
     Target("commands per effect, lone", None, 12, _figure("commands", "lone", "total")),
-    Target("drain and claim over 3,000,000 done rows, times none", None, 1.1, _figure("history", "ratio", "median")),
-    Target("commands of a tick, 100,000 idle tenants, times none", None, 1, _figure("ticks", "ratio")),
+    Target("drain and claim, 3,000,000 done effects vs none", None, 1.1, _figure("history", "ratio", "median")),
+    Target("commands per tick, 100,000 idle tenants vs none", None, 1, _figure("ticks", "ratio")),
     Target("Jain index of the fairness case", 0.95, None, _figure("fairness", "jain", "median")),
-    Target("matching 1,000 subscriptions, times 10, per event", None, 3, _figure("matching", "ratio", "median")),
+    Target("matching 1,000 subscriptions vs 10, per event", None, 3, _figure("matching", "ratio", "median")),
 )
 
 

@@ -1,5 +1,5 @@
 # syntax=docker/dockerfile:1
-# The application alone: no server is in it, and it does not run as root.
+# The application image. It contains no database or broker, and runs as a non-root user.
 FROM python:3.13-slim AS build
 WORKDIR /src
 RUN python -m venv /opt/outbox
@@ -14,7 +14,7 @@ RUN pip install --no-cache-dir --no-deps .
 FROM python:3.13-slim
 RUN useradd --uid 10001 --no-create-home --shell /usr/sbin/nologin outbox
 COPY --from=build /opt/outbox /opt/outbox
-# Your own bots take the place of the examples: copy them here, and name them in OUTBOX_BOTS.
+# Copy your bots here instead of the examples, and list their modules in OUTBOX_BOTS.
 WORKDIR /app
 COPY examples examples
 ENV PATH=/opt/outbox/bin:$PATH \

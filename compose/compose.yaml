@@ -1,13 +1,13 @@
-# MongoDB as a replica set of one, a broker, a worker pool, two beats and Flower on one host.
+# A single-member MongoDB replica set, a broker, a worker pool, two beats and Flower on one host.
 #
 #   cp compose/env.example compose/.env        set FLOWER_BASIC_AUTH in it
 #   docker compose -f compose/compose.yaml up --build --detach
 #   docker compose -f compose/compose.yaml up --detach --scale worker=3
 #   docker compose -f compose/compose.yaml --profile watch up --detach      Prometheus and Grafana as well
 #
-# Nothing is published but Flower (and with that profile Prometheus and Grafana, which show figures and the names of
-# tenants to whoever is on this host), on this host alone. MongoDB and the broker stand unlocked in the network of these
-# services: where that is not enough, give them users and set OUTBOX_MONGO_URL and OUTBOX_BROKER_URL.
+# Only Flower, Prometheus and Grafana are published, on localhost. The last two show metrics and tenant names to any
+# local user. MongoDB and the broker have no authentication inside the Compose network; to require it, create users
+# and set OUTBOX_MONGO_URL and OUTBOX_BROKER_URL.
 
 x-app: &app
   image: ${APP_IMAGE:-effect-outbox}
@@ -23,7 +23,7 @@ x-app: &app
     - ALL
   security_opt:
     - no-new-privileges:true
-  # Every setting of it, the limits too; what stands below has its default here.
+  # Passes every setting in .env to the containers. Those below have defaults.
   env_file: .env
   environment: &environment
     OUTBOX_MONGO_URL: ${OUTBOX_MONGO_URL:-mongodb://mongo:27017/?replicaSet=outbox}
@@ -66,7 +66,7 @@ services:
   broker:
     image: valkey/valkey:9-alpine
     restart: unless-stopped
-    # A full broker refuses a message rather than drop one at random; ticks then find the work.
+    # A full broker rejects new messages instead of evicting keys; ticks recover the work.
     command: ["valkey-server", "--save", "", "--appendonly", "no", "--maxmemory", "256mb", "--maxmemory-policy", "noeviction"]
     healthcheck:
       test: ["CMD", "valkey-cli", "ping"]
@@ -85,7 +85,7 @@ services:
   worker:
     <<: *app
     command: ["celery", "-A", "tasks", "worker", "--loglevel=INFO", "--concurrency=4"]
-    # A warm stop lets the bot in hand finish.
+    # A warm shutdown lets running bots finish.
     stop_grace_period: 75s
     depends_on: &ready
       schema:
@@ -113,7 +113,7 @@ services:
       - "127.0.0.1:${FLOWER_PORT:-5555}:5555"
     depends_on: *ready
 
-  # One look at the store each interval, for whoever scrapes; nothing of the outbox depends on it.
+  # The Prometheus exporter. The outbox runs without it.
   metrics:
     <<: *app
     command: ["outbox", "metrics", "--host", "0.0.0.0", "--port", "9464"]
@@ -121,7 +121,7 @@ services:
       schema:
         condition: service_completed_successfully
 
-  # With `--profile watch`: Prometheus with the alert rules, and Grafana with the dashboard, on this host alone.
+  # With `--profile watch`: Prometheus with the alert rules, and Grafana with the dashboard.
   prometheus:
     image: prom/prometheus:v3.5.0
     profiles: [watch]
@@ -142,7 +142,7 @@ services:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_AUTH_DISABLE_LOGIN_FORM: "true"
-      # Nobody can log in, so there is no account with a password that everybody knows.
+      # Login is disabled, so the default admin password cannot be used.
       GF_AUTH_BASIC_ENABLED: "false"
       GF_SECURITY_DISABLE_INITIAL_ADMIN_CREATION: "true"
     volumes:

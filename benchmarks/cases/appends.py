@@ -76,7 +76,7 @@ def run(bench: Bench) -> Outcome:
                 found = interleaved(bench, work)
                 figures[str(writers)] = _figures(found)
                 rows += [_row(writers, way, figures[str(writers)]) for way in BARE]
-    columns = ("writers", "way", "appends/s", "bare, writes/s", "share of bare", "failed and told")
+    columns = ("writers", "way", "appends/s", "bare, writes/s", "share of bare", "reported failures")
     return Outcome(figures, [Table("Appends of one hot tenant", columns, rows)])
 
 

@@ -32,7 +32,7 @@ def run(bench: Bench) -> Outcome:
         deployed.check()
         found = {name: figures_of(one) for name, one in deployed.running.items()}
         failed = deployed.failed
-    columns = ("", "events/s", "so many times as long as with 10", "CPU ms an event: servers", "workers", "commands")
+    columns = ("", "events/s", "time relative to 10", "CPU ms/event: servers", "workers", "commands")
     figures: dict[str, Any] = {**found, "failed": failed}
     ten = found[contestants[1].name]
     rows = []
@@ -64,7 +64,7 @@ def match_alone(bench: Bench) -> Outcome:
     few, many = (found[str(rules)] for rules in RULES[1:])
     ratio = ratios(many, few)
     rows = [[f"{rules:,}", Spread.of(found[str(rules)]).text()] for rules in RULES[1:]]
-    table = Table("Matching alone", ("subscriptions", "CPU µs an event"), rows, f"Ratio: {ratio.text()}")
+    table = Table("Matching only", ("subscriptions", "CPU µs/event"), rows, f"Ratio: {ratio.text()}")
     each = {rules: Spread.of(values).document() for rules, values in found.items()}
     return Outcome({**each, "ratio": ratio.document()}, [table])
 

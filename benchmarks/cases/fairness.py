@@ -90,11 +90,11 @@ def _outcome(title: str, waits: dict[str, list[list[float]]], indexes: dict[str,
         rows.append([name, middle.text(), worst.text()])
     slower = ratios(figures[BESIDE]["p99"]["values"], figures[ALONE]["p99"]["values"])
     figures["slower"] = slower.document()
-    note = f"The small ones' p99 beside the large tenant is {slower.text()} times that without it. Jain's index, "
+    note = f"The small tenants' p99 with the large tenant is {slower.text()} times that without it. Jain's index, "
     note += ", ".join(
         f"after {float(part):.0%} of all due effects: {Spread.of(values).text()}" for part, values in indexes.items()
     )
-    columns = ("the small ones", "wait for their last bot, s: median", "p99")
+    columns = ("the small ones", "time to last bot, s: median", "p99")
     return Outcome(figures, [Table(title, columns, rows, note)])
 
 

@@ -39,8 +39,8 @@ def run(bench: Bench) -> Outcome:
         spreads = (one["rate"], one["longer"], one["more_cpu"], one["commands"])
         rows.append([name, *(Spread.of(each["values"]).text() for each in spreads)])
     figures: dict[str, Any] = {**found, "failed": failed, "ratio": found[names[max(names)]]["longer"]}
-    columns = ("", "jobs/s", "so many times as long as with none", "so many times its CPU", "commands a job")
-    return Outcome(figures, [Table("Done rows that lie there already", columns, rows)])
+    columns = ("", "jobs/s", "time relative to none", "CPU relative to none", "commands/job")
+    return Outcome(figures, [Table("Existing done effects", columns, rows)])
 
 
 def _cpu(figures: dict[str, Any]) -> list[float]:

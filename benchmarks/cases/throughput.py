@@ -26,11 +26,11 @@ SCALED = ("outbox", "raw", "celery-redis-always", "pgqueuer", "graphile-worker")
 COLUMNS = (
     "contestant",
     "jobs/s",
-    "outbox is so many times it",
-    "appended after",
-    "CPU ms a job: servers",
+    "outbox / contestant",
+    "enqueueing took",
+    "CPU ms/job: servers",
     "workers and application",
-    "commands a job",
+    "commands/job",
     "write conflicts",
 )
 

@@ -61,7 +61,7 @@ def start_up(bench: Bench) -> Outcome:
     figures["ratio"] = ratios(ours, bare).document()
     rows = [[name, *(Spread.of(figures[name][what]["values"]).text() for what in ("seconds", "cpu"))] for name in ways]
     note = f"Ratio: {ratios(ours, bare).text()}"
-    title = f"Start of a worker of {PROCESSES} processes, until it says that it is ready"
+    title = f"Start of a worker of {PROCESSES} processes, until ready"
     return Outcome(figures, [Table(title, ("", "seconds", "CPU seconds"), rows, note)])
 
 
@@ -93,7 +93,7 @@ def memory(bench: Bench) -> Outcome:
         if deployed.failed:
             raise RuntimeError(deployed.failed["outbox"])
     figures["growth_of_last_half"] = figures[str(2 * half)]["own"] / figures[str(half)]["own"]
-    columns = ("effects done", "resident, MB", "of which its own, MB")
+    columns = ("effects done", "resident, MB", "private, MB")
     return Outcome(figures, [Table(f"Memory of a worker of {PROCESSES} processes and its parent", columns, rows)])
 
 

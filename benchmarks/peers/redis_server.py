@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 Fsync = Literal["always", "everysec"]
 
 DURABILITY: dict[Fsync, str] = {
-    "always": "append-only file, appendfsync always: flushed to disk before it answers",
+    "always": "append-only file, appendfsync always: flushed before responding",
     "everysec": "append-only file, appendfsync everysec: a crash of the machine loses up to a second or two",
 }
 

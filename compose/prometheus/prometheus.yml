@@ -4,7 +4,7 @@ global:
 rule_files:
   - rules.yaml
 scrape_configs:
-  # The alert OutboxExporterDown knows the exporter by this name.
+  # The OutboxExporterDown alert depends on this job name.
   - job_name: outbox
     static_configs:
       - targets: ["metrics:9464"]

@@ -1,5 +1,5 @@
-# Alerts over what `outbox metrics` serves. Each has its line in docs/runbook.md, under the heading of its own name.
-# The limits that the thresholds are taken from are in docs/reference.md; whoever changes those changes these.
+# Alerts for `outbox metrics`. Each has a section in docs/runbook.md.
+# Thresholds assume the defaults in docs/reference/settings.md; adjust them if you change those settings.
 groups:
   - name: outbox
     rules:
@@ -8,47 +8,47 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: Nobody watches the outbox; its work goes on.
+          summary: The metrics exporter is down; work continues unmonitored.
           runbook: docs/runbook.md#outboxexporterdown
 
       - alert: OutboxStoreDown
-        # A look that hangs ends after a minute or so. The next begins after --interval (up to a minute), or after ten times
-        # what the last one took.
+        # A hung snapshot times out after about a minute. The next starts after --interval (at most a minute),
+        # or after ten times the previous snapshot's duration.
         expr: outbox_up == 0 or outbox_snapshot_age_seconds > 120 + 10 * outbox_snapshot_seconds
         # A failover takes seconds.
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The database does not answer; appends fail and nothing runs.
+          summary: MongoDB is not responding; appends fail and nothing runs.
           runbook: docs/runbook.md#outboxstoredown
 
       - alert: OutboxBeatDead
-        # DRAIN_TICK and SWEEP_TICK are seconds; a tick that nobody has ever taken is not there at all.
+        # DRAIN_TICK and SWEEP_TICK are a few seconds. A tick that has never run has no series.
         expr: >-
           max by (tick) (outbox_tick_overdue_seconds{tick=~"drain|sweep"}) > 60
           or (outbox_up == 1 unless on() outbox_tick_overdue_seconds{tick="drain"})
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: No tick is taken; what no hint tells of waits.
+          summary: Ticks are not running; retries and recovery are delayed.
           runbook: docs/runbook.md#outboxbeatdead
 
       - alert: OutboxBacklogOld
-        # A row is due for seconds where there are hands; EFFECT_LEASE is one minute, and a killed worker's rows wait for it.
+        # Effects normally start within seconds. Those of a killed worker wait for EFFECT_LEASE (1 min).
         expr: outbox_oldest_due_seconds > 300
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Rows of {{ $labels.tenant }} have been due for {{ $value | humanizeDuration }}.
+          summary: Effects of {{ $labels.tenant }} have been due for {{ $value | humanizeDuration }}.
           runbook: docs/runbook.md#outboxbacklogold
 
       - alert: OutboxDrainStuck
-        # A hole holds a drain for GAP_GRACE (30 s), an event that fails for POISON_TICKS (100 s at the least).
+        # A gap delays a drain for GAP_GRACE (30 s), and a failing event for POISON_TICKS (about 100 s).
         expr: outbox_oldest_undrained_seconds > 300
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: An event of {{ $labels.tenant }} has waited for its drain for {{ $value | humanizeDuration }}.
+          summary: An event of {{ $labels.tenant }} has been undrained for {{ $value | humanizeDuration }}.
           runbook: docs/runbook.md#outboxdrainstuck
 
       - alert: OutboxDeadLetters
@@ -58,7 +58,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Dead letters of kind {{ $labels.kind }} become more.
+          summary: Dead letters of kind {{ $labels.kind }} are increasing.
           runbook: docs/runbook.md#outboxdeadletters
 
       - alert: OutboxDeadEvents
@@ -66,24 +66,24 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $value }} events were parked: what they owe was never made.'
+          summary: '{{ $value }} events were dead-lettered without creating their effects.'
           runbook: docs/runbook.md#outboxdeadevents
 
       - alert: OutboxUnknownKind
-        # The condition itself is UNKNOWN_KIND_ALARM (10 min) old already.
+        # The alarm has already waited for UNKNOWN_KIND_ALARM (10 min).
         expr: outbox_alarms{alarm="unknown_kind"} > 0
         labels: {severity: warning}
         annotations:
-          summary: Rows wait for a worker that knows their kind or bot.
+          summary: Effects are waiting for a worker that knows their kind or bot.
           runbook: docs/runbook.md#outboxunknownkind
 
       - alert: OutboxConsumerLag
-        # CONSUMER_POLL grows to 60 s for an idle consumer, and an event's retries reach 15 min.
+        # Idle polling backs off to 60 s, and retry delays reach 15 min.
         expr: outbox_consumer_waiting_seconds > 1800
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Consumer {{ $labels.consumer }} of {{ $labels.tenant }} stands before an event of {{ $value | humanizeDuration }} ago.
+          summary: Consumer {{ $labels.consumer }} of {{ $labels.tenant }} has not processed an event from {{ $value | humanizeDuration }} ago.
           runbook: docs/runbook.md#outboxconsumerlag
 
       - alert: OutboxConsumerStopped
@@ -91,16 +91,16 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $value }} consumers wait for an operator; their caches may be wrong.'
+          summary: '{{ $value }} consumers are stopped and need an operator; their caches may be stale.'
           runbook: docs/runbook.md#outboxconsumerstopped
 
       - alert: OutboxFencedOut
-        # A killed or stalled worker costs a few; a stream of them means that leases end under living workers.
+        # A stalled worker causes a few. A steady rate means that leases are expiring on live workers.
         expr: rate(outbox_fenced_out_total[15m]) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Workers lose their rows while they work at them.
+          summary: Workers are losing their claims on running effects.
           runbook: docs/runbook.md#outboxfencedout
 
       - alert: OutboxHoles
@@ -108,14 +108,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Writers die, or give up, between their number and their event.
+          summary: Writers are leaving gaps in the event log.
           runbook: docs/runbook.md#outboxholes
 
       - alert: OutboxCounterBelowCursor
         expr: outbox_alarms{alarm="counter_below_cursor"} > 0
         labels: {severity: critical}
         annotations:
-          summary: A tenant's counter stands below its cursor, as after a restore of an older copy.
+          summary: A tenant's sequence counter is below its cursor, possibly after a restore.
           runbook: docs/runbook.md#outboxcounterbelowcursor
 
       - alert: OutboxClockOff
@@ -123,7 +123,7 @@ groups:
         expr: max_over_time(outbox_alarms{alarm="clock_off"}[75m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: A process's clock is off; messages expire early.
+          summary: A process's clock is skewed; messages may expire early.
           runbook: docs/runbook.md#outboxclockoff
 
       - alert: OutboxSharedBroker
@@ -138,28 +138,28 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Something has been paused for {{ $value | humanizeDuration }}.
+          summary: A pause has been active for {{ $value | humanizeDuration }}.
           runbook: docs/runbook.md#outboxpausedlong
 
       - alert: OutboxSchemaPending
         expr: outbox_schema_steps_pending > 0
-        # Workers apply the steps at their start.
+        # Workers apply schema steps at start-up.
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The database lacks {{ $value }} steps of the schema.
+          summary: The database is missing {{ $value }} schema steps.
           runbook: docs/runbook.md#outboxschemapending
 
       - alert: OutboxUnknownLifecycleEvent
         expr: outbox_alarms{alarm="unknown_lifecycle_event"} > 0
         labels: {severity: warning}
         annotations:
-          summary: A consumer waits for a process of a newer version.
+          summary: A consumer needs an upgrade to read a new lifecycle event type.
           runbook: docs/runbook.md#outboxunknownlifecycleevent
 
       - alert: OutboxUnreadableRule
         expr: outbox_alarms{alarm="unreadable_rule"} > 0
         labels: {severity: critical}
         annotations:
-          summary: A subscription cannot be read; what is drained meanwhile is not matched by it.
+          summary: A subscription cannot be decoded and is missing events.
           runbook: docs/runbook.md#outboxunreadablerule

@@ -1,4 +1,4 @@
-# Each alert fires on the series that it is there for, and not on their neighbour. Run: promtool test rules rules_test.yaml
+# Each alert has a firing and a non-firing case. Run: promtool test rules rules_test.yaml
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:
@@ -10,7 +10,7 @@ tests:
         alertname: OutboxExporterDown
         exp_alerts:
           - exp_labels: {job: 'outbox', severity: 'warning'}
-            exp_annotations: {summary: 'Nobody watches the outbox; its work goes on.', runbook: docs/runbook.md#outboxexporterdown}
+            exp_annotations: {summary: 'The metrics exporter is down; work continues unmonitored.', runbook: docs/runbook.md#outboxexporterdown}
   - interval: 1m
     input_series:
       - {series: 'up{job="outbox"}', values: '1 0 1x60'}
@@ -23,7 +23,7 @@ tests:
         alertname: OutboxExporterDown
         exp_alerts:
           - exp_labels: {job: 'outbox', severity: 'warning'}
-            exp_annotations: {summary: 'Nobody watches the outbox; its work goes on.', runbook: docs/runbook.md#outboxexporterdown}
+            exp_annotations: {summary: 'The metrics exporter is down; work continues unmonitored.', runbook: docs/runbook.md#outboxexporterdown}
   - interval: 1m
     input_series:
       - {series: 'outbox_up', values: '0x60'}
@@ -32,7 +32,7 @@ tests:
         alertname: OutboxStoreDown
         exp_alerts:
           - exp_labels: {severity: 'critical'}
-            exp_annotations: {summary: 'The database does not answer; appends fail and nothing runs.', runbook: docs/runbook.md#outboxstoredown}
+            exp_annotations: {summary: 'MongoDB is not responding; appends fail and nothing runs.', runbook: docs/runbook.md#outboxstoredown}
   - interval: 1m
     input_series:
       - {series: 'outbox_up', values: '1 0 1x60'}
@@ -49,7 +49,7 @@ tests:
         alertname: OutboxStoreDown
         exp_alerts:
           - exp_labels: {severity: 'critical'}
-            exp_annotations: {summary: 'The database does not answer; appends fail and nothing runs.', runbook: docs/runbook.md#outboxstoredown}
+            exp_annotations: {summary: 'MongoDB is not responding; appends fail and nothing runs.', runbook: docs/runbook.md#outboxstoredown}
   - interval: 1m
     input_series:
       - {series: 'outbox_up', values: '1x60'}
@@ -66,7 +66,7 @@ tests:
         alertname: OutboxBeatDead
         exp_alerts:
           - exp_labels: {tick: 'drain', severity: 'critical'}
-            exp_annotations: {summary: 'No tick is taken; what no hint tells of waits.', runbook: docs/runbook.md#outboxbeatdead}
+            exp_annotations: {summary: 'Ticks are not running; retries and recovery are delayed.', runbook: docs/runbook.md#outboxbeatdead}
   - interval: 1m
     input_series:
       - {series: 'outbox_up', values: '1x60'}
@@ -82,7 +82,7 @@ tests:
         alertname: OutboxBeatDead
         exp_alerts:
           - exp_labels: {severity: 'critical'}
-            exp_annotations: {summary: 'No tick is taken; what no hint tells of waits.', runbook: docs/runbook.md#outboxbeatdead}
+            exp_annotations: {summary: 'Ticks are not running; retries and recovery are delayed.', runbook: docs/runbook.md#outboxbeatdead}
   - interval: 1m
     input_series:
       - {series: 'outbox_up', values: '0x60'}
@@ -96,7 +96,7 @@ tests:
         alertname: OutboxBacklogOld
         exp_alerts:
           - exp_labels: {tenant: 'acme', severity: 'warning'}
-            exp_annotations: {summary: 'Rows of acme have been due for 17m 10s.', runbook: docs/runbook.md#outboxbacklogold}
+            exp_annotations: {summary: 'Effects of acme have been due for 17m 10s.', runbook: docs/runbook.md#outboxbacklogold}
   - interval: 1m
     input_series:
       - {series: 'outbox_oldest_due_seconds{tenant="acme"}', values: '299x60'}
@@ -110,7 +110,7 @@ tests:
         alertname: OutboxDrainStuck
         exp_alerts:
           - exp_labels: {tenant: 'acme', severity: 'critical'}
-            exp_annotations: {summary: 'An event of acme has waited for its drain for 17m 10s.', runbook: docs/runbook.md#outboxdrainstuck}
+            exp_annotations: {summary: 'An event of acme has been undrained for 17m 10s.', runbook: docs/runbook.md#outboxdrainstuck}
   - interval: 1m
     input_series:
       - {series: 'outbox_oldest_undrained_seconds{tenant="acme"}', values: '140x60'}
@@ -124,7 +124,7 @@ tests:
         alertname: OutboxDeadLetters
         exp_alerts:
           - exp_labels: {kind: 'effect', severity: 'warning'}
-            exp_annotations: {summary: 'Dead letters of kind effect become more.', runbook: docs/runbook.md#outboxdeadletters}
+            exp_annotations: {summary: 'Dead letters of kind effect are increasing.', runbook: docs/runbook.md#outboxdeadletters}
   - interval: 1m
     input_series:
       - {series: 'outbox_dead_letters{kind="effect"}', values: '7x60'}
@@ -138,7 +138,7 @@ tests:
         alertname: OutboxDeadEvents
         exp_alerts:
           - exp_labels: {kind: 'event', severity: 'critical'}
-            exp_annotations: {summary: '2 events were parked: what they owe was never made.', runbook: docs/runbook.md#outboxdeadevents}
+            exp_annotations: {summary: '2 events were dead-lettered without creating their effects.', runbook: docs/runbook.md#outboxdeadevents}
   - interval: 1m
     input_series:
       - {series: 'outbox_dead_letters{kind="event"}', values: '0x60'}
@@ -153,7 +153,7 @@ tests:
         alertname: OutboxUnknownKind
         exp_alerts:
           - exp_labels: {alarm: 'unknown_kind', severity: 'warning'}
-            exp_annotations: {summary: 'Rows wait for a worker that knows their kind or bot.', runbook: docs/runbook.md#outboxunknownkind}
+            exp_annotations: {summary: 'Effects are waiting for a worker that knows their kind or bot.', runbook: docs/runbook.md#outboxunknownkind}
   - interval: 1m
     input_series:
       - {series: 'outbox_alarms{alarm="unknown_kind"}', values: '0x60'}
@@ -168,7 +168,7 @@ tests:
         alertname: OutboxConsumerLag
         exp_alerts:
           - exp_labels: {tenant: 'acme', consumer: 'cache', severity: 'warning'}
-            exp_annotations: {summary: 'Consumer cache of acme stands before an event of 41m 0s ago.', runbook: docs/runbook.md#outboxconsumerlag}
+            exp_annotations: {summary: 'Consumer cache of acme has not processed an event from 41m 0s ago.', runbook: docs/runbook.md#outboxconsumerlag}
   - interval: 1m
     input_series:
       - {series: 'outbox_consumer_waiting_seconds{tenant="acme",consumer="cache"}', values: '1700x60'}
@@ -182,7 +182,7 @@ tests:
         alertname: OutboxConsumerStopped
         exp_alerts:
           - exp_labels: {severity: 'critical'}
-            exp_annotations: {summary: '1 consumers wait for an operator; their caches may be wrong.', runbook: docs/runbook.md#outboxconsumerstopped}
+            exp_annotations: {summary: '1 consumers are stopped and need an operator; their caches may be stale.', runbook: docs/runbook.md#outboxconsumerstopped}
   - interval: 1m
     input_series:
       - {series: 'outbox_consumers_stopped', values: '0x60'}
@@ -196,7 +196,7 @@ tests:
         alertname: OutboxFencedOut
         exp_alerts:
           - exp_labels: {severity: 'warning'}
-            exp_annotations: {summary: 'Workers lose their rows while they work at them.', runbook: docs/runbook.md#outboxfencedout}
+            exp_annotations: {summary: 'Workers are losing their claims on running effects.', runbook: docs/runbook.md#outboxfencedout}
   - interval: 1m
     input_series:
       - {series: 'outbox_fenced_out_total', values: '0x10 8x60'}
@@ -210,7 +210,7 @@ tests:
         alertname: OutboxHoles
         exp_alerts:
           - exp_labels: {severity: 'warning'}
-            exp_annotations: {summary: 'Writers die, or give up, between their number and their event.', runbook: docs/runbook.md#outboxholes}
+            exp_annotations: {summary: 'Writers are leaving gaps in the event log.', runbook: docs/runbook.md#outboxholes}
   - interval: 1m
     input_series:
       - {series: 'outbox_holes_filled_total', values: '0x10 3x90'}
@@ -224,7 +224,7 @@ tests:
         alertname: OutboxCounterBelowCursor
         exp_alerts:
           - exp_labels: {alarm: 'counter_below_cursor', severity: 'critical'}
-            exp_annotations: {summary: 'A tenant''s counter stands below its cursor, as after a restore of an older copy.', runbook: docs/runbook.md#outboxcounterbelowcursor}
+            exp_annotations: {summary: 'A tenant''s sequence counter is below its cursor, possibly after a restore.', runbook: docs/runbook.md#outboxcounterbelowcursor}
   - interval: 1m
     input_series:
       - {series: 'outbox_alarms{alarm="counter_below_cursor"}', values: '0x60'}
@@ -238,7 +238,7 @@ tests:
         alertname: OutboxClockOff
         exp_alerts:
           - exp_labels: {alarm: 'clock_off', severity: 'warning'}
-            exp_annotations: {summary: 'A process''s clock is off; messages expire early.', runbook: docs/runbook.md#outboxclockoff}
+            exp_annotations: {summary: 'A process''s clock is skewed; messages may expire early.', runbook: docs/runbook.md#outboxclockoff}
   - interval: 1m
     input_series:
       - {series: 'outbox_alarms{alarm="clock_off"}', values: '0x120'}
@@ -252,7 +252,7 @@ tests:
         alertname: OutboxPausedLong
         exp_alerts:
           - exp_labels: {severity: 'warning'}
-            exp_annotations: {summary: 'Something has been paused for 1d 1h 0m 0s.', runbook: docs/runbook.md#outboxpausedlong}
+            exp_annotations: {summary: 'A pause has been active for 1d 1h 0m 0s.', runbook: docs/runbook.md#outboxpausedlong}
   - interval: 1m
     input_series:
       - {series: 'outbox_oldest_pause_seconds', values: '80000x60'}
@@ -266,7 +266,7 @@ tests:
         alertname: OutboxSchemaPending
         exp_alerts:
           - exp_labels: {severity: 'warning'}
-            exp_annotations: {summary: 'The database lacks 1 steps of the schema.', runbook: docs/runbook.md#outboxschemapending}
+            exp_annotations: {summary: 'The database is missing 1 schema steps.', runbook: docs/runbook.md#outboxschemapending}
   - interval: 1m
     input_series:
       - {series: 'outbox_schema_steps_pending', values: '1x5 0x60'}
@@ -280,7 +280,7 @@ tests:
         alertname: OutboxUnknownLifecycleEvent
         exp_alerts:
           - exp_labels: {alarm: 'unknown_lifecycle_event', severity: 'warning'}
-            exp_annotations: {summary: 'A consumer waits for a process of a newer version.', runbook: docs/runbook.md#outboxunknownlifecycleevent}
+            exp_annotations: {summary: 'A consumer needs an upgrade to read a new lifecycle event type.', runbook: docs/runbook.md#outboxunknownlifecycleevent}
   - interval: 1m
     input_series:
       - {series: 'outbox_alarms{alarm="unknown_lifecycle_event"}', values: '0x60'}
@@ -294,7 +294,7 @@ tests:
         alertname: OutboxUnreadableRule
         exp_alerts:
           - exp_labels: {alarm: 'unreadable_rule', severity: 'critical'}
-            exp_annotations: {summary: 'A subscription cannot be read; what is drained meanwhile is not matched by it.', runbook: docs/runbook.md#outboxunreadablerule}
+            exp_annotations: {summary: 'A subscription cannot be decoded and is missing events.', runbook: docs/runbook.md#outboxunreadablerule}
   - interval: 1m
     input_series:
       - {series: 'outbox_alarms{alarm="unreadable_rule"}', values: '0x60'}

@@ -24,7 +24,7 @@ RULES = FOLDER / "rules.yaml"
 RECORDED = FOLDER / "rules_test.yaml"
 DASHBOARD = ROOT / "compose" / "grafana" / "outbox.json"
 RUNBOOK = (ROOT / "docs" / "runbook.md").read_text("utf-8")
-METRICS = (ROOT / "docs" / "metrics.md").read_text("utf-8")
+METRICS = (ROOT / "docs" / "reference" / "metrics.md").read_text("utf-8")
 
 OWN = {"outbox_up", "outbox_snapshot_age_seconds", "outbox_snapshot_seconds"}
 """What the exporter says of itself."""

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.promise("O04")
 
-DOCS = Path(__file__).parents[2] / "docs" / "observability.md"
+DOCS = Path(__file__).parents[2] / "docs" / "how-to" / "observability.md"
 
 
 def lonely(name: str, level: int = logging.NOTSET) -> logging.Logger:
@@ -257,11 +257,11 @@ def test_a_bots_own_lines_carry_its_row_and_its_claim_and_the_next_bots_do_not(
 
 
 def as_documented() -> logging.Filter:
-    """The filter of docs/observability.md, as it stands there."""
+    """The filter from docs/how-to/observability.md."""
     (block,) = re.findall(r"^```python\n(.*?)^```", DOCS.read_text("utf-8"), re.MULTILINE | re.DOTALL)
     names: dict[str, Any] = {}
     exec(block, names)  # noqa: S102 - our own documentation
-    made: logging.Filter = names["WhatItIsAbout"]()
+    made: logging.Filter = names["OutboxContextFilter"]()
     return made
 
 

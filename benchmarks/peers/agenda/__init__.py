@@ -35,9 +35,9 @@ class Agenda(NodePeer):
             durability="w: majority, journaled",
             batching=f"nothing: a job is saved, locked, started and finished by a write each; {_AT_ONCE} are saved at a"
             " time",
-            notes=f"maxConcurrency {_CONCURRENCY} as it comes, and as many of one job; lockLimit {_LOCKS}, processEvery"
-            f" {_TICK_MS} ms: as many locks as it likes, as it comes, or a longer tick took more CPU a job, and its"
-            " change stream for notifications many times as much.",
+            notes=f"maxConcurrency {_CONCURRENCY} (the default), also per job type; lockLimit {_LOCKS}, processEvery"
+            f" {_TICK_MS} ms: unlimited locks (the default) or a longer interval used more CPU per job, and change"
+            " stream notifications many times more.",
         )
 
     def _server(self, folder: Path) -> EmbeddedMongo:

@@ -27,7 +27,7 @@ class CeleryRedis(Peer):
         return Facts(
             version=f"{versions(_HOME, 'celery', 'kombu', 'redis')}; {redis_version()}",
             durability=f"{DURABILITY[self._fsync]}; acks_late",
-            batching="nothing: tasks are sent, taken and acknowledged one by one; 128 a process are taken in advance",
+            batching="nothing: tasks are sent, taken and acknowledged one by one; 128 prefetched per process",
             notes="A message that is taken off the list is noted as unacknowledged only by the next command: a worker"
             " that dies between the two loses it.",
         )

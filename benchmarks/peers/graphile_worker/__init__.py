@@ -38,8 +38,8 @@ class GraphileWorker(NodePeer):
             version=f"{versions(_HOME, 'graphile-worker')}; Node {node}; PostgreSQL {postgres_version()}",
             durability=DURABILITY,
             batching=f"added by {CHUNK:,} at once (addJobs); {fetched}",
-            notes=f"{_CONCURRENT_JOBS} jobs at a time in each process, and {_CONCURRENT_JOBS + 1} connections: what its"
-            " page on performance is measured with. A worker that dies leaves its jobs locked for four hours.",
+            notes=f"{_CONCURRENT_JOBS} jobs at a time in each process, and {_CONCURRENT_JOBS + 1} connections: as in"
+            " its own benchmarks. A worker that dies leaves its jobs locked for four hours.",
         )
 
     def _server(self, folder: Path) -> Postgres:

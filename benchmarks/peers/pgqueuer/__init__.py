@@ -31,8 +31,8 @@ class PgQueuer(Peer):
         return Facts(
             version=f"{versions(_HOME, 'pgqueuer', 'asyncpg')}; PostgreSQL {postgres_version()}",
             durability=f"{DURABILITY}, its tables durable",
-            batching=f"put in by {CHUNK:,} at once; {batching}",
-            notes="its autovacuum settings; a connection a worker; all that is taken runs as coroutines, its default",
+            batching=f"enqueued by {CHUNK:,} at once; {batching}",
+            notes="its autovacuum settings; a connection a worker; fetched jobs run as coroutines, its default",
         )
 
     def _settings(self) -> Mapping[str, str]:

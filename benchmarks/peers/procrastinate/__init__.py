@@ -30,7 +30,7 @@ class Procrastinate(Peer):
             version=f"{versions(_HOME, 'procrastinate', 'psycopg')}; PostgreSQL {postgres_version()}",
             durability=DURABILITY,
             batching=f"deferred by {CHUNK:,} at once; fetched and finished one by one",
-            notes=f"{_CONCURRENCY} coroutines a process; done jobs are kept, its default (to delete them is no faster)",
+            notes=f"{_CONCURRENCY} coroutines a process; done jobs are kept, its default (deleting is no faster)",
         )
 
     def _settings(self) -> Mapping[str, str]:
