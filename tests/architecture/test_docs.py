@@ -9,11 +9,13 @@ from pathlib import Path
 
 import pytest
 
+import outbox_core
 from outbox_core.adapters.mongo.schema import STEPS
 from outbox_core.cli.group import outbox
 from outbox_core.domain.effect_lifecycle import diagram
 from outbox_core.domain.limits import Limits
 from outbox_core.settings import Settings, parse_count, parse_duration, variable_names
+from outbox_core.testing import OutboxTest
 from tasks.app import app
 
 ROOT = Path(__file__).parents[2]
@@ -23,6 +25,23 @@ DOCUMENTS = sorted(path.relative_to(ROOT) for path in [*ROOT.glob("*.md"), *(ROO
 TEXT = "\n".join((ROOT / document).read_text("utf-8") for document in DOCUMENTS)
 ROWS = re.findall(r"^\| `(\w+)` \| *`?([^|]*?)`? *\|(.*)", TEXT, re.MULTILINE)
 """The first two cells and the remainder of every table row that starts with a name."""
+
+
+def prose(page: Path) -> str:
+    return re.sub(r"^```.*?^```$", "", page.read_text("utf-8"), flags=re.DOTALL | re.MULTILINE)
+
+
+def anchors(page: Path) -> set[str]:
+    """Return the anchors that GitHub generates for a page's headings."""
+    found = set()
+    for heading in re.findall(r"^#+ (.+)", prose(page), re.MULTILINE):
+        anchor = slug = re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+        repeats = 0
+        while anchor in found:
+            repeats += 1
+            anchor = f"{slug}-{repeats}"
+        found.add(anchor)
+    return found
 
 
 def test_the_state_diagram_is_generated_from_the_state_machine() -> None:
@@ -68,9 +87,21 @@ def test_the_queues_it_names_are_the_queues() -> None:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=str)
-def test_every_link_leads_to_a_file(document: Path) -> None:
-    links = re.findall(r"\]\(([^)#:]+)\)", (ROOT / document).read_text("utf-8"))
-    assert [link for link in links if not (ROOT / document.parent / link).exists()] == []
+def test_every_link_leads_to_a_file_and_heading(document: Path) -> None:
+    page = ROOT / document
+    broken = []
+    for link in re.findall(r"\]\(([^):]+)\)", prose(page)):
+        path, _, anchor = link.partition("#")
+        target = page.parent / path if path else page
+        if not target.exists() or (anchor and anchor not in anchors(target)):
+            broken.append(link)
+    assert broken == []
+
+
+def test_the_api_reference_names_every_export_and_method() -> None:
+    documented = set(re.findall(r"`(?:@|Outbox\.)?(\w+)", prose(ROOT / "docs/reference/python-api.md")))
+    names = {*outbox_core.__all__, *dir(outbox_core.Outbox), *dir(OutboxTest)}
+    assert {name for name in names if not name.startswith("_")} <= documented
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=str)

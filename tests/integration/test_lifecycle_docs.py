@@ -1,4 +1,4 @@
-"""The code of docs/lifecycle.md, run as it stands against a real replica set."""
+"""Run the examples of docs/how-to/lifecycle.md against a real replica set."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from pymongo import MongoClient
 from outbox_core import Outbox
 from outbox_core.cli import outbox
 from outbox_core.domain.delivery import RETRIES
-from outbox_core.domain.limits import Limits, duration_text
+from outbox_core.domain.limits import duration_text
+from outbox_core.settings import variable_names
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from outbox_core.embedded import EmbeddedMongo
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs" / "lifecycle.md").read_text("utf-8")
+GUIDE = (ROOT / "docs" / "how-to" / "lifecycle.md").read_text("utf-8")
 
 
 class Guide:
@@ -100,12 +101,8 @@ def test_the_guides_dashboard_follows_and_its_nightly_job_books_each_event_once(
 
 
 def test_the_guide_names_the_limits_as_they_are() -> None:
-    limits = Limits()
-    named = re.findall(r"\b([A-Z_]{8,}) \((\d+) ?(s|min|days)?\)", GUIDE)
-    for name, number, unit in named:
-        known = getattr(limits, name.lower())
-        said = str(known) if isinstance(known, int) else duration_text(known)
-        assert f"{number}{unit[:1]}" == said, name
+    assert set(re.findall(r"OUTBOX_\w+", GUIDE)) <= set(variable_names())
+    assert "after 1s, 5s, 30s, 5m and then every 15m" in GUIDE
     assert [duration_text(one) for one in RETRIES] == ["1s", "5s", "30s", "5m", "15m"]
 
 

@@ -1,7 +1,8 @@
-"""The lines by which the README brings an application in, run as they stand, on a real replica set."""
+"""Run the examples of the README, the tutorial and the guides that build on it against a real replica set."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -13,6 +14,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from pymongo import MongoClient
 
+from tests.waiting import wait_until
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -22,7 +25,10 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text("utf-8")
-REFERENCE = (ROOT / "docs" / "reference.md").read_text("utf-8")
+TUTORIAL = (ROOT / "docs/tutorial.md").read_text("utf-8")
+DEPLOY = (ROOT / "docs/how-to/deploy.md").read_text("utf-8")
+LIFECYCLE = (ROOT / "docs/how-to/lifecycle.md").read_text("utf-8")
+SUBSCRIPTIONS = (ROOT / "docs/how-to/subscriptions.md").read_text("utf-8")
 
 WORK = """
 from shop.orders import outbox
@@ -34,7 +40,7 @@ outbox.run_slice("acme")
 
 
 class Shop:
-    """The application of the README in a folder of its own, and its database."""
+    """A folder with the documented files, and their database."""
 
     def __init__(self, folder: Path, mongo: EmbeddedMongo, database: Database[dict[str, Any]]) -> None:
         self.database = database
@@ -47,7 +53,8 @@ class Shop:
             "OUTBOX_BOTS": "shop.bots",
             "PYTHONPATH": str(ROOT),
         }
-        for block in re.findall(r"^```python\n(.*?)^```$", README, re.DOTALL | re.MULTILINE):
+        (folder / "receipt.txt").write_text("Order {number}", "utf-8")
+        for block in re.findall(r"^```python\n(.*?)^```$", README + TUTORIAL + LIFECYCLE, re.DOTALL | re.MULTILINE):
             name = block.splitlines()[0].removeprefix("# ")
             (folder / name).parent.mkdir(exist_ok=True)
             (folder / name).write_text(block, "utf-8")
@@ -82,9 +89,52 @@ def shop(tmp_path: Path, mongo_server: EmbeddedMongo, database_name: str) -> Ite
         client.drop_database(database_name)
 
 
+def test_the_readme_example_sends_a_receipt(shop: Shop) -> None:
+    shop.command("outbox schema")  # As `outbox dev` does.
+    shop.module("receipts")
+    output = shop.python(WORK.replace("outbox.settings.bots", "['receipts']"))
+    (order,) = shop.database["orders"].find()
+    assert output == f"Receipt for order {order['_id']}\n"
+
+
+@pytest.mark.long
+def test_the_tutorial_commands_fail_and_replay_under_outbox_dev(shop: Shop, tmp_path: Path) -> None:
+    blocks = re.findall(r"^```sh\n(.*?)^```$", TUTORIAL, re.DOTALL | re.MULTILINE)
+    _install, start, order, show_receipt, fail, show_failure, replay, show_replay = blocks
+    environment = {**shop._environment, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    del environment["OUTBOX_BROKER_URL"], environment["OUTBOX_BOTS"]
+    options = {"cwd": tmp_path, "env": environment, "text": True}
+
+    def shell(block):
+        return subprocess.check_output(["/bin/sh", "-ec", block], **options)
+
+    def wait_for(number, state):
+        query = {"event_id": f"order:{number}", "state": state}
+        wait_until(lambda: shop.database["trigger_effects"].count_documents(query) == 1, 30, str(query))
+
+    with subprocess.Popen([*start.split(), "--json", "--no-flower"], stdout=subprocess.PIPE, **options) as dev:
+        try:
+            environment.update(json.loads(dev.stdout.readline())["environment"])
+            shell(order)
+            wait_for(17, "done")
+            assert "Thank you for order 17." in shell(show_receipt)
+            shell(fail)
+            wait_for(18, "failed")
+            failure = shell(show_failure)
+            assert "FileNotFoundError" in failure
+            assert "in send_receipt" in failure
+            shell(replay)
+            wait_for(18, "done")
+            output = shell(show_replay)
+            assert "Thank you for order 18." in output
+            assert "template restored" in output
+        finally:
+            dev.terminate()
+
+
 @pytest.mark.promise("E02")
-def test_the_ten_lines_take_an_order_to_its_receipt(shop: Shop) -> None:
-    shop.module("shop.rules")
+def test_the_tutorial_takes_an_order_to_its_receipt(shop: Shop) -> None:
+    shop.module("shop.subscriptions")
     shop.python("from shop.orders import place_order; place_order('17')")
     said = shop.python(WORK)
     (row,) = shop.database["trigger_effects"].find()
@@ -97,7 +147,7 @@ def test_the_ten_lines_take_an_order_to_its_receipt(shop: Shop) -> None:
 @pytest.mark.long
 @pytest.mark.promise("E02")
 def test_an_order_that_is_refused_leaves_neither_a_write_nor_an_event(shop: Shop) -> None:
-    shop.python("import shop.rules")
+    shop.python("import shop.subscriptions")
     twice = "from shop.orders import place_order\nplace_order('17')\ntry:\n    place_order('17')\n"
     shop.python(twice + "except Exception as error:\n    assert type(error).__name__ == 'DuplicateKeyError', error\n")
     events = [event for event in shop.database["board_events"].find() if not event.get("void")]
@@ -106,8 +156,8 @@ def test_an_order_that_is_refused_leaves_neither_a_write_nor_an_event(shop: Shop
 
 @pytest.mark.long
 def test_the_command_makes_the_same_rule(shop: Shop) -> None:
-    shop.python("import shop.rules")
-    (shown,) = re.findall(r"`(outbox subscriptions add [^`]+)`", README)
+    shop.python("import shop.subscriptions")
+    (shown,) = re.findall(r"^outbox subscriptions add .+", SUBSCRIPTIONS, re.MULTILINE)
     shop.python("from shop.orders import outbox; outbox.tenant('acme').subscriptions.remove('receipts')")
     assert "receipts matches events" in shop.command(shown)
     shop.python("from shop.orders import place_order; place_order('18')")
@@ -123,7 +173,7 @@ def test_an_application_that_owns_tasks_keeps_its_own_and_ours_runs_beside_it(sh
     shutil.copytree(tmp_path / "shop", app / "lib" / "shop")
     (app / "tasks.py").write_text("from celery import Celery\napp = Celery('mine')\n")
     del shop
-    (block,) = re.findall(r"^```\n(cd app .*?)^```$", REFERENCE, re.DOTALL | re.MULTILINE)
+    (block,) = re.findall(r"^```\n(cd app .*?)^```$", DEPLOY, re.DOTALL | re.MULTILINE)
     asked = "import tasks, sys; print(tasks.app.main, *sorted(set(sys.modules) & {'shop.bots'}))"
     said = []
     for line in block.splitlines():
@@ -142,9 +192,9 @@ def test_an_application_that_owns_tasks_keeps_its_own_and_ours_runs_beside_it(sh
 
 @pytest.mark.long
 def test_rules_are_said_again_at_each_deployment_and_checked_against_a_bot_that_is_known(shop: Shop) -> None:
-    shop.python("import shop.rules")
+    shop.python("import shop.subscriptions")
     (first,) = shop.database["trigger_subscriptions"].find()
-    shop.python("import shop.bots, shop.rules")
+    shop.python("import shop.bots, shop.subscriptions")
     assert list(shop.database["trigger_subscriptions"].find()) == [first]
     said = shop.python(
         "import shop.bots\n"
@@ -176,7 +226,7 @@ def test_an_application_that_imports_ours_keeps_its_own_celery_app(shop: Shop) -
 @pytest.mark.long
 def test_terms_that_are_one_text_are_refused_rather_than_taken_for_their_letters(shop: Shop) -> None:
     said = shop.python(
-        "import shop.rules\n"
+        "import shop.subscriptions\n"
         "from shop.orders import outbox\n"
         "from outbox_core.domain.errors import InvalidInputError\n"
         "for terms in ('order', ['order', 7]):\n"
@@ -186,16 +236,16 @@ def test_terms_that_are_one_text_are_refused_rather_than_taken_for_their_letters
         "        print(error)\n"
     )
     assert said.splitlines() == [
-        "match: types takes a list of texts, not 'order'",
-        "match: types takes a list of texts, not ('order', 7)",
+        "match: types takes a list of strings, not 'order'",
+        "match: types takes a list of strings, not ('order', 7)",
     ]
     assert shop.database["trigger_subscriptions"].count_documents({}) == 1
 
 
 @pytest.mark.long
 @pytest.mark.promise("L22")
-def test_the_cache_of_the_readme_registers_itself_and_stops_when_its_process_ends(shop: Shop) -> None:
-    shop.module("shop.rules")
-    shop.module("shop.cache")
+def test_the_cache_of_the_lifecycle_guide_registers_itself_and_stops_when_its_process_ends(shop: Shop) -> None:
+    shop.module("shop.subscriptions")
+    shop.module("cache")
     (row,) = shop.database["lifecycle_consumer_cursors"].find()
     assert (row["consumer_id"], row["start"], row["tenant_id"]) == ("card-cache", "latest", "acme")

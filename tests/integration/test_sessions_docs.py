@@ -1,4 +1,4 @@
-"""The example of docs/sessions.md, run as it stands against a real replica set."""
+"""Run the session example of docs/how-to/events.md against a real replica set."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from outbox_core.embedded import EmbeddedMongo
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs" / "sessions.md").read_text("utf-8")
+GUIDE = (ROOT / "docs" / "how-to" / "events.md").read_text("utf-8")
 
 PROGRAM = """
 import checkout
@@ -33,7 +33,7 @@ print(checkout.outbox.drain_tenant("acme").reached_seq)
 def test_both_ways_of_the_guide_place_an_order_and_its_event(
     mongo_server: EmbeddedMongo, database_name: str, tmp_path: Path
 ) -> None:
-    (block,) = re.findall(r"^```python\n(.*?)^```$", GUIDE, re.DOTALL | re.MULTILINE)
+    (block,) = re.findall(r"^```python\n# checkout\.py\n(.*?)^```$", GUIDE, re.DOTALL | re.MULTILINE)
     shop = f"{database_name}_shop"
     (tmp_path / "checkout.py").write_text(block.replace('client["shop"]', f'client["{shop}"]'), "utf-8")
     environment = {name: text for name, text in os.environ.items() if not name.startswith("OUTBOX_")}

@@ -1,4 +1,4 @@
-"""The examples of docs/testing.md, run as they stand, by pytest and by unittest, with no service there."""
+"""The examples of docs/how-to/testing.md pass under pytest and unittest, without servers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs" / "testing.md").read_text("utf-8")
+GUIDE = (ROOT / "docs" / "how-to" / "testing.md").read_text("utf-8")
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def test_its_tests_pass_under_pytest(folder: Path) -> None:
 
 
 def test_its_tests_pass_under_unittest(folder: Path) -> None:
-    assert re.search(r"^Ran 1 test .*\n\nOK", python(folder, "-m", "unittest", "test_rules"), re.MULTILINE)
+    assert re.search(r"^Ran 1 test .*\n\nOK", python(folder, "-m", "unittest", "test_subscriptions"), re.MULTILINE)
 
 
 @pytest.mark.long
