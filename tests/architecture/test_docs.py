@@ -75,6 +75,8 @@ def test_every_collection_is_documented() -> None:
 def test_every_command_of_ours_that_a_document_shows_exists(document: Path) -> None:
     commands = set(outbox.list_commands(None))
     text = (ROOT / document).read_text("utf-8")
+    # Span names also start with "outbox". Their table has the span kind in its second column.
+    text = re.sub(r"^\|[^|]+\| (producer|consumer|internal) \|", "", text, flags=re.MULTILINE)
     shown = set(re.findall(r"(?:^|`|bin/)outbox ([a-z]+)", text, re.MULTILINE))
     assert shown <= commands, shown - commands
 
