@@ -1,12 +1,13 @@
-"""Small bots that do real work: OUTBOX_BOTS=examples.bots makes a worker know them.
+"""Example bots. Load them with OUTBOX_BOTS=examples.bots.
 
-A bot is a function of the run and of the subscription's `vars`. What it returns is kept with the run; what it raises
-says what happens next: RetryLater (again after a while, no attempt spent), DefinitiveError (no use trying again), any
-other exception (again, within the budget of attempts).
+A bot receives the run and the subscription's `vars`, and its return value is stored with the run. RetryLater retries
+without counting an attempt, DefinitiveError dead-letters the effect, and other exceptions retry up to the attempt
+limit.
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
 from datetime import timedelta
 from functools import lru_cache
@@ -14,33 +15,31 @@ from typing import TYPE_CHECKING, Any
 
 import httpx
 
-from outbox_core import DefinitiveError, Outbox, RetryLater, Run, bot
-from outbox_core.domain.errors import CardNotFoundError
-from outbox_core.domain.identity import fitting_id
+from outbox_core import CardNotFoundError, DefinitiveError, Outbox, RetryLater, Run, bot
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 TIMEOUT_S = 10
 
-# "Not now", said in the range of "never": time-out, too early, too many requests.
-LATER = {408, 425, 429}
+# Request Timeout, Too Early, Too Many Requests.
+RETRYABLE = {408, 425, 429}
 
 
 @bot("print-it")
-def print_it(run: Run, **given: object) -> None:
-    """Prints what happened, into the worker's log."""
-    seen = run.event.attributes
-    words = " ".join(f"{name}={value}" for name, value in given.items())
-    print(f"{run.tenant} #{run.event.seq}: {seen.type} {seen.action} {seen.subject} {words}".rstrip())
+def print_it(run: Run, **variables: object) -> None:
+    """Print the event to the worker's log."""
+    attributes = run.event.attributes
+    words = " ".join(f"{name}={value}" for name, value in variables.items())
+    print(f"{run.tenant} #{run.event.seq}: {attributes.type} {attributes.action} {attributes.subject} {words}".rstrip())
 
 
 @bot("file-it", transactional=True)
 def file_it(run: Run, folder: str = "inbox") -> dict[str, Any]:
-    """Files what it saw into a collection of its own, exactly once: its writes commit together with the done mark."""
+    """Record the event in a collection exactly once: the writes commit in the transaction that completes the effect."""
     if run.transaction is None:
         raise DefinitiveError("file-it was not started as a transactional bot")
-    seen = run.event.attributes
+    attributes = run.event.attributes
     files = run.transaction.database["example_files"]
     counters = run.transaction.database["example_folders"]
     session = run.transaction.session
@@ -50,8 +49,8 @@ def file_it(run: Run, folder: str = "inbox") -> dict[str, Any]:
             "folder": folder,
             "effect_id": run.effect_id,
             "event_id": run.event.event_id,
-            "what": f"{seen.type}.{seen.action}",
-            "subject": seen.subject,
+            "what": f"{attributes.type}.{attributes.action}",
+            "subject": attributes.subject,
         },
         session=session,
     )
@@ -66,29 +65,29 @@ def file_it(run: Run, folder: str = "inbox") -> dict[str, Any]:
 
 @bot("call-back", time_limit=timedelta(seconds=30))
 def call_back(run: Run, url: str) -> dict[str, Any]:
-    """Posts the event to an address. It may be posted more than once, always under the same Idempotency-Key."""
-    seen = run.event.attributes
-    answer = httpx.post(
+    """Post the event to a URL at least once, always with the same Idempotency-Key."""
+    attributes = run.event.attributes
+    response = httpx.post(
         url,
         json={
             "event_id": run.event.event_id,
-            "type": seen.type,
-            "action": seen.action,
-            "subject": seen.subject,
+            "type": attributes.type,
+            "action": attributes.action,
+            "subject": attributes.subject,
             "data": dict(run.event.data),
         },
         headers={"Idempotency-Key": run.effect_id},
         timeout=TIMEOUT_S,
     )
-    if answer.is_client_error and answer.status_code not in LATER:
-        raise DefinitiveError(f"{url} refused it with {answer.status_code}")
-    answer.raise_for_status()
-    return {"status": answer.status_code, "attempt": run.attempt}
+    if response.is_client_error and response.status_code not in RETRYABLE:
+        raise DefinitiveError(f"{url} rejected the request with {response.status_code}")
+    response.raise_for_status()
+    return {"status": response.status_code, "attempt": run.attempt}
 
 
 @bot("wait-for-target")
 def wait_for_target(run: Run, url: str, every_seconds: float = 30) -> dict[str, Any]:
-    """Tells its target once that is up; while it is down, asks to be retried later, which costs no attempt."""
+    """Post to a URL once it is up. Waiting does not count as an attempt."""
     try:
         httpx.get(url, timeout=TIMEOUT_S).raise_for_status()
     except httpx.HTTPError as error:
@@ -99,10 +98,10 @@ def wait_for_target(run: Run, url: str, every_seconds: float = 30) -> dict[str, 
 
 @bot("label-by-title")
 def label_by_title(run: Run, words: Mapping[str, str]) -> dict[str, Any]:
-    """Labels the card by the words of its title: `words` says which word stands for which label.
+    """Label the card from its title. `words` maps words to labels.
 
-    It may run more than once and labels once: the change is an event of its own, under an id made of the effect's. That
-    event carries a run_id, so it reports on this run and launches nothing, not even this bot.
+    Idempotent, because the id of the label event is derived from the effect id. That event has a run_id, so it launches
+    no bot, including this one.
     """
     title = str(run.event.data.get("title", "")).casefold()
     found = set(re.findall(r"\w+", title))
@@ -115,7 +114,7 @@ def label_by_title(run: Run, words: Mapping[str, str]) -> dict[str, Any]:
             add=labels,
             author="label-by-title",
             run_id=run.effect_id,
-            event_id=fitting_id(run.effect_id),
+            event_id=hashlib.sha256(run.effect_id.encode()).hexdigest(),
         )
     except CardNotFoundError:
         return {"labels": [], "gone": True}
@@ -124,5 +123,5 @@ def label_by_title(run: Run, words: Mapping[str, str]) -> dict[str, Any]:
 
 @lru_cache(maxsize=1)
 def outbox() -> Outbox:
-    """The outbox that this process works for; it connects on first use, anew after a fork."""
+    """Return this process's outbox. It connects on first use and reconnects after a fork."""
     return Outbox.from_settings()

@@ -1,15 +1,15 @@
-"""From nothing to settled effects on real parts: `make demo`, or `python -m examples.demo`.
+"""End-to-end demo: `make demo`, or `python -m examples.demo`.
 
-Starts a private replica set, a broker, workers, a beat and Flower; subscribes eleven bots; takes in GitHub deliveries
-and changes two boards; waits until every effect is settled; prints what became of each, and ends with 0 only if all of
-it is as it must be.
+Starts a private stack with `outbox dev`, creates eleven subscriptions, ingests GitHub deliveries and changes two
+boards. Prints the outcomes once all effects have settled, and exits with 0 only if they are as expected.
 
-    DEMO_INPUT=FILE  other deliveries than the project's own, one JSON object a line
-    DEMO=stay        keep everything running afterwards, until Ctrl-C
+    DEMO_INPUT=FILE  use your own deliveries, in the format of `outbox ingest`
+    DEMO=stay        keep the stack running afterwards, until Ctrl-C
 """
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -17,38 +17,24 @@ import sys
 import tempfile
 import time
 from collections import Counter, defaultdict
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from examples.demo_board import PROJECTIONS, board_rules, play_boards, told_boards
+from examples.demo_board import CARDS, GO, PROJECTIONS, USER_MOVES, change_boards, check_boards
+from examples.demo_cli import OUTBOX, DemoError, command, on_stop_signal, running
 from examples.demo_target import Target
-from outbox_core import Match, Outbox
-from outbox_core.cli.opening import apply_schema
-from outbox_core.cli.output import print_table, say
-from outbox_core.cli.stack import Stack
-from outbox_core.cli.stopping import StopRequested, stop_signals, undisturbed
-from outbox_core.domain.errors import OutboxError
-from outbox_core.domain.forge_delivery import Delivery
-from outbox_core.domain.subscription import Subscription
-from outbox_core.inspection.stats import TenantStats, tenant_stats
-from outbox_core.sources.github_lines import check_lines, read_lines
-from outbox_core.sources.ingest import ingest_delivery
-from outbox_core.subscriptions import add_subscription
+from outbox_core import InvalidInputError, Outbox, OutboxError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.sources.lines import Checked
+    from collections.abc import Iterator, Mapping
 
 TENANT = "demo"
-OWN_INPUT = Path(__file__).with_name("github_deliveries.jsonl")
-MOST_SECONDS = 90.0
-STAY = "stay"
+DEFAULT_INPUT = Path(__file__).with_name("github_deliveries.jsonl")
+TIMEOUT_S = 90
+TABLE_ROW = "{:<12}  {:<25}  {:>7}  {:>8}  {:>7}  {:>6}  {}"
 
-# Shorter than a deployment's, so that retries are seen within seconds.
+# Short intervals, so that retries happen within seconds.
 SETTINGS = {
     "OUTBOX_BOTS": "examples.bots,examples.projectors",
     "OUTBOX_DRAIN_TICK": "1s",
@@ -57,297 +43,225 @@ SETTINGS = {
 }
 
 
-@dataclass(frozen=True)
-class Rule:
-    """What is owed effects, a subscription or a bound board: what it shows, and how its rows must end.
-
-    `ends` is `parked`, or an outcome of a done row; `matches` is how many rows there must be, where that is known.
-    """
+class Expected(NamedTuple):
+    """What a subscription demonstrates, the outcome of its effects, and their number if the input does not set it."""
 
     shows: str
-    subscription: Subscription | None
-    ends: str
-    matches: int | None = None
-
-    @property
-    def name(self) -> str:
-        return self.subscription.sub_id if self.subscription else "(projection)"
+    outcome: str = "delivered"
+    effects: int | None = None
 
 
-def rules(target: Target) -> list[Rule]:
-    def rule(shows: str, ends: str, sub_id: str, bot_id: str, match: Match, **variables: object) -> Rule:
-        return Rule(
-            shows, Subscription(tenant_id=TENANT, sub_id=sub_id, bot_id=bot_id, match=match, vars=variables), ends
+EXPECTED = {
+    "bugs": Expected("a label"),
+    "merged": Expected("a state"),
+    "opened": Expected("type and action"),
+    "labeled": Expected("fails, is retried"),
+    "closed": Expected("waits for its target"),
+    "comments": Expected("rejected by its target", "failed"),
+    "paused": Expected("disabled while queued", "subscription_disabled"),
+    "obsolete": Expected("removed while queued", "subscription_not_found"),
+    "titles": Expected("labels by a card's title", effects=CARDS),
+    "one-shot": Expected("consumes a one-shot label", effects=2),
+    "moves": Expected("only moves by users", effects=USER_MOVES),
+    "(projection)": Expected("a bound board's moves", effects=PROJECTIONS),
+}
+
+
+def subscribe(outbox: Outbox, target: Target) -> None:
+    later = {"url": target.url("/later"), "every_seconds": 1}
+    never = {"url": target.url("/never"), "every_seconds": 1}
+    outbox.subscribe(TENANT, "bugs", "file-it", types=["issues"], labels=["bug"], vars={"folder": "bugs"})
+    outbox.subscribe(TENANT, "merged", "file-it", subject_states=["merged"], vars={"folder": "merged"})
+    outbox.subscribe(TENANT, "opened", "print-it", sources=["board"], actions=["opened"])
+    outbox.subscribe(TENANT, "labeled", "call-back", actions=["labeled"], vars={"url": target.url("/flaky")})
+    outbox.subscribe(TENANT, "closed", "wait-for-target", actions=["closed"], vars=later)
+    outbox.subscribe(TENANT, "comments", "call-back", types=["issue_comment"], vars={"url": target.url("/gone")})
+    outbox.subscribe(TENANT, "paused", "wait-for-target", types=["issues"], vars=never)
+    outbox.subscribe(TENANT, "obsolete", "wait-for-target", types=["pull_request"], vars=never)
+
+    cards: dict[str, Any] = {"sources": ["board"], "types": ["card"]}
+    one_shot: dict[str, Any] = {**cards, "labels": [GO], "consume_labels": [GO]}
+    words = {"pump": "hardware"}
+    outbox.subscribe(TENANT, "titles", "label-by-title", actions=["created"], vars={"words": words}, **cards)
+    outbox.subscribe(TENANT, "one-shot", "file-it", actions=["labeled"], vars={"folder": "one-shots"}, **one_shot)
+    outbox.subscribe(TENANT, "moves", "print-it", actions=["moved"], **cards)
+
+
+def run_scenario(outbox: Outbox, target: Target, source: Path) -> bool:
+    """Produce the events, wait for their effects, and return whether the results are as expected."""
+    subscribe(outbox, target)
+    ingested = command("ingest", "--tenant", TENANT, str(source.absolute()))
+    print(f"{ingested['taken']} deliveries became events, {ingested['known']} were duplicates,", end=" ")
+    print(f"{sum(ingested['ignored'].values())} concern no card: {format_counts(ingested['ignored'])}\n")
+    change_boards(outbox.boards(TENANT), target)
+
+    stats = wait_for_zero("undrained")
+    # The effects of these two subscriptions are still queued, because their target never comes up.
+    command("subscriptions", "disable", "--tenant", TENANT, "paused")
+    command("subscriptions", "remove", "--tenant", TENANT, "obsolete")
+    target.bring_up()
+    if not stats["undrained"]:
+        stats = wait_for_zero("undrained", "live")
+
+    problems = check_effects(allow_unmatched=source != DEFAULT_INPUT)
+    for reason, count in sorted(outbox.audit(TENANT).numbers.items()):
+        if reason not in {"matched", "unmatched"}:
+            print(f"{count} skipped by the drain, {reason}")
+    if not check_boards(outbox, TENANT, target):
+        problems.append("the boards are not in the expected state")
+    if stats["undrained"] or stats["live"]:
+        problems.insert(0, f"{stats['undrained']} events undrained, {stats['live']} effects live after {TIMEOUT_S} s")
+    if problems:
+        print(f"\nNOT as expected: {'; '.join(problems)}")
+    else:
+        print(f"\nall {stats['last_seq']} events and {sum(stats['rows'].values())} effects are settled as expected")
+    return not problems
+
+
+def wait_for_zero(*counters: str) -> dict[str, Any]:
+    """Print progress until these counters of `outbox stats` are zero or the wait times out. Return the last stats."""
+    deadline = time.monotonic() + TIMEOUT_S
+    previous = ""
+    while True:
+        stats = command("stats", "--tenant", TENANT)
+        done = sum(count for state, count in stats["rows"].items() if state.startswith("done"))
+        line = (
+            f"  drained {stats['drained_seq']} of {stats['last_seq']} events; "
+            f"{stats['live']} effects live, {done} done, {stats['rows'].get('failed', 0)} failed"
         )
+        if line != previous:
+            print(line, flush=True)
+            previous = line
+        if not any(stats[name] for name in counters) or time.monotonic() > deadline:
+            return stats
+        time.sleep(0.3)
 
-    later = {"every_seconds": 1}
-    return [
-        rule("a label", "delivered", "bugs", "file-it", Match(types=("issues",), labels=("bug",)), folder="bugs"),
-        rule("a state", "delivered", "merged", "file-it", Match(subject_states=("merged",)), folder="merged"),
-        rule("type and action", "delivered", "opened", "print-it", Match(sources=("board",), actions=("opened",))),
-        rule(
-            "fails, is retried",
-            "delivered",
-            "labeled",
-            "call-back",
-            Match(actions=("labeled",)),
-            url=target.url("/flaky"),
-        ),
-        rule(
-            "waits for its target",
-            "delivered",
-            "closed",
-            "wait-for-target",
-            Match(actions=("closed",)),
-            url=target.url("/later"),
-            **later,
-        ),
-        rule(
-            "refused by its target",
-            "parked",
-            "comments",
-            "call-back",
-            Match(types=("issue_comment",)),
-            url=target.url("/gone"),
-        ),
-        rule(
-            "disabled meanwhile",
-            "subscription_disabled",
-            "paused",
-            "wait-for-target",
-            Match(types=("issues",)),
-            url=target.url("/never"),
-            **later,
-        ),
-        rule(
-            "removed meanwhile",
-            "subscription_not_found",
-            "obsolete",
-            "wait-for-target",
-            Match(types=("pull_request",)),
-            url=target.url("/never"),
-            **later,
-        ),
-    ]
+
+def list_effects() -> Iterator[dict[str, Any]]:
+    after: str | None = ""
+    while after is not None:
+        page = command("effects", "list", "--tenant", TENANT, "--limit", "10000", "--after", after)
+        yield from page["effects"]
+        after = page["next_after"]
+
+
+def check_effects(*, allow_unmatched: bool) -> list[str]:
+    """Print the outcomes by subscription and return the differences from EXPECTED."""
+    outcomes: dict[str, Counter[str]] = defaultdict(Counter)
+    failed_attempts: Counter[str] = Counter()
+    reasons: Counter[str] = Counter()
+    for effect in list_effects():
+        name = effect["sub_id"] or f"({effect['kind']})"
+        outcome = effect["outcome"] if effect["state"] == "done" else effect["state"]
+        outcomes[name][outcome] += 1
+        failed_attempts[name] += effect["attempts"]
+        if outcome != "delivered":
+            reasons[f"failed, {effect['last_error']}" if outcome == "failed" else f"dropped, {outcome}"] += 1
+
+    problems = [f"unexpected effects of {name}" for name in outcomes if name not in EXPECTED]
+    print("\n" + TABLE_ROW.format("subscription", "shows", "matched", "launched", "dropped", "failed", "result"))
+    for name, expected in EXPECTED.items():
+        counts = outcomes[name]
+        total, launched, failed = counts.total(), counts["delivered"], counts["failed"]
+        ok = counts[expected.outcome] == total and expected.effects in {None, total} and (total > 0 or allow_unmatched)
+        if name == "labeled":  # Each effect fails once before it is delivered.
+            ok = ok and failed_attempts[name] == total
+        if not ok:
+            problems.append(f"{name} has {format_counts(counts) or 'no effects'}, expected {expected.outcome}")
+        result = "ok" if ok else f"not {expected.outcome}"
+        print(TABLE_ROW.format(name, expected.shows, total, launched, total - launched - failed, failed, result))
+    print()
+    for reason, count in sorted(reasons.items()):
+        print(count, *reason.split())
+    return problems
+
+
+def format_counts(counts: Mapping[str, int]) -> str:
+    return ", ".join(f"{count} {name}" for name, count in sorted(counts.items()))
+
+
+def check_input(source: Path) -> None:
+    """Ingest the file into an in-memory outbox, to reject invalid input before any server starts."""
+    location = str(source)
+    try:
+        text = source.read_text(encoding="utf-8-sig")
+        is_array = text.lstrip().startswith("[")
+        with closing(Outbox.local()) as outbox:
+            for number, line in enumerate(map(json.dumps, json.loads(text)) if is_array else text.split("\n"), 1):
+                location = f"{source}, {'item' if is_array else 'line'} {number}"
+                if line.strip():
+                    item = json.loads(line)
+                    headers = {"X-GitHub-Event": item["event"], "X-GitHub-Delivery": item["delivery"]}
+                    outbox.ingest_github(TENANT, headers, str(item.get("body") or json.dumps(item["payload"])).encode())
+    except OSError as error:
+        raise DemoError(f"{source} cannot be read: {error.strerror}") from None
+    except (KeyError, TypeError):
+        raise DemoError(f"{location}: expected an object with event, delivery and payload") from None
+    except (ValueError, RecursionError, InvalidInputError) as error:
+        raise DemoError(f"{location}: invalid delivery: {error}") from None
+
+
+def run_stack(folder: Path, source: Path, *, stay: bool) -> bool:
+    """Run the scenario on a private stack and return whether it passed."""
+    started = time.monotonic()
+    os.environ["TMPDIR"] = str(folder)  # A killed worker leaves temporary files behind.
+    with (
+        Target() as target,
+        (folder / "dev.log").open("w+") as log,
+        running("dev", "--folder", str(folder), log=log) as (dev, stack),
+    ):
+        os.environ.update(stack["environment"])
+        print(f"The stack runs after {time.monotonic() - started:.1f} s; Flower: {stack['flower_url']}\n", flush=True)
+        with closing(Outbox.from_settings()) as outbox:
+            passed = run_scenario(outbox, target, source)
+        print(f"Finished in {time.monotonic() - started:.1f} s.", flush=True)
+        if stay:
+            with suppress(KeyboardInterrupt):
+                print(f"\nFlower is at {stack['flower_url']}. To inspect the results, run:\n")
+                for name in ("OUTBOX_MONGO_URL", "OUTBOX_BROKER_URL"):
+                    print(f"export {name}='{os.environ[name]}'")
+                print(f"{OUTBOX} effects list --tenant {TENANT}\n\nPress Ctrl-C to stop.", flush=True)
+                code = dev.wait()
+                raise DemoError(f"outbox dev exited with code {code}")
+    return passed
+
+
+def report(message: object) -> None:
+    print("demo:", *str(message).split(), file=sys.stderr)
 
 
 def main() -> int:
-    given, mode = os.environ.get("DEMO_INPUT", ""), os.environ.get("DEMO", "")
-    if mode not in {"", STAY}:
-        return _refuse(f"DEMO={mode} says nothing; DEMO={STAY} keeps everything running afterwards")
-    source = Path(given) if given else OWN_INPUT
+    source, mode = Path(os.environ.get("DEMO_INPUT") or DEFAULT_INPUT), os.environ.get("DEMO", "")
+    if mode not in {"", "stay"}:
+        report(f"DEMO={mode} is invalid; DEMO=stay keeps everything running afterwards")
+        return 2
+    for name in [name for name in os.environ if name.startswith(("OUTBOX_", "CELERY_", "FLOWER_"))]:
+        del os.environ[name]  # The demo must never reach the caller's deployment.
+    os.environ.update(SETTINGS)
+
+    folder, code = None, 1
     try:
-        with source.open("rb") as stream:
-            checked = check_lines(stream, secret=None)
-    except OSError as error:
-        return _refuse(f"{source} cannot be read: {error.strerror}")
-    if checked.bad:
-        return _refuse(*checked.errors)
-    for name in [name for name in os.environ if name.startswith("OUTBOX_")]:
-        del os.environ[name]  # The demo is by itself: it must never reach a real deployment.
-    with stop_signals():
-        return _in_a_folder(source, checked, own=not given, stay=mode == STAY)
-
-
-def _refuse(*why: object) -> int:
-    print("\n".join(f"demo: {_one_line(line)}" for line in why), file=sys.stderr)
-    return 2
-
-
-def _in_a_folder(source: Path, checked: Checked, *, own: bool, stay: bool) -> int:
-    """Run in a folder that is gone afterwards, but for a failure, which names it."""
-    folder = Path(tempfile.mkdtemp(prefix="outbox-demo-"))
-    failed = True
-    try:
-        with Target() as target:
-            failed = not _run(folder, target, source, checked, own=own, stay=stay)
-        return int(failed)
-    except StopRequested:
-        failed = False
-        print("demo: stopped", file=sys.stderr)
-        return 128 + signal.SIGINT
+        check_input(source)
+        folder = Path(tempfile.mkdtemp(prefix="outbox-demo-"))
+        code = 0 if run_stack(folder, source, stay=mode == "stay") else 1
+    except KeyboardInterrupt:
+        code = 128 + signal.SIGINT
+        report("stopped")
     except BrokenPipeError:
-        failed = False
-        # Whoever read has gone; what is still buffered has nowhere to go.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return 128 + signal.SIGPIPE
-    except OutboxError as error:
-        print(f"demo: {_one_line(error)}", file=sys.stderr)
-        return 1
+        code = 128 + signal.SIGPIPE
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Discard the buffered output.
+    except (DemoError, OutboxError) as error:
+        code = 1 if folder else 2
+        report(error)
     finally:
-        with undisturbed():
-            if failed:
-                print(f"demo: the logs are in {folder}", file=sys.stderr)
-            else:
+        if folder and code == 1:
+            report(f"the logs are in {folder}")
+        elif folder:
+            with on_stop_signal(lambda *_: None):
                 shutil.rmtree(folder, ignore_errors=True)
-
-
-def _run(folder: Path, target: Target, source: Path, checked: Checked, *, own: bool, stay: bool) -> bool:
-    """Return whether all of it is as it must be."""
-    started = time.monotonic()
-    stack = Stack(folder, workers=2, settings=SETTINGS, report=say)
-    try:
-        stack.start(before_programs=apply_schema)
-        print(f"The stack runs after {time.monotonic() - started:.1f} s; Flower is at {stack.flower_url}\n")
-        as_it_must = _play(stack, target, source, checked, own=own)
-        print(f"{time.monotonic() - started:.1f} s in all.", flush=True)
-        if stay:
-            with suppress(StopRequested):
-                _stay(stack)
-    finally:
-        stack.stop()
-    return as_it_must
-
-
-def _play(stack: Stack, target: Target, source: Path, checked: Checked, *, own: bool) -> bool:
-    os.environ.update(stack.environment)
-    outbox = Outbox.from_settings()
-    try:
-        store = outbox.tenant(TENANT)
-        all_rules = [
-            *rules(target),
-            *(Rule(shows, rule, "delivered", matches) for shows, rule, matches in board_rules(TENANT)),
-            Rule("a bound board's moves", None, "delivered", PROJECTIONS),
-        ]
-        for rule in all_rules:
-            if rule.subscription:
-                add_subscription(store, rule.subscription)
-        taken = 0
-        with source.open("rb") as stream:
-            for line in read_lines(stream, secret=None):
-                if isinstance(line.said, Delivery):
-                    taken += ingest_delivery(store, outbox.runtime, line.said).fresh
-        print(f"{taken} deliveries became events, {checked.deliveries - taken} came again,", end=" ")
-        print(f"{checked.ignored.total()} concern no card: {_counted(checked.ignored)}\n")
-        play_boards(outbox.boards(TENANT), target)
-
-        # Their rows are queued: the bot asks to be retried later, since its target never comes up.
-        settled = _wait(outbox, stack, "drained", lambda stats: stats.undrained == 0)
-        store.subscriptions.set_enabled("paused", enabled=False)
-        store.subscriptions.remove("obsolete")
-        target.open_up()
-        settled = settled and _wait(outbox, stack, "settled", lambda stats: stats.undrained == 0 and stats.live == 0)
-        wrong = _told(outbox, all_rules, own=own)
-        if not told_boards(outbox, TENANT, target):
-            wrong.append("the board did not end as it must")
-        stats = tenant_stats(store)
-        if not settled:
-            wrong.insert(0, f"{stats.undrained} events are not drained, {stats.live} effects not settled")
-        effects = sum(stats.rows.values())
-        verdict = f"all {stats.last_seq} events and {effects} effects are settled as expected"
-        print("\n" + (f"NOT as expected: {'; '.join(wrong)}" if wrong else verdict))
-        return not wrong
-    finally:
-        outbox.close()
-
-
-def _wait(outbox: Outbox, stack: Stack, what: str, condition: Callable[[TenantStats], bool]) -> bool:
-    """Wait, and show how far it is; False after MOST_SECONDS."""
-    deadline = time.monotonic() + MOST_SECONDS
-    shown = ""
-    while time.monotonic() < deadline:
-        stack.tend()
-        stats = tenant_stats(outbox.tenant(TENANT))
-        line = _progress(stats)
-        if line != shown:
-            print(f"\r\x1b[K{line}" if sys.stdout.isatty() else line, end="" if sys.stdout.isatty() else "\n")
-            sys.stdout.flush()
-            shown = line
-        if condition(stats):
-            if sys.stdout.isatty():
-                print()
-            return True
-        time.sleep(0.3)
-    print(f"\ndemo: not everything was {what} within {MOST_SECONDS:g} s", file=sys.stderr)
-    return False
-
-
-def _progress(stats: TenantStats) -> str:
-    done = sum(count for state, count in stats.rows.items() if state.startswith("done"))
-    return (
-        f"  drained {stats.drained_seq} of {stats.last_seq} events; "
-        f"{stats.live} effects live, {done} done, {stats.rows.get('failed', 0)} parked"
-    )
-
-
-def _told(outbox: Outbox, all_rules: list[Rule], *, own: bool) -> list[str]:
-    """Print what became of each rule's effects; return what did not end as it must."""
-    ends: dict[str, Counter[str]] = defaultdict(Counter)
-    why: Counter[str] = Counter()
-    tries: Counter[str] = Counter()
-    for row in _rows(outbox):
-        end = "parked" if row["state"] == "failed" else row.get("outcome") or row["state"]
-        name = row["sub_id"] or f"({row['kind']})"
-        ends[name][end] += 1
-        tries[name] += row["attempts"] + (end == "delivered")
-        if end != "delivered":
-            why[f"parked, {_one_line(row['last_error'])}" if end == "parked" else f"dropped, {end}"] += 1
-    table, wrong = [], []
-    for rule in all_rules:
-        sub_id = rule.name
-        found = ends.pop(sub_id, Counter())
-        right = set(found) <= {rule.ends} and bool(found or not own)
-        right = right and rule.matches in {None, found.total()}
-        if sub_id == "labeled":  # Each one failed once before it was delivered.
-            right = right and tries[sub_id] == 2 * found.total()
-        if not right:
-            wrong.append(f"{sub_id} ended {_counted(found) or 'without effects'}, not {rule.ends}")
-        launched, parked = found.get("delivered", 0), found.get("parked", 0)
-        dropped = found.total() - launched - parked
-        told = "ok" if right else f"not {rule.ends}"
-        table.append((sub_id, rule.shows, found.total(), launched, dropped, parked, told))
-    print()
-    print_table(("subscription", "shows", "matched", "launched", "dropped", "parked", ""), table)
-    print()
-    for reason, count in sorted(why.items()):
-        print(f"{count} {reason}")
-    for reason, count in sorted(_skips(outbox).items()):
-        print(f"{count} passed over by the drain, {reason}")
-    return [
-        *wrong,
-        *(f"{found.total()} effects of {sub_id}, which is no subscription here" for sub_id, found in ends.items()),
-    ]
-
-
-def _rows(outbox: Outbox) -> Iterator[Mapping[str, Any]]:
-    after = ""
-    while page := outbox.tenant(TENANT).effects.list(after=after, limit=1_000):
-        after = page[-1]["_id"]
-        yield from page
-
-
-def _skips(outbox: Outbox) -> Counter[str]:
-    """Count, from the journal of the drain, the events that it passed over, by the reason."""
-
-    def entries(reading: OutboxTransaction) -> list[Mapping[str, Any]]:
-        """Read those in the journal, and the newest, which stand on the cursor still."""
-        journal, cursors = reading.database["drain_journal"], reading.database["trigger_cursors"]
-        cursor = cursors.find_one({"_id": TENANT}, session=reading.session) or {}
-        return [*journal.find({"tenant_id": TENANT}, session=reading.session), *cursor.get("journal", ())]
-
-    # An entry on its way from the one to the other stands in both.
-    journal = outbox.run_in_transaction(TENANT, entries)
-    reasons = {skip["seq"]: skip["reason"] for entry in journal for skip in entry["skips"]}
-    return Counter(reasons.values())
-
-
-def _one_line(text: object) -> str:
-    return " ".join(str(text).split())
-
-
-def _counted(counter: Counter[str]) -> str:
-    return ", ".join(f"{count} {name}" for name, count in sorted(counter.items()))
-
-
-def _stay(stack: Stack) -> None:
-    print(f"\nFlower is at {stack.flower_url}. Look around with:\n")
-    for name in ("OUTBOX_MONGO_URL", "OUTBOX_BROKER_URL"):
-        print(f"export {name}='{stack.environment[name]}'")
-    print(f".venv/bin/outbox effects list --tenant {TENANT}\n\nCtrl-C stops all of it.", flush=True)
-    while True:
-        time.sleep(0.5)
-        stack.tend()
+    return code
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    with on_stop_signal(signal.default_int_handler):
+        sys.exit(main())

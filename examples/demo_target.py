@@ -1,4 +1,4 @@
-"""The world that the demo's bots talk to: a small HTTP server that fails, refuses, or is not up yet, by path."""
+"""The HTTP server that the demo's bots call."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ if TYPE_CHECKING:
 
 
 class Target:
-    """Answers /flaky with 503 the first time that it sees an Idempotency-Key, /gone with 410, and /later when `open_up`
-    was called; /never stays down.
+    """Simulates failures by path.
+
+    /flaky returns 503 once per Idempotency-Key, /gone returns 410, /later returns 503 until `bring_up` is called, and
+    /never always returns 503.
     """
 
     def __init__(self) -> None:
@@ -26,19 +28,19 @@ class Target:
             protocol_version = "HTTP/1.1"
 
             def do_GET(self) -> None:
-                self._answer(target.status(self.path))
+                self._respond(target.status(self.path))
 
             def do_POST(self) -> None:
                 self.rfile.read(int(self.headers.get("Content-Length", 0)))
-                self._answer(target.posted(self.path, self.headers.get("Idempotency-Key", "")))
+                self._respond(target.posted(self.path, self.headers.get("Idempotency-Key", "")))
 
-            def _answer(self, status: int) -> None:
+            def _respond(self, status: int) -> None:
                 self.send_response(status)
                 self.send_header("Content-Length", "0")
                 self.end_headers()
 
-            def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the base's parameter
-                """Say nothing: the demo prints what came of it."""
+            def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - inherited signature
+                """Suppress the access log."""
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._thread = threading.Thread(target=self._server.serve_forever, daemon=True)
@@ -56,8 +58,8 @@ class Target:
     def url(self, path: str) -> str:
         return f"http://127.0.0.1:{self._server.server_address[1]}{path}"
 
-    def open_up(self) -> None:
-        """From now on /later is up."""
+    def bring_up(self) -> None:
+        """Make /later return 200."""
         self._up = True
 
     def status(self, path: str) -> int:

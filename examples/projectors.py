@@ -1,7 +1,7 @@
-"""Small projectors that do real work: OUTBOX_BOTS=examples.bots,examples.projectors makes a worker know them.
+"""Example projectors. Load them with OUTBOX_BOTS=examples.bots,examples.projectors.
 
-A projector is told of each move of a card on a board that is bound to its kind (`outbox boards bind`), at least once,
-and moves of one card may arrive out of order. It says by raising what a bot says.
+A projector receives each card move on the boards bound to it (`outbox boards bind`) at least once, possibly out of
+order. Exceptions have the same meaning as in a bot.
 """
 
 from __future__ import annotations
@@ -14,24 +14,27 @@ import httpx
 from pymongo import MongoClient
 from pymongo.errors import DuplicateKeyError
 
-from examples.bots import LATER, TIMEOUT_S
+from examples.bots import RETRYABLE, TIMEOUT_S
 from outbox_core import DefinitiveError, Projection, projector
-from outbox_core.settings import load_settings
 
 
 @projector("mirror")
 def mirror(move: Projection) -> None:
-    """Keeps another team's read model, one document a card; the target names its place, as DATABASE.COLLECTION.
+    """Maintain a read model with one document per card. The target is DATABASE.COLLECTION.
 
-    Each document carries the number of the event that wrote it, and only a higher one writes it again: a repeat changes
-    nothing, and a move that arrives late does not take the card back.
+    Only an event with a higher sequence number overwrites a document, so duplicate and late moves change nothing.
     """
     database, _, collection = move.target.partition(".")
     if not database or not collection:
         raise DefinitiveError(f"the board is bound to {move.target!r}; bind it to DATABASE.COLLECTION")
-    seen = move.event.attributes
-    identity = f"{move.tenant}/{seen.subject}"
-    columns = {"tenant": move.tenant, "board": move.board, "card": seen.subject, "column": seen.snapshot.state}
+    attributes = move.event.attributes
+    identity = f"{move.tenant}/{attributes.subject}"
+    columns = {
+        "tenant": move.tenant,
+        "board": move.board,
+        "card": attributes.subject,
+        "column": attributes.snapshot.state,
+    }
     try:
         _client(os.getpid())[database][collection].update_one(
             {"_id": identity, "seq": {"$lt": move.event.seq}},
@@ -39,40 +42,41 @@ def mirror(move: Projection) -> None:
                 "$set": {
                     **columns,
                     "title": move.event.data.get("title", ""),
-                    "labels": list(seen.snapshot.labels),
+                    "labels": list(attributes.snapshot.labels),
                     "seq": move.event.seq,
                 }
             },
             upsert=True,
         )
     except DuplicateKeyError:
-        # The document is there and its number is no lower: it tells of this move already, or of a later one.
+        # The document already reflects this move or a later one.
         return
 
 
 @projector("post-move")
 def post_move(move: Projection) -> None:
-    """Posts the move to the target's address, each time under the same Idempotency-Key."""
-    seen = move.event.attributes
-    answer = httpx.post(
+    """Post the move to the target URL, with the same Idempotency-Key on every attempt."""
+    attributes = move.event.attributes
+    response = httpx.post(
         move.target,
         json={
             "board": move.board,
-            "card": seen.subject,
-            "from": seen.snapshot.from_state,
-            "to": seen.snapshot.state,
+            "card": attributes.subject,
+            "from": attributes.snapshot.from_state,
+            "to": attributes.snapshot.state,
             "seq": move.event.seq,
-            "reason": seen.reason,
+            "reason": attributes.reason,
         },
         headers={"Idempotency-Key": move.effect_id},
         timeout=TIMEOUT_S,
     )
-    if answer.is_client_error and answer.status_code not in LATER:
-        raise DefinitiveError(f"{move.target} refused it with {answer.status_code}")
-    answer.raise_for_status()
+    if response.is_client_error and response.status_code not in RETRYABLE:
+        raise DefinitiveError(f"{move.target} rejected the request with {response.status_code}")
+    response.raise_for_status()
 
 
 @lru_cache(maxsize=1)
 def _client(_pid: int) -> MongoClient[dict[str, Any]]:
-    """One connection a process: it does not survive a fork. What it acknowledges, a majority holds."""
-    return MongoClient(load_settings().mongo_url.get_secret_value(), w="majority", timeoutMS=TIMEOUT_S * 1_000)
+    """Return one client per process, because MongoClient is not fork-safe."""
+    url = os.environ.get("OUTBOX_MONGO_URL", "mongodb://127.0.0.1:27017/")
+    return MongoClient(url, w="majority", timeoutMS=TIMEOUT_S * 1_000)

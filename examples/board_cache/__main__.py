@@ -1,4 +1,4 @@
-"""Run the board cache until it is told to stop."""
+"""Run the board cache until Ctrl-C or SIGTERM."""
 
 from __future__ import annotations
 
@@ -10,16 +10,15 @@ import click
 
 from examples.board_cache.cache import BoardCache
 from examples.board_cache.pages import Feed, application
-from outbox_core.api import Outbox
-from outbox_core.lifecycle.hosting import LifecycleConsumer
+from outbox_core import LifecycleConsumer, Outbox
 
 
 @click.command()
-@click.option("--tenant", required=True, help="Whose cards.")
-@click.option("--file", type=click.Path(path_type=Path, dir_okay=False), required=True, help="Where the cache lies.")
-@click.option("--port", type=click.IntRange(1, 65_535), default=8090, show_default=True, help="On 127.0.0.1.")
+@click.option("--tenant", required=True, help="Tenant to cache.")
+@click.option("--file", type=click.Path(path_type=Path, dir_okay=False), required=True, help="SQLite cache file.")
+@click.option("--port", type=click.IntRange(1, 65_535), default=8090, show_default=True, help="Port on 127.0.0.1.")
 def main(tenant: str, file: Path, port: int) -> None:
-    """Cache a tenant's live cards, and feed browsers; the database is that of the OUTBOX_* settings."""
+    """Cache a tenant's live cards and serve them to browsers. Connects using the OUTBOX_* settings."""
     asyncio.run(_serve(tenant, file, port))
 
 

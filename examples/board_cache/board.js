@@ -1,7 +1,6 @@
 "use strict";
 
-// The stream begins with the whole board and goes on with changes: this page owns no cursor, and after a lost
-// connection it simply gets the whole board again.
+// The stream sends the whole board, then changes. The page needs no cursor: it reloads the board on reconnecting.
 
 const SHOWN = 200;
 const cards = new Map();
@@ -22,13 +21,13 @@ function show() {
   byId("cards").replaceChildren(...shown);
 }
 
-function tell(text) {
+function addLogEntry(text) {
   const log = byId("log");
   log.prepend(item(`${new Date().toLocaleTimeString()} ${text}`));
   while (log.children.length > 50) log.lastChild.remove();
 }
 
-function whole(list) {
+function replaceCards(list) {
   cards.clear();
   for (const card of list) cards.set(card.card_id, card);
   show();
@@ -41,24 +40,24 @@ stream.onerror = () => {
   lost = true;
 };
 stream.addEventListener("board", (event) => {
-  whole(JSON.parse(event.data).cards);
-  if (lost) tell("the whole board came anew, with what was missed");
+  replaceCards(JSON.parse(event.data).cards);
+  if (lost) addLogEntry("reconnected and reloaded the board");
   lost = false;
 });
 stream.addEventListener("reconciled", (event) => {
-  const told = JSON.parse(event.data);
-  whole(told.cards);
-  tell(`reconciled: ${told.why}`);
+  const change = JSON.parse(event.data);
+  replaceCards(change.cards);
+  addLogEntry(`reconciled: ${change.why}`);
 });
 stream.addEventListener("deleted", (event) => {
-  const told = JSON.parse(event.data);
-  cards.delete(told.card_id);
+  const change = JSON.parse(event.data);
+  cards.delete(change.card_id);
   show();
-  tell(`${told.card_id} was deleted`);
+  addLogEntry(`${change.card_id} was deleted`);
 });
 stream.addEventListener("restored", (event) => {
-  const told = JSON.parse(event.data);
-  cards.set(told.card_id, told);
+  const change = JSON.parse(event.data);
+  cards.set(change.card_id, change);
   show();
-  tell(`${told.card_id} was restored`);
+  addLogEntry(`${change.card_id} was restored`);
 });

@@ -1,4 +1,4 @@
-"""What the cache holds, and how it observes."""
+"""The SQLite cache and its lifecycle observer."""
 
 from __future__ import annotations
 
@@ -7,29 +7,25 @@ import threading
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.consumer import Start
-from outbox_core.domain.errors import CardNotFoundError
-from outbox_core.domain.lifecycle_event import CARD_DELETED
-from outbox_core.domain.observer import Observation, Observer, Reconciliation
+from outbox_core import CardNotFoundError, Observation, Observer, Reconciliation, Start
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from outbox_core.api import Outbox
-    from outbox_core.domain.board import Card
+    from outbox_core import Card, Outbox
 
 CONSUMER = "board-cache"
-"""The consumer's id: a name in code, the same after each restart."""
+"""The consumer id, which must be stable across restarts."""
 
 Row = dict[str, Any]
 
 
 class BoardCache:
-    """The live cards of a tenant in a SQLite file; every change of it may be repeated without harm."""
+    """A tenant's live cards in a SQLite file. All updates are idempotent."""
 
     def __init__(self, file: Path, outbox: Outbox, tenant: str) -> None:
-        """Open the file, and make it where there is none. `changed` is called with each change."""
+        """Open or create the file. `changed` is called with each change."""
         self._outbox = outbox
         self._tenant = tenant
         self._lock = threading.Lock()
@@ -38,7 +34,7 @@ class BoardCache:
         self.changed: Callable[[Row], None] = lambda _: None
 
     def observer(self) -> Observer:
-        """Return what the consumer gives its events to. To be told twice does no harm, so it takes batches."""
+        """Return the observer. It is idempotent, so events can be acknowledged in batches."""
         return Observer(
             consumer_id=CONSUMER,
             function=self.observe,
@@ -47,12 +43,12 @@ class BoardCache:
             idempotent=True,
         )
 
-    def observe(self, told: Observation) -> None:
-        """Forget a deleted card; take a restored one in as it is now."""
-        card_id = told.event.task_id
-        if told.event.event_type == CARD_DELETED:
+    def observe(self, observation: Observation) -> None:
+        """Remove a deleted card, or load the current state of a restored one."""
+        card_id = observation.event.task_id
+        if observation.event.event_type == "task:deleted":
             self._execute("DELETE FROM cards WHERE card_id = ?", card_id)
-            self.changed({"kind": "deleted", "card_id": card_id, "own": told.own})
+            self.changed({"kind": "deleted", "card_id": card_id, "own": observation.own})
             return
         try:
             card = self._outbox.boards(self._tenant).card(card_id)
@@ -62,18 +58,18 @@ class BoardCache:
             self._put(card)
             self.changed({"kind": "restored", **_row(card)})
 
-    def reconcile(self, given: Reconciliation) -> None:
-        """Become what is live now: what was cached and is not live is gone."""
-        live = [tuple(_row(card).values()) for card in given.cards]
+    def reconcile(self, reconciliation: Reconciliation) -> None:
+        """Replace the cache's contents with the live cards."""
+        live = [tuple(_row(card).values()) for card in reconciliation.cards]
         with self._lock, closing(self._database.cursor()) as cursor:
             cursor.execute("BEGIN")
             cursor.execute("DELETE FROM cards")
             cursor.executemany("INSERT INTO cards VALUES (?, ?, ?, ?)", live)
             cursor.execute("COMMIT")
-        self.changed({"kind": "reconciled", "why": given.why, "cards": self.rows()})
+        self.changed({"kind": "reconciled", "why": reconciliation.why, "cards": self.rows()})
 
     def rows(self) -> list[Row]:
-        """Return the cards, by id."""
+        """Return the cards, sorted by id."""
         names = ("card_id", "board", "title", "state")
         with self._lock:
             found = self._database.execute("SELECT card_id, board, title, state FROM cards ORDER BY card_id").fetchall()

@@ -1,4 +1,4 @@
-"""The browser's side: one page, and the stream of server-sent events that feeds it."""
+"""The web page and its stream of server-sent events."""
 
 from __future__ import annotations
 
@@ -14,38 +14,38 @@ from tornado.iostream import StreamClosedError
 if TYPE_CHECKING:
     from examples.board_cache.cache import BoardCache
 
-_QUEUED = 1_000
-"""A browser that is behind by more than this is cut off, and starts over when it comes back."""
+_MAX_QUEUED = 1_000
+"""A browser that lags by more messages is disconnected, and reloads the board when it reconnects."""
 
 _KEEP_ALIVE_S = 15.0
 _CLOSE_S = 2.0
 _RETRY_MS = 1_000
-"""How soon a browser asks again after a lost connection."""
+"""The browser's reconnection delay."""
 
 _POLICY = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'"
 
 
 class Feed:
-    """Hands what the cache's thread tells to every browser; used from the server's loop, but for `tell`."""
+    """Broadcasts cache changes to browsers. Only `publish` may be called outside the server's event loop."""
 
     def __init__(self, cache: BoardCache) -> None:
-        """Listen to the cache; a loop must run in this thread."""
+        """Subscribe to the cache. Requires a running event loop."""
         self._loop = asyncio.get_running_loop()
         self._queues: set[asyncio.Queue[str | None]] = set()
         self._streams: set[asyncio.Queue[str | None]] = set()
-        self._none_is_left = asyncio.Event()
+        self._all_closed = asyncio.Event()
         self._closed = False
         self.cache = cache
-        cache.changed = self.tell
+        cache.changed = self.publish
 
-    def tell(self, change: dict[str, Any]) -> None:
-        """Pass a change on, from any thread."""
-        self._loop.call_soon_threadsafe(self._spread, _message(change["kind"], change))
+    def publish(self, change: dict[str, Any]) -> None:
+        """Broadcast a change. Thread-safe."""
+        self._loop.call_soon_threadsafe(self._broadcast, _message(change["kind"], change))
 
     def join(self) -> asyncio.Queue[str | None]:
         """Return a browser's queue, which begins with the whole board."""
-        queue: asyncio.Queue[str | None] = asyncio.Queue(_QUEUED)
-        # First the queue, then the board: a change between the two comes twice, and none is left out.
+        queue: asyncio.Queue[str | None] = asyncio.Queue(_MAX_QUEUED)
+        # Register the queue before reading the board, so a concurrent change is duplicated rather than lost.
         self._queues.add(queue)
         self._streams.add(queue)
         board = f"retry: {_RETRY_MS}\n{_message('board', {'cards': self.cache.rows()})}"
@@ -53,29 +53,29 @@ class Feed:
         return queue
 
     def leave(self, queue: asyncio.Queue[str | None]) -> None:
-        """Forget a browser."""
+        """Unregister a browser."""
         self._queues.discard(queue)
         self._streams.discard(queue)
         if self._closed and not self._streams:
-            self._none_is_left.set()
+            self._all_closed.set()
 
     async def close(self) -> None:
-        """End every browser's stream, so that each knows; one that does not take it is not waited for."""
+        """End all streams, waiting at most _CLOSE_S for slow browsers."""
         self._closed = True
         for queue in list(self._queues):
-            self._cut(queue)
+            self._disconnect(queue)
         if self._streams:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._none_is_left.wait(), _CLOSE_S)
+                await asyncio.wait_for(self._all_closed.wait(), _CLOSE_S)
 
-    def _spread(self, message: str) -> None:
+    def _broadcast(self, message: str) -> None:
         for queue in list(self._queues):
             if queue.full():
-                self._cut(queue)
+                self._disconnect(queue)
             else:
                 queue.put_nowait(message)
 
-    def _cut(self, queue: asyncio.Queue[str | None]) -> None:
+    def _disconnect(self, queue: asyncio.Queue[str | None]) -> None:
         self._queues.discard(queue)
         while not queue.empty():
             queue.get_nowait()
@@ -90,11 +90,10 @@ class Events(web.RequestHandler):
     """The stream: `board` first, then `deleted`, `restored` and `reconciled`."""
 
     def initialize(self, feed: Feed) -> None:
-        """Take the feed."""
         self._feed = feed
 
     async def get(self) -> None:
-        """Stream until the browser goes."""
+        """Stream until the browser disconnects."""
         self.set_header("Content-Type", "text/event-stream")
         self.set_header("Cache-Control", "no-store")
         queue = self._feed.join()
@@ -116,22 +115,20 @@ class Events(web.RequestHandler):
 
 
 class Cards(web.RequestHandler):
-    """What the cache holds, as JSON."""
+    """The cached cards as JSON."""
 
     def initialize(self, feed: Feed) -> None:
-        """Take the feed."""
         self._feed = feed
 
     def get(self) -> None:
-        """Answer with the cards."""
         self.write({"cards": self._feed.cache.rows()})
 
 
 class Asset(web.StaticFileHandler):
-    """The page, its script and its style, from beside this module."""
+    """The static files next to this module."""
 
     def set_extra_headers(self, path: str) -> None:
-        """Let nothing but the page's own script run; text from cards is never markup."""
+        """Allow only the page's own script and style sheet."""
         del path
         self.set_header("Content-Security-Policy", _POLICY)
         self.set_header("X-Content-Type-Options", "nosniff")

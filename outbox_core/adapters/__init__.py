@@ -1,1 +1,1 @@
-"""What the ports are in the real world: the in-memory twin and MongoDB."""
+"""Implementations of the ports: MongoDB and in-memory stores, telemetry and system services."""

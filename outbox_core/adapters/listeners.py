@@ -1,4 +1,4 @@
-"""Whom a process tells of lifecycle events: its own listeners, a notice, and a sink for audits and metrics."""
+"""In-process lifecycle callbacks: listeners, the `notice` callback and the poll report `sink`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _log = logging.getLogger("outbox.lifecycle")
 
 
 class ProcessListeners:
-    """Implements ports.runtime.Outlets for one process; safe for threads."""
+    """Implements ports.runtime.LifecycleListeners for one process; thread-safe."""
 
     def __init__(
         self,
@@ -30,30 +30,30 @@ class ProcessListeners:
         notice: Callable[[LifecycleEvent], object] | None = None,
         sink: Callable[[PollReport], object] | None = None,
     ) -> None:
-        """`bound` is the longest that a notice or a sink is waited for."""
+        """`bound` is the maximum time to wait for `notice` or `sink`."""
         require_callbacks(notice=notice, sink=sink)
         self._listeners: list[Callable[[LifecycleEvent], object]] = []
-        self._notice = BoundedCall("the notice of a deletion", notice, bound) if notice else None
-        self._sink = BoundedCall("the sink of polls", sink, bound) if sink else None
+        self._notice = BoundedCall("the notice callback", notice, bound) if notice else None
+        self._sink = BoundedCall("the sink callback", sink, bound) if sink else None
 
     def listen(self, listener: Callable[[LifecycleEvent], object]) -> Callable[[], None]:
-        """Have a function called after each commit of this process; return what ends that."""
+        """Call `listener` after each commit in this process. Return a function that unregisters it."""
         require_synchronous(listener, "listener")
         self._listeners = [*self._listeners, listener]
 
-        def leave() -> None:
-            self._listeners = [one for one in self._listeners if one is not listener]
+        def unregister() -> None:
+            self._listeners = [other for other in self._listeners if other is not listener]
 
-        return leave
+        return unregister
 
     def committed(self, event: LifecycleEvent) -> None:
         """See the port."""
         for listener in self._listeners:
             try:
                 require_finished(listener(event), "the listener")
-            except BaseException as error:  # noqa: BLE001 - the named edge: a listener is foreign code
+            except BaseException as error:  # noqa: BLE001 - listeners are user code
                 reraise_shutdown(error)
-                # The change is committed: what a listener makes of it is its own matter.
+                # The change is already committed, so the caller must not fail.
                 _log.exception("tenant %s: a listener failed at event %s", event.tenant_id, event.event_id)
         if self._notice is not None:
             forbid_in_observer("notify")
@@ -66,9 +66,9 @@ class ProcessListeners:
 
 
 class BoundedCall:
-    """Calls a function in a thread, and waits for it no longer than its bound.
+    """Calls a function in a thread with a timeout, and logs its exceptions.
 
-    While a call hangs, later ones are dropped at once: one thread hangs, and no more. What it raises is logged.
+    Calls are dropped while an earlier one is running, so at most one thread can hang.
     """
 
     def __init__(self, what: str, function: Callable[[Any], object], bound: timedelta) -> None:
@@ -78,27 +78,27 @@ class BoundedCall:
         self._busy = threading.Lock()
 
     def call(self, argument: object) -> bool:
-        """Call it; say whether it ended, well or not, within the bound."""
+        """Return whether the call finished in time, even if it raised."""
         if not self._busy.acquire(blocking=False):
-            _log.warning("%s still hangs; this one is dropped", self._what)
+            _log.warning("%s still hangs; this call is dropped", self._what)
             return False
         thread = threading.Thread(target=self._run, args=(argument,), name="outbox-outlet", daemon=True)
         try:
             thread.start()
         except RuntimeError as error:
-            # The process has as many threads as it may, or ends: nobody is told, and nothing hangs on that.
+            # The thread limit was reached or the process is exiting. Callbacks are best effort.
             self._busy.release()
             _log.warning("%s could not be called: %s", self._what, error)
             return False
         thread.join(self._bound_s)
         if thread.is_alive():
-            _log.warning("%s took longer than %g s, and is not waited for", self._what, self._bound_s)
+            _log.warning("%s took longer than %g s; continuing without waiting", self._what, self._bound_s)
         return not thread.is_alive()
 
     def _run(self, argument: object) -> None:
         try:
             require_finished(self._function(argument), self._what)
-        except BaseException as error:  # noqa: BLE001 - the named edge: a notice or a sink is foreign code
+        except BaseException as error:  # noqa: BLE001 - callbacks are user code
             _log.warning("%s failed: %s", self._what, type(error).__name__)
         finally:
             self._busy.release()

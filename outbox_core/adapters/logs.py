@@ -1,7 +1,7 @@
-"""How log lines of our own processes look: plain, for a console, or JSON, each without the secrets of this process.
+"""Plain, console and JSON log formats, with secrets redacted.
 
-Every module logs through the standard library, so an application that embeds outbox_core keeps its own logs; what is
-bound it can ask `outbox_core.log_context()`.
+All modules use standard logging, so a host application keeps its own configuration. It can read the bound fields from
+`outbox_core.log_context()`.
 """
 
 from __future__ import annotations
@@ -20,34 +20,34 @@ PLAIN, CONSOLE, JSON = "plain", "console", "json"
 
 
 class RedactingFormatter(logging.Formatter):
-    """Has another formatter make the line, its traceback included, and takes the secrets out (O07)."""
+    """Redacts secrets from another formatter's output, including tracebacks (O07)."""
 
     def __init__(self, formatter: logging.Formatter) -> None:
         super().__init__()
         self._formatter = formatter
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line."""
+        """Format and redact the record."""
         # A lone surrogate in an exception's message would make a log file's handler drop the whole record.
         return redact(self._formatter.format(record)).encode("utf-8", "backslashreplace").decode()
 
 
 def formatter_of(log_format: str, plain: logging.Formatter | None = None) -> logging.Formatter:
-    """Return the formatter of a format; `plain` is what a line looks like where none was asked for: else its text."""
+    """Return a redacting formatter. The plain format uses `plain`, or only the message by default."""
     if log_format == PLAIN:
         return RedactingFormatter(plain or logging.Formatter())
     return RedactingFormatter(_structured(log_format))
 
 
 def apply_format(logger: logging.Logger, log_format: str) -> None:
-    """Have all handlers of a logger write in a format; what they wrote in before is the plain one."""
+    """Set the format on a logger's handlers. The plain format wraps their existing formatters."""
     for handler in logger.handlers:
         if not isinstance(handler.formatter, RedactingFormatter):
             handler.setFormatter(formatter_of(log_format, handler.formatter))
 
 
 def set_up_logs(log_format: str, level: int = logging.WARNING) -> None:
-    """Log to stderr in a format, in a process that is ours alone and that has no logs set up; a repeat does nothing."""
+    """Log to stderr unless logging is already configured. Only for the outbox's own processes."""
     root = logging.getLogger()
     if not root.handlers:
         handler = logging.StreamHandler()
@@ -58,10 +58,10 @@ def set_up_logs(log_format: str, level: int = logging.WARNING) -> None:
 
 
 def configure_structlog(log_format: str) -> None:
-    """Send what a bot logs through structlog the same way, unless somebody has configured structlog already."""
+    """Route bots' structlog output through standard logging, unless structlog is already configured."""
     if log_format == PLAIN:
         return
-    import structlog  # noqa: PLC0415 - it takes as long to load as a short command; plain lines need none of it
+    import structlog  # noqa: PLC0415 - slow to import, and the plain format does not need it
 
     if structlog.is_configured():
         return
@@ -86,23 +86,23 @@ def _structured(log_format: str) -> logging.Formatter:
     if log_format == JSON:
         renderer: Any = JSONRenderer()
     else:
-        # The traceback alone: a richer one would show the values of local variables.
+        # Rich tracebacks would expose local variables.
         renderer = ConsoleRenderer(colors=False, exception_formatter=plain_traceback)
     meta = ProcessorFormatter.remove_processors_meta
     return ProcessorFormatter(processors=[_fields, StackInfoRenderer(), format_exc_info, meta, renderer])
 
 
-def _fields(_logger: object, _method: str, given: EventDict) -> EventDict:
-    """Return a line's fields in their order: when, how grave, by whom, what, about what; no argument and no `extra`.
+def _fields(_logger: object, _method: str, event_dict: EventDict) -> EventDict:
+    """Return the record's fields in output order, without `args` or `extra`.
 
-    What we have bound has the last word: a bot's own fields cannot pass for it.
+    A bot's fields cannot override the standard fields or the log context.
     """
-    record: logging.LogRecord = given["_record"]
+    record: logging.LogRecord = event_dict["_record"]
     fields: EventDict = {
         "timestamp": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
         "level": record.levelname.lower(),
         "logger": record.name,
-        "event": given.get("event"),
+        "event": event_dict.get("event"),
     }
-    told = {**fields, **log_context()}
-    return told | {name: one for name, one in given.items() if name not in told}
+    reserved = {**fields, **log_context()}
+    return reserved | {name: value for name, value in event_dict.items() if name not in reserved}

@@ -1,4 +1,4 @@
-"""What a process tells of itself, gathered in memory and handed to the store by a thread, every few seconds."""
+"""Buffer counters and alarms in memory and flush them to the store from a background thread."""
 
 from __future__ import annotations
 
@@ -21,25 +21,25 @@ if TYPE_CHECKING:
 
 FLUSH_S = 10.0
 MOST_LABELS = 100
-"""Labels of one count that are told apart; what comes after them counts under `REST`."""
+"""Maximum distinct labels per counter. Further labels are counted under `REST`."""
 
 MOST_ALARMS = 100
 MOST_SUBJECT_CHARS = 300
-_ALARM_AGAIN = timedelta(minutes=1)
+_ALARM_INTERVAL = timedelta(minutes=1)
 _log = logging.getLogger("outbox.meters")
 
 
 class StoredMeters:
-    """Implements ports.telemetry.Meters. Made in each process anew: its thread does not survive a fork.
+    """Implements ports.telemetry.Meters. Create one per process: its thread does not survive a fork.
 
-    No call waits for the store, and none raises. A kill loses what was counted since the last flush, at most FLUSH_S;
-    so does an addition whose answer is lost, since it may have happened: a count never says more than there was. What
-    was not sent is handed on by a later flush, and alarms are told again.
+    Recording never waits for the store or raises. Counters never overcount, but a kill loses up to FLUSH_S of counts,
+    and a write whose response is lost is not retried. Unsent counts and failed alarm writes are retried at the next
+    flush.
     """
 
     def __init__(self, figures: MetricsStore, clock: Clock, *, every_s: float | None = FLUSH_S) -> None:
-        """Have a thread hand on what was gathered each `every_s` seconds; where that is None, `flush` alone does."""
-        self._figures = figures
+        """Flush every `every_s` seconds, or only on request if it is None."""
+        self._store = figures
         self._clock = clock
         self._every_s = every_s
         self._lock = threading.Lock()
@@ -47,57 +47,57 @@ class StoredMeters:
         self._counts: dict[tuple[str, str], float] = defaultdict(float)
         self._labels: dict[str, set[str]] = defaultdict(set)
         self._alarms: dict[tuple[str, str], Raised] = {}
-        self._told = LogThrottle(_ALARM_AGAIN)
+        self._alarm_throttle = LogThrottle(_ALARM_INTERVAL)
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
 
     def count(self, what: Count, by: float = 1, label: str = "") -> None:
         """See the port."""
         with self._lock:
-            known = self._labels[what.value]
-            if label not in known:
-                if len(known) >= MOST_LABELS:
+            labels = self._labels[what.value]
+            if label not in labels:
+                if len(labels) >= MOST_LABELS:
                     label = REST
-                known.add(label)
+                labels.add(label)
             self._counts[what.value, label] += by
-            self._begin()
+            self._ensure_thread()
 
     def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
-        """See the port; of one condition the store is told once a minute."""
+        """See the port; each condition is stored at most once a minute."""
         subject, text = bounded(subject)[:MOST_SUBJECT_CHARS], bounded(text)
-        if not self._told.is_time(f"{alarm.value}|{subject}", self._clock.monotonic()):
+        if not self._alarm_throttle.is_time(f"{alarm.value}|{subject}", self._clock.monotonic()):
             return
         with self._lock:
             if len(self._alarms) < MOST_ALARMS:
                 self._alarms[alarm.value, subject] = Raised(alarm=alarm.value, subject=subject, text=text)
-            self._begin()
+            self._ensure_thread()
 
     def flush(self) -> None:
-        """Hand on what was gathered; what the store does not take is said in one line."""
+        """Write the buffered alarms and counts. Store errors are logged."""
         with self._flushing:
             try:
-                self._hand_on_alarms()
-                self._hand_on_counts()
+                self._flush_alarms()
+                self._flush_counts()
             except OutboxError as error:
                 _log.info("counts of this process were not stored: %s", error)
 
-    def _hand_on_alarms(self) -> None:
+    def _flush_alarms(self) -> None:
         with self._lock:
             alarms, self._alarms = self._alarms, {}
         try:
             if alarms:
-                self._figures.raised(alarms.values())
+                self._store.raised(alarms.values())
         except OutboxError:
             with self._lock:
                 self._alarms = alarms | self._alarms
             raise
 
-    def _hand_on_counts(self) -> None:
+    def _flush_counts(self) -> None:
         with self._lock:
             counts, self._counts = self._counts, defaultdict(float)
         try:
             if counts:
-                self._figures.add(counts)
+                self._store.add(counts)
         except UnreachableError:
             with self._lock:
                 for key, by in counts.items():
@@ -105,15 +105,12 @@ class StoredMeters:
             raise
 
     def close(self) -> None:
-        """Hand on the rest, and end the thread; a later call counts, and is handed on by the next close alone."""
+        """Flush and stop the thread. Later counts are buffered until the next `flush` or `close`."""
         self._closed.set()
         self.flush()
 
-    def _begin(self) -> None:
-        """Start the thread at the first thing to tell: a process that has none needs none.
-
-        Where the process may have no more threads, the next thing to tell tries again.
-        """
+    def _ensure_thread(self) -> None:
+        """Start the thread on first use. If the thread limit is reached, the next call retries."""
         if self._every_s is not None and self._thread is None and not self._closed.is_set():
             thread = threading.Thread(target=self._run, name="outbox-meters", daemon=True)
             with contextlib.suppress(RuntimeError):

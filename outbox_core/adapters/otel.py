@@ -1,4 +1,4 @@
-"""Spans by OpenTelemetry (the extra `otel`): each event's trace is its own, however batches mix (O05)."""
+"""OpenTelemetry spans (the `otel` extra). Each event keeps its own trace across batches (O05)."""
 
 from __future__ import annotations
 
@@ -30,26 +30,26 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 NAME = "outbox_core"
-"""The instrumentation scope, by which a backend tells our spans from others."""
+"""The instrumentation scope."""
 
 MAX_LINKS = 128
-"""As many as OpenTelemetry keeps of one span; a batch has up to EVENT_BATCH events."""
+"""OpenTelemetry's default limit on links per span. A batch has up to EVENT_BATCH events."""
 
 MAX_CARRIER_CHARS = 512
-"""A `traceparent` that is longer is none, and a `tracestate` that is longer is left out."""
+"""A longer `traceparent` or `tracestate` is ignored."""
 
 _PARENT, _STATE = "traceparent", "tracestate"
 _SYSTEM = "effect_outbox"
 
 _propagator = TraceContextTextMapPropagator()
 _log = logging.getLogger("outbox.traces")
-_said = LogThrottle()
+_warning_throttle = LogThrottle()
 
 
 class OtelSpans:
-    """Implements ports.telemetry.Spans over a provider of tracers, which is asked at each span.
+    """Implements ports.telemetry.Spans, looking up the tracer provider for each span.
 
-    Nothing that the provider, its processors or its exporters raise gets past here: work goes on without its span.
+    Exceptions from the provider, processors and exporters are suppressed, and work continues without the span.
     """
 
     def __init__(self, provider: Callable[[], TracerProvider] = trace.get_tracer_provider) -> None:
@@ -57,7 +57,7 @@ class OtelSpans:
 
     @contextmanager
     def append(self, tenant_id: str, events: Sequence[NewEvent]) -> Iterator[Mapping[str, str]]:
-        """See the port. The span is linked to the events that come with a context of their own."""
+        """See the port. The span is linked to the events that have their own trace context."""
         attributes = _attributes("send", "append", tenant_id, len(events), events[0].event_id if events else "")
         links = _links(event.trace for event in events)
         with self._span("outbox append", SpanKind.PRODUCER, attributes, links=links) as span:
@@ -81,12 +81,12 @@ class OtelSpans:
         attributes = _attributes("receive", "match", event.tenant_id, 1, event.event_id)
         links = _current_link()
         with self._span("outbox match", SpanKind.INTERNAL, attributes, parent=parent, links=links) as span:
-            # The event's own where none was made.
+            # Fall back to the event's context if no span was created.
             yield _carrier_of(span) or event.trace
 
     @contextmanager
     def run(self, effect: Effect, bot_id: str) -> Iterator[None]:
-        """See the port. What was current before, such as the span of a Celery task, is linked: it is no cause."""
+        """See the port. The current span, such as a Celery task's, becomes a link rather than the parent."""
         attributes = {
             **_attributes("process", "run", effect.tenant_id, 1, effect.event_id),
             "outbox.effect_id": effect.effect_id,
@@ -108,7 +108,7 @@ class OtelSpans:
         parent: Context | None = None,
         links: Sequence[Link],
     ) -> Iterator[Span | None]:
-        """Make a span current for the block; give None where there is none. What the block raises is noted on it."""
+        """Activate a span and record the block's exception on it. Yield None if it cannot be started."""
         started = harmless(partial(self._start, name, kind, attributes, parent, links))
         if started is None:
             yield None
@@ -117,9 +117,9 @@ class OtelSpans:
         try:
             yield span
         except BaseException as error:
-            # RetryLater is an answer, not a failure.
+            # RetryLater is not a failure.
             if not isinstance(error, RetryLater):
-                harmless(partial(_note, span, error))
+                harmless(partial(_record_error, span, error))
             raise
         finally:
             contexts.detach(token)
@@ -142,8 +142,8 @@ def _end(span: Span) -> None:
     span.end()
 
 
-def _note(span: Span, error: BaseException) -> None:
-    """Note a failure as its row tells it: by type and bounded text, without a traceback, and without our secrets."""
+def _record_error(span: Span, error: BaseException) -> None:
+    """Record the error's type and its truncated, redacted message, without a traceback."""
     kind = type(error).__name__
     span.set_status(Status(StatusCode.ERROR, kind))
     span.set_attribute("error.type", kind)
@@ -151,36 +151,36 @@ def _note(span: Span, error: BaseException) -> None:
 
 
 def _attributes(operation: str, name: str, tenant_id: str, count: int, event_id: str) -> dict[str, str | int]:
-    """Return what the messaging conventions know of a span, and the tenant."""
-    told: dict[str, str | int] = {
+    """Return the tenant and the attributes of the messaging semantic conventions."""
+    attributes: dict[str, str | int] = {
         "messaging.system": _SYSTEM,
         "messaging.operation.type": operation,
         "messaging.operation.name": name,
         "outbox.tenant": tenant_id,
     }
-    return told | ({"messaging.message.id": event_id} if count == 1 else {"messaging.batch.message_count": count})
+    return attributes | ({"messaging.message.id": event_id} if count == 1 else {"messaging.batch.message_count": count})
 
 
 def _context_of(carrier: Mapping[str, str]) -> Context | None:
-    """Return the context that a carrier names; None where it is none in W3C's form."""
+    """Extract a carrier's context, or return None if it is not in W3C format."""
     parent, state = carrier.get(_PARENT), carrier.get(_STATE)
     if not isinstance(parent, str) or len(parent) > MAX_CARRIER_CHARS:
         return None
-    read = {_PARENT: parent}
+    headers = {_PARENT: parent}
     if isinstance(state, str) and len(state) <= MAX_CARRIER_CHARS:
-        read[_STATE] = state
-    context = harmless(lambda: _propagator.extract(read, contexts.Context()))
-    return context if context and _spoken_of(context) is not None else None
+        headers[_STATE] = state
+    context = harmless(lambda: _propagator.extract(headers, contexts.Context()))
+    return context if context and _span_context(context) is not None else None
 
 
-def _spoken_of(context: Context | None) -> SpanContext | None:
-    """Return the span context within a context, the current one if None; None where there is no valid one."""
+def _span_context(context: Context | None) -> SpanContext | None:
+    """Return the span context of `context` (by default the current one), or None if it is invalid."""
     found = trace.get_current_span(context).get_span_context()
     return found if found.is_valid else None
 
 
 def _carrier_of(span: Span | None) -> dict[str, str]:
-    """Return the carrier of a span, else of what is current; empty where that is nothing."""
+    """Return the carrier of `span`, or of the current span. Empty if there is neither."""
     carrier: dict[str, str] = {}
     context = None if span is None else trace.set_span_in_context(span)
     harmless(lambda: _propagator.inject(carrier, context))
@@ -190,28 +190,28 @@ def _carrier_of(span: Span | None) -> dict[str, str]:
 
 
 def _links(carriers: Iterator[Mapping[str, str]]) -> list[Link]:
-    """Return a link to each context, once, and to no more than a span keeps."""
+    """Return one link per distinct context, up to MAX_LINKS."""
     found: dict[tuple[int, int], Link] = {}
     for carrier in carriers:
-        spoken = _spoken_of(context) if carrier and (context := _context_of(carrier)) else None
-        if spoken is not None:
-            found.setdefault((spoken.trace_id, spoken.span_id), Link(spoken))
+        span_context = _span_context(context) if carrier and (context := _context_of(carrier)) else None
+        if span_context is not None:
+            found.setdefault((span_context.trace_id, span_context.span_id), Link(span_context))
         if len(found) >= MAX_LINKS:
             break
     return list(found.values())
 
 
 def _current_link() -> list[Link]:
-    current = _spoken_of(None)
+    current = _span_context(None)
     return [] if current is None else [Link(current)]
 
 
 def harmless(call: Callable[[], _T]) -> _T | None:
-    """Call foreign code of tracing; None, and one warning an hour, where it raises."""
+    """Call third-party tracing code. If it raises, return None and warn at most hourly per exception type."""
     try:
         return call()
-    except Exception as error:  # noqa: BLE001 - the named edge: tracers and exporters are foreign code
+    except Exception as error:  # noqa: BLE001 - tracers and exporters are third-party code
         kind = type(error).__name__
-        if _said.is_time(kind, time.monotonic()):
-            _log.warning("a span could not be told: %s; the work goes on", kind)
+        if _warning_throttle.is_time(kind, time.monotonic()):
+            _log.warning("could not record a span: %s; continuing without it", kind)
         return None

@@ -1,4 +1,4 @@
-"""Whose tracers make a process's spans: the application's, or those of a provider that OTEL_* variables describe."""
+"""Select the tracer provider: the application's, or one configured by OTEL_* variables."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
 
 FLUSH_S = 2.0
-"""How long the end of a process waits for spans to leave; an exporter's own time-out may be longer than it has."""
+"""Maximum wait for span export at exit. An exporter's own timeout may be too long for shutdown."""
 
 _EXPORTERS = "opentelemetry_traces_exporter"
 _OURS = "_made_by_outbox"
@@ -33,55 +33,55 @@ _log = logging.getLogger("outbox.traces")
 
 
 def application_spans() -> OtelSpans:
-    """Return spans through the provider that the application has set, now or later; without one none is recorded."""
+    """Trace with the application's provider, even if it is set later. Without one, nothing is recorded."""
     return OtelSpans()
 
 
 def environment_spans() -> OtelSpans:
-    """Return the same, but where the application has set none, through one that OTEL_* variables describe.
+    """Trace with the application's provider, falling back to one configured by OTEL_* variables.
 
-    Raises ConfigurationError where they name an exporter that is not installed.
+    Raises ConfigurationError if they name an exporter that is not installed.
     """
     _exporters()
     return OtelSpans(_own.get)
 
 
 def flush_spans() -> None:
-    """Send what this process's own provider still holds; return after two seconds at most."""
+    """Export the spans buffered in the outbox's own provider, waiting at most FLUSH_S."""
     _own.flush()
 
 
 class _OwnProvider:
-    """This process's own provider, made on first use: its threads and sockets do not survive a fork."""
+    """This process's own provider, created on first use: its threads and sockets do not survive a fork."""
 
     def __init__(self) -> None:
         self.start_over()
 
     def start_over(self) -> None:
-        """In a forked child: forget the parent's, and its lock, which another thread may have held."""
+        """Reset after a fork, including the lock, which another thread may have held."""
         self._lock = threading.Lock()
         self._provider: TracerProvider | None = None
         self._flusher: _Flusher | None = None
 
     def get(self) -> TracerProvider:
-        """Return the application's provider where it has set one, else this process's own."""
+        """Return the application's provider if it has set one, else this process's own."""
         current = trace.get_tracer_provider()
         if not isinstance(current, trace.ProxyTracerProvider) and not hasattr(current, _OURS):
             return current
         if self._provider is None:
             with self._lock:
                 if self._provider is None:
-                    self._provider = self._made()
+                    self._provider = self._create()
         return self._provider
 
-    def _made(self) -> TracerProvider:
-        """Return what the environment describes; where it is wrong, a provider of nothing, since it stays wrong."""
+    def _create(self) -> TracerProvider:
+        """Create the provider from the environment, or a no-op provider if that fails, since retrying cannot help."""
         try:
             provider = _provider_from_environment()
             self._flusher = _Flusher(partial(_flush, provider))
-        except Exception as error:  # noqa: BLE001 - the named edge: exporters read the environment as they like
-            told = bounded(f"{type(error).__name__}: {error}")
-            _log.warning("no spans are made by this process: an OTEL_* variable is wrong, or its exporter: %s", told)
+        except Exception as error:  # noqa: BLE001 - exporters may raise anything on invalid settings
+            detail = bounded(f"{type(error).__name__}: {error}")
+            _log.warning("tracing is disabled in this process; check the OTEL_* variables and the exporter: %s", detail)
             return trace.NoOpTracerProvider()
         return provider
 
@@ -92,28 +92,28 @@ class _OwnProvider:
 
 
 class _Flusher:
-    """A thread that flushes when asked: at the end of a process none can be started any more."""
+    """A flush thread, started in advance because threads cannot be started during interpreter shutdown."""
 
     def __init__(self, flush: Callable[[], object]) -> None:
         self._flush = flush
-        self._asked: SimpleQueue[threading.Event] = SimpleQueue()
+        self._requests: SimpleQueue[threading.Event] = SimpleQueue()
         threading.Thread(target=self._serve, name="outbox-traces", daemon=True).start()
 
     def flush(self) -> None:
-        """Ask for a flush, and wait for its end within the bound."""
+        """Request a flush and wait at most FLUSH_S."""
         done = threading.Event()
-        self._asked.put(done)
+        self._requests.put(done)
         done.wait(FLUSH_S)
 
     def _serve(self) -> None:
         while True:
-            done = self._asked.get()
+            done = self._requests.get()
             harmless(self._flush)
             done.set()
 
 
 def _flush(own: SdkProvider) -> None:
-    """Flush also what a forked child has from its parent: a library's tracers are of that one still."""
+    """Also flush the provider inherited across a fork, which libraries' tracers still use."""
     own.force_flush()
     current: Any = trace.get_tracer_provider()
     if current is not own and hasattr(current, _OURS):
@@ -126,7 +126,7 @@ atexit.register(flush_spans)
 
 
 def _provider_from_environment() -> SdkProvider:
-    """Make the provider, and set it as the process's, so that a bot's own spans and those of libraries go along."""
+    """Create the provider and install it globally, so that spans from bots and libraries are exported too."""
     from opentelemetry.sdk.resources import SERVICE_NAME, Resource  # noqa: PLC0415 - an application may lack the SDK
     from opentelemetry.sdk.trace import TracerProvider as SdkProvider  # noqa: PLC0415 - as above
     from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415 - as above
@@ -143,9 +143,9 @@ def _provider_from_environment() -> SdkProvider:
 
 
 def _exporters() -> list[Callable[[], SpanExporter]]:
-    """Return what OTEL_TRACES_EXPORTER names, as installed packages announce it: otlp (the default), console, none."""
-    given = os.environ.get("OTEL_TRACES_EXPORTER") or "otlp"
-    names = [name for part in given.split(",") if (name := part.strip()) and name != "none"]
+    """Load the entry points named by OTEL_TRACES_EXPORTER, such as otlp (the default) or console."""
+    setting = os.environ.get("OTEL_TRACES_EXPORTER") or "otlp"
+    names = [name for part in setting.split(",") if (name := part.strip()) and name != "none"]
     return [_exporter(_otlp() if name == "otlp" else name) for name in names]
 
 

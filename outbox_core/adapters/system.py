@@ -1,4 +1,4 @@
-"""The machine's own clock, chance and alarm."""
+"""The system clock, randomness, writer id and signal-based time limits."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ if TYPE_CHECKING:
     from types import FrameType
 
 _CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""BOOTTIME goes on while the machine sleeps, so a lease that ran out meanwhile is seen to be over."""
+"""BOOTTIME advances during suspend, so leases that expire then are detected."""
 
-_AGAIN_S = 1.0
-"""How soon code that went on after its interrupt is interrupted again."""
+_REPEAT_S = 1.0
+"""Interval between interrupts if the code keeps running."""
 
-_SOON_S = 0.002
-"""How soon a moment that does not bear an interrupt is looked at again."""
+_DEFER_S = 0.002
+"""Retry delay if the current frame cannot be interrupted safely."""
 
-_AT_ONCE_S = 1e-6
+_MIN_DELAY_S = 1e-6
 
 
 _writer = secrets.token_hex(16)
 
 
 def writer_id() -> str:
-    """Return by what events name this process as their writer: random, the same in all of it, another after a fork."""
+    """Return the random id that identifies this process as an event's writer. It changes after a fork."""
     return _writer
 
 
-def _be_another_writer() -> None:
-    global _writer  # noqa: PLW0603 - a forked child is another process, and this is its name
+def _reset_writer_id() -> None:
+    global _writer  # noqa: PLW0603 - a forked child needs its own id
     _writer = secrets.token_hex(16)
 
 
-os.register_at_fork(after_in_child=_be_another_writer)
+os.register_at_fork(after_in_child=_reset_writer_id)
 
 
 class SystemClock:
@@ -58,7 +58,7 @@ class SystemClock:
 
 
 class SystemEntropy:
-    """Implements ports.runtime.Entropy; safe after a fork, since each token is asked of the system."""
+    """Implements ports.runtime.Entropy; fork-safe, because tokens come from the operating system."""
 
     def token(self) -> str:
         """See the port: 128 random bits in hexadecimal."""
@@ -66,16 +66,15 @@ class SystemEntropy:
 
     def jitter(self) -> float:
         """See the port."""
-        return random.uniform(0.8, 1.2)  # noqa: S311 - it spreads retries; a forked child draws others
+        return random.uniform(0.8, 1.2)  # noqa: S311 - retry jitter only; reseeded after a fork
 
 
 class SignalInterrupt:
-    """Implements ports.runtime.Interrupt by the process's real-time timer (SIGALRM).
+    """Implements ports.runtime.Interrupt with the real-time timer (SIGALRM).
 
-    It works in a process's main thread alone, where a prefork worker runs its tasks; in another thread, and where the
-    system has no such timer, the block does nothing. It ends sleeping, waiting on a socket and running Python code;
-    code in C that asks for no signals runs on. `may_interrupt` says of a frame whether it bears an exception now; where
-    it does not, the interrupt comes a moment later.
+    Works only in the main thread, where prefork workers run tasks. Does nothing in other threads or without
+    `setitimer`. It interrupts sleeps, socket waits and Python code, but not C code that never checks for signals. The
+    interrupt is deferred while `may_interrupt` returns False for the current frame.
     """
 
     def __init__(self, may_interrupt: Callable[[FrameType | None], bool] = lambda _: True) -> None:
@@ -87,7 +86,7 @@ class SignalInterrupt:
 
 
 class _AlarmBlock:
-    """A block under the timer; the timer and the handler that were there before are put back after it."""
+    """Applies a time limit, and restores the previous timer and signal handler on exit."""
 
     def __init__(self, duration: timedelta, may_interrupt: Callable[[FrameType | None], bool]) -> None:
         self._duration = duration
@@ -100,27 +99,27 @@ class _AlarmBlock:
     def __enter__(self) -> None:
         if self._usable:
             self._started_at = time.monotonic()
-            self._previous_handler = signal.signal(signal.SIGALRM, self._overstayed)
-            self._previous_timer = signal.setitimer(signal.ITIMER_REAL, self._duration.total_seconds(), _AGAIN_S)
+            self._previous_handler = signal.signal(signal.SIGALRM, self._on_timeout)
+            self._previous_timer = signal.setitimer(signal.ITIMER_REAL, self._duration.total_seconds(), _REPEAT_S)
 
     def __exit__(self, *exc: object) -> None:
         if not self._usable:
             return
         signal.setitimer(signal.ITIMER_REAL, 0.0)
-        # A handler that was set outside of Python cannot be put back.
+        # A handler that was set outside of Python cannot be restored.
         handler = signal.SIG_DFL if self._previous_handler is None else self._previous_handler
         signal.signal(signal.SIGALRM, handler)
-        left, interval = self._previous_timer
-        if left:
-            passed = time.monotonic() - self._started_at
-            signal.setitimer(signal.ITIMER_REAL, max(left - passed, _AT_ONCE_S), interval)
+        remaining, interval = self._previous_timer
+        if remaining:
+            elapsed = time.monotonic() - self._started_at
+            signal.setitimer(signal.ITIMER_REAL, max(remaining - elapsed, _MIN_DELAY_S), interval)
 
-    def _overstayed(self, _number: int, frame: FrameType | None) -> None:
-        # Between two instructions of the block's own end nothing may be raised: the timer would then stay on.
+    def _on_timeout(self, _number: int, frame: FrameType | None) -> None:
+        # Raising inside __enter__ or __exit__ would leave the timer running.
         if frame is not None and frame.f_code in _OWN_CODE:
             return
         if not self._may_interrupt(frame):
-            signal.setitimer(signal.ITIMER_REAL, _SOON_S, _AGAIN_S)
+            signal.setitimer(signal.ITIMER_REAL, _DEFER_S, _REPEAT_S)
             return
         raise BotOverstayedError(self._duration)
 

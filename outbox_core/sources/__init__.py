@@ -1,1 +1,1 @@
-"""Formats from outside, read into the domain's words: pure functions, no I/O."""
+"""Parse and ingest external events: GitHub deliveries and CloudEvents."""

@@ -1,11 +1,8 @@
-"""CloudEvents 1.0: an event in its JSON form, or an HTTP request that carries one, read into an event of the log.
+"""Convert CloudEvents 1.0, from JSON or HTTP requests, to outbox events. No I/O.
 
-The event's source is `cloudevents`, its type and subject are the CloudEvent's, and its `data` is the whole CloudEvent
-in its JSON form, whatever came: every attribute, extensions included, and `data` or `data_base64`. Of the extensions,
-rules match `action`, `state`, `repo`, `author` and `labels` (joined by commas); `traceparent` and `tracestate` become
-the event's trace.
-
-No I/O; a repeat returns the same.
+The event has the source `cloudevents` and the CloudEvent's type and subject. Its `data` is the whole CloudEvent in JSON
+format: all attributes and extensions, and `data` or `data_base64`. Subscriptions can match the extensions `action`,
+`state`, `repo`, `author` and `labels` (comma-separated). `traceparent` and `tracestate` become the trace context.
 """
 
 from __future__ import annotations
@@ -34,7 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.limits import Limits
 
 MAX_BODY_BYTES = 10 * 1024 * 1024
-"""The bound of a request's body, and of one line: many events fit in a batch, one event is far smaller."""
+"""Maximum size of a request body or a line. Sized for batches; the limit per event is much lower."""
 
 _STRUCTURED = "application/cloudevents"
 _BATCHED = "application/cloudevents-batch"
@@ -43,55 +40,52 @@ _DATA, _DATA_BASE64 = "data", "data_base64"
 _MATCHED = ("action", "state", "repo", "author", "labels")
 _INT_BOUND = 2**31
 
-# RFC 3986's characters; a reference has no others.
+# The characters allowed by RFC 3986.
 _URI_REFERENCE = re.compile(r"[A-Za-z0-9\-._~:/?#\[\]@!$&'()*+,;=%]+", re.ASCII)
 _ABSOLUTE = re.compile(r"[A-Za-z][A-Za-z0-9+.\-]*:.*", re.ASCII | re.DOTALL)
 _WORD = r"[A-Za-z0-9!#$&^_.+\-]+"
 _MEDIA_TYPE = re.compile(rf"{_WORD}/{_WORD}(\s*;.*)?", re.ASCII)
 _TIME = re.compile(r"\d{4}-\d\d-\d\d[Tt]\d\d:\d\d:\d\d(\.\d+)?([Zz]|[+-]\d\d:\d\d)", re.ASCII)
 _NAME = re.compile(r"[a-z0-9]+", re.ASCII)
-# What an attribute's text may not hold: control characters and what is no character at all.
-_NO_TEXT = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff\ufdd0-\ufdef\ufffe\uffff]")
+# Control characters, surrogates and noncharacters.
+_FORBIDDEN_CHARS = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff\ufdd0-\ufdef\ufffe\uffff]")
 _TRACEPARENT = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}(-.*)?", re.ASCII)
 
 
 def event_id_of(source: str, id_: str) -> str:
     """Return the event id of a CloudEvent: the SHA-256 of its source, a space and its id.
 
-    A source holds no space, so two pairs never give one text; the same source and id are the same event (E46).
+    A source cannot contain a space, so the pair is unambiguous. The same source and id identify the same event (E46).
     """
     return hashlib.sha256(f"{source} {id_}".encode()).hexdigest()
 
 
 def read_json(value: object, limits: Limits) -> NewEvent:
-    """Return the event of a parsed CloudEvent in its JSON form.
-
-    Raises InvalidInputError, one line, where the form breaks CloudEvents 1.0 or a limit of the log.
-    """
+    """Convert a parsed JSON CloudEvent. Raises InvalidInputError if it violates CloudEvents 1.0 or a limit."""
     if not isinstance(value, dict):
-        raise InvalidInputError("a CloudEvent is one JSON object")
-    # An attribute that is null counts as not there; data may be null.
-    given = {name: one for name, one in value.items() if one is not None or name == _DATA}
-    data = {name: given.pop(name) for name in (_DATA, _DATA_BASE64) if name in given}
+        raise InvalidInputError("a CloudEvent must be one JSON object")
+    # Null attributes count as absent, but data may be null.
+    fields = {name: item for name, item in value.items() if item is not None or name == _DATA}
+    data = {name: fields.pop(name) for name in (_DATA, _DATA_BASE64) if name in fields}
     if data.get(_DATA) is not None and _DATA_BASE64 in data:
-        raise InvalidInputError("it has both data and data_base64; give one of them")
+        raise InvalidInputError("the event has both data and data_base64; send only one")
     if _DATA_BASE64 in data:
         _require_base64(data[_DATA_BASE64])
-    return _event(given, data, limits)
+    return _event(fields, data, limits)
 
 
 def read_body(headers: Mapping[str, str], raw: bytes, limits: Limits) -> NewEvent:
     """Return the event of an HTTP request in structured or binary content mode.
 
-    Header names are compared without case. Raises InvalidInputError as `read_json` does, and for a batch.
+    Header names are case-insensitive. Raises InvalidInputError as `read_json` does, and for a batch.
     """
-    named = named_headers(headers, raw)
-    kind = _content_type(named)
+    by_name = named_headers(headers, raw)
+    kind = _content_type(by_name)
     if kind.startswith(_BATCHED):
-        raise InvalidInputError("the body is a batch; take it with ingest_cloudevents")
+        raise InvalidInputError("the body is a batch; use ingest_cloudevents")
     _require_size(raw)
     if not kind.startswith(_STRUCTURED):
-        return _read_binary(named, raw, limits)
+        return _read_binary(by_name, raw, limits)
     _require_json_format(kind)
     return read_json(parse(raw), limits)
 
@@ -99,28 +93,28 @@ def read_body(headers: Mapping[str, str], raw: bytes, limits: Limits) -> NewEven
 def read_bodies(headers: Mapping[str, str], raw: bytes, limits: Limits) -> list[NewEvent]:
     """Return the events of an HTTP request in any content mode, a batch included; an empty batch gives none.
 
-    Raises InvalidInputError as `read_body` does; one event that is wrong makes the whole batch wrong.
+    Raises InvalidInputError as `read_body` does; one invalid event rejects the whole batch.
     """
-    named = named_headers(headers, raw)
-    kind = _content_type(named)
+    by_name = named_headers(headers, raw)
+    kind = _content_type(by_name)
     if not kind.startswith(_BATCHED):
-        return [read_body(named, raw, limits)]
+        return [read_body(by_name, raw, limits)]
     _require_size(raw)
     _require_json_format(kind)
     batch = parse(raw)
     if not isinstance(batch, list):
-        raise InvalidInputError("a batch is a JSON array of CloudEvents")
+        raise InvalidInputError("a batch must be a JSON array of CloudEvents")
     events: list[NewEvent] = []
-    for number, one in enumerate(batch, 1):
+    for number, item in enumerate(batch, 1):
         try:
-            events.append(read_json(one, limits))
+            events.append(read_json(item, limits))
         except InvalidInputError as error:
             raise InvalidInputError(f"event {number}: {error}") from None
     return events
 
 
 def parse(raw: bytes) -> object:
-    """Return the value of a JSON text; raise InvalidInputError where it is none."""
+    """Parse JSON or raise InvalidInputError."""
     try:
         value: object = from_json(raw, allow_inf_nan=False)
     except ValueError as error:
@@ -129,18 +123,18 @@ def parse(raw: bytes) -> object:
 
 
 def _read_binary(headers: Mapping[str, str], raw: bytes, limits: Limits) -> NewEvent:
-    """Attributes stand in ce-* headers, the data is the body."""
+    """Read the attributes from ce-* headers and the data from the body."""
     attributes: dict[str, Any] = {}
     for name, value in headers.items():
         if name.startswith(_HEADER_PREFIX):
             attributes[name.removeprefix(_HEADER_PREFIX)] = _unquoted(name, value)
     if not attributes:
         raise InvalidInputError(
-            f"neither a Content-Type of {_STRUCTURED}+json nor ce-* headers; send a CloudEvent in one of the modes"
+            f"neither a Content-Type of {_STRUCTURED}+json nor ce-* headers; use structured or binary content mode"
         )
-    # In this mode the content type is the attribute; a ce- header of that name must not be there.
+    # In binary mode, Content-Type carries this attribute.
     if "datacontenttype" in attributes:
-        raise InvalidInputError("ce-datacontenttype is no header; give Content-Type")
+        raise InvalidInputError("ce-datacontenttype is not allowed; use Content-Type")
     kind = headers.get("content-type", "")
     if kind:
         attributes["datacontenttype"] = kind
@@ -148,11 +142,11 @@ def _read_binary(headers: Mapping[str, str], raw: bytes, limits: Limits) -> NewE
 
 
 def _body_data(kind: str, raw: bytes) -> dict[str, Any]:
-    """Return a binary mode's body as the JSON form has it: JSON and text as `data`, anything else as `data_base64`."""
+    """Convert a binary-mode body: JSON and text to `data`, anything else to `data_base64`."""
     if not raw:
         return {}
     if kind and _MEDIA_TYPE.fullmatch(kind) is None:
-        raise InvalidInputError("Content-Type is no media type; use for example application/json")
+        raise InvalidInputError("Content-Type is not a media type; use for example application/json")
     media = Message()
     media["Content-Type"] = kind or "application/json"
     media_type = media.get_content_type()
@@ -173,86 +167,86 @@ def _body_data(kind: str, raw: bytes) -> dict[str, Any]:
 def _event(attributes: dict[str, Any], data: dict[str, Any], limits: Limits) -> NewEvent:
     _require_conformance(attributes)
     time = attributes.get("time")
-    named = {name: _as_text(attributes[name]) for name in _MATCHED if name in attributes}
-    labels = tuple(label.strip() for label in named.pop("labels", "").split(",") if label.strip())
+    by_name = {name: _as_text(attributes[name]) for name in _MATCHED if name in attributes}
+    labels = tuple(label.strip() for label in by_name.pop("labels", "").split(",") if label.strip())
     event = NewEvent(
         event_id=event_id_of(attributes["source"], attributes["id"]),
         attributes=Attributes(
             source=CLOUDEVENTS,
             type=attributes["type"],
-            action=named.pop("action", ""),
+            action=by_name.pop("action", ""),
             subject=attributes.get("subject", ""),
-            snapshot=Snapshot(labels=labels, **named),
+            snapshot=Snapshot(labels=labels, **by_name),
         ),
         data={**attributes, **data},
         trace=_trace(attributes),
-        occurred_at=None if time is None else _instant(time),
+        occurred_at=None if time is None else _parse_time(time),
     )
     check_event(event, limits)
     return event
 
 
 def _require_conformance(attributes: Mapping[str, Any]) -> None:
-    """Raise InvalidInputError at the first rule of CloudEvents 1.0 that the attributes break."""
+    """Raise InvalidInputError for the first violation of CloudEvents 1.0."""
     missing = [name for name in REQUIRED_ATTRIBUTES if name not in attributes]
     if missing:
-        raise InvalidInputError(f"{', '.join(missing)} missing; a CloudEvent has {', '.join(REQUIRED_ATTRIBUTES)}")
+        raise InvalidInputError(f"{', '.join(missing)} missing; a CloudEvent requires {', '.join(REQUIRED_ATTRIBUTES)}")
     for name, value in attributes.items():
         _require_attribute(name, value)
-    # The library's own rules, on a copy: it mends what it is given. What it mends (a missing id) was refused above.
+    # Validate a copy, because the library fills in defaults. A missing id was rejected above.
     checked = dict(attributes)
     if "time" in checked:
-        checked["time"] = _instant(checked["time"])
+        checked["time"] = _parse_time(checked["time"])
     try:
         CloudEvent(checked)
     except CloudEventValidationError as error:
-        raise InvalidInputError(_first_of(error)) from None
+        raise InvalidInputError(_first_error(error)) from None
     if _URI_REFERENCE.fullmatch(attributes["source"]) is None:
-        raise InvalidInputError("source is no URI reference; percent-encode what a URI cannot hold")
+        raise InvalidInputError("source is not a URI reference; percent-encode special characters")
     schema, kind = attributes.get("dataschema"), attributes.get("datacontenttype")
     if schema is not None and not (_URI_REFERENCE.fullmatch(schema) and _ABSOLUTE.fullmatch(schema)):
-        raise InvalidInputError("dataschema is no absolute URI")
+        raise InvalidInputError("dataschema is not an absolute URI")
     if kind is not None and _MEDIA_TYPE.fullmatch(kind) is None:
-        raise InvalidInputError("datacontenttype is no media type; use for example application/json")
+        raise InvalidInputError("datacontenttype is not a media type; use for example application/json")
 
 
 def _require_attribute(name: str, value: object) -> None:
     if _NAME.fullmatch(name) is None:
-        raise InvalidInputError(f"{name[:40]!r} is no name of an attribute; use a-z and 0-9")
+        raise InvalidInputError(f"{name[:40]!r} is not a valid attribute name; use a-z and 0-9")
     match value:
         case str():
-            if _NO_TEXT.search(value):
-                raise InvalidInputError(f"{name[:40]} holds a character that an attribute cannot hold")
+            if _FORBIDDEN_CHARS.search(value):
+                raise InvalidInputError(f"{name[:40]} contains a control character or invalid Unicode; remove it")
         case bool():
             pass
         case int():
             if not -_INT_BOUND <= value < _INT_BOUND:
-                raise InvalidInputError(f"{name[:40]} is an integer beyond 32 bits; give it as text")
+                raise InvalidInputError(f"{name[:40]} is an integer beyond 32 bits; send it as a string")
         case _:
-            raise InvalidInputError(f"{name[:40]} is neither text, integer nor boolean; put it into data")
+            raise InvalidInputError(f"{name[:40]} is not a string, integer or boolean; put it into data")
     if name in (*REQUIRED_ATTRIBUTES, *OPTIONAL_ATTRIBUTES) and not isinstance(value, str):
-        raise InvalidInputError(f"{name} is no text")
+        raise InvalidInputError(f"{name} must be a string")
 
 
-def _first_of(error: CloudEventValidationError) -> str:
-    """Return the library's first complaint, in one line."""
-    said: Iterable[str] = (str(one) for errors in error.errors.values() for one in errors)
-    return " ".join(next(iter(said), "it is no CloudEvent").split())
+def _first_error(error: CloudEventValidationError) -> str:
+    """Return the library's first error as one line."""
+    messages: Iterable[str] = (str(item) for errors in error.errors.values() for item in errors)
+    return " ".join(next(iter(messages), "invalid CloudEvent").split())
 
 
-def _instant(text: str) -> datetime:
-    """Read RFC 3339; return aware UTC in whole milliseconds, as stores keep it. A leap second is its last moment."""
+def _parse_time(text: str) -> datetime:
+    """Parse RFC 3339 to UTC with the store's millisecond precision. A leap second becomes 59.999."""
     if _TIME.fullmatch(text) is None:
-        raise InvalidInputError("time is no RFC 3339 time; use for example 2026-11-30T15:00:00Z")
+        raise InvalidInputError("time is not an RFC 3339 time; use for example 2026-11-30T15:00:00Z")
     try:
-        read = datetime.fromisoformat(re.sub(r"^(.{17})60(\.\d+)?", r"\g<1>59.999", text.upper())).astimezone(UTC)
+        parsed = datetime.fromisoformat(re.sub(r"^(.{17})60(\.\d+)?", r"\g<1>59.999", text.upper())).astimezone(UTC)
     except (ValueError, OverflowError):
-        raise InvalidInputError("time is no time of the years 1 to 9999") from None
-    return read.replace(microsecond=read.microsecond // 1_000 * 1_000)
+        raise InvalidInputError("time is not a valid time in the years 1 to 9999") from None
+    return parsed.replace(microsecond=parsed.microsecond // 1_000 * 1_000)
 
 
 def _trace(attributes: Mapping[str, Any]) -> dict[str, str]:
-    """Return the trace context; one that is not in its W3C form counts as none."""
+    """Return the trace context, or an empty dict if it is not in W3C format."""
     parent = _as_text(attributes.get("traceparent", ""))
     if _TRACEPARENT.fullmatch(parent) is None:
         return {}
@@ -261,14 +255,14 @@ def _trace(attributes: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _as_text(value: object) -> str:
-    """Return an attribute in CloudEvents' canonical text."""
+    """Return an attribute's canonical string encoding."""
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _require_base64(text: object) -> None:
     try:
         if not isinstance(text, str):
-            raise InvalidInputError("data_base64 is no text")
+            raise InvalidInputError("data_base64 must be a string")
         base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
         raise InvalidInputError("data_base64 is not Base64") from None
@@ -280,10 +274,10 @@ def _require_size(raw: bytes) -> None:
 
 
 def _require_json_format(kind: str) -> None:
-    """Other event formats (Avro, Protobuf, XML) are not read."""
+    """Reject other event formats, such as Avro, Protobuf and XML."""
     media = kind.partition(";")[0].strip()
     if media not in {_STRUCTURED, f"{_STRUCTURED}+json", _BATCHED, f"{_BATCHED}+json"}:
-        raise InvalidInputError(f"the event format {media[:80]!r} is not read here; send JSON")
+        raise InvalidInputError(f"the event format {media[:80]!r} is not supported; send JSON")
 
 
 def _content_type(headers: Mapping[str, str]) -> str:
@@ -291,7 +285,7 @@ def _content_type(headers: Mapping[str, str]) -> str:
 
 
 def _unquoted(name: str, value: str) -> str:
-    """Undo what the HTTP binding does to a value: quotes and percent-encoding."""
+    """Decode the HTTP binding's quoting and percent-encoding."""
     text = value.strip()
     if len(text) > 1 and text[0] == text[-1] == '"':
         text = re.sub(r"\\(.)", r"\1", text[1:-1])

@@ -1,6 +1,6 @@
-"""A file of CloudEvents: one a line, one over several lines, or a JSON array of them.
+"""Read a file of CloudEvents: JSON Lines, a single multi-line event, or a JSON array.
 
-Lines are read as a stream, no more than one at a time; the other two are read whole, up to a bound.
+JSON Lines are streamed. The other formats are read into memory, up to a size limit.
 """
 
 from __future__ import annotations
@@ -20,33 +20,33 @@ if TYPE_CHECKING:
 
 
 def check_file(stream: BinaryIO, limits: Limits, *, max_bytes: int = MAX_BODY_BYTES) -> Checked:
-    """Read a whole file and keep nothing of it but counts and the first errors; nothing is taken."""
+    """Validate a file without ingesting it. Return counts and the first errors."""
     return tally(read_file(stream, limits, max_bytes=max_bytes))
 
 
 def read_file(stream: BinaryIO, limits: Limits, *, max_bytes: int = MAX_BODY_BYTES) -> Iterator[Line]:
-    """Read CloudEvents from the start of a seekable stream, in their order; a bad one does not end the reading.
+    """Yield each CloudEvent or its error, in order, from the start of a seekable stream.
 
-    A file that begins with a bracket is a batch, whose places are counted from 1. Else each line is one event, unless
-    the first line is no JSON and the file as a whole is one event.
+    A file that starts with `[` is a batch, numbered from 1. Otherwise each line is an event, unless the whole file is
+    one multi-line JSON object.
     """
     start = first_byte(stream)
     if start == b"[":
         yield from read_array(stream, max_bytes, lambda number, raw: _line(number, f"event {number}", raw, limits))
-    elif start == b"{" and (one := _one_over_lines(stream, max_bytes)) is not None:
-        yield _line(1, "the event", one, limits)
+    elif start == b"{" and (document := _multiline_document(stream, max_bytes)) is not None:
+        yield _line(1, "the event", document, limits)
     else:
         stream.seek(0)
         for number, raw, size in raw_lines(stream, max_bytes):
             if size > max_bytes:
-                said = f"line {number}: {size:,} bytes, the limit is {max_bytes:,}"
-                yield Line(number, InvalidInputError(said))
+                message = f"line {number}: {size:,} bytes, the limit is {max_bytes:,}"
+                yield Line(number, InvalidInputError(message))
             elif raw.strip():
                 yield _line(number, f"line {number}", raw, limits)
 
 
-def _one_over_lines(stream: BinaryIO, max_bytes: int) -> object | None:
-    """Return the value of a file that is one JSON text on more than one line, None where it is not."""
+def _multiline_document(stream: BinaryIO, max_bytes: int) -> object | None:
+    """Parse a file that is a single multi-line JSON value. Return None for any other file."""
     raw = stream.read(max_bytes + 1).removeprefix(BYTE_ORDER_MARK)
     if len(raw) > max_bytes or b"\n" not in raw.strip():
         return None
@@ -56,8 +56,8 @@ def _one_over_lines(stream: BinaryIO, max_bytes: int) -> object | None:
         return None
 
 
-def _line(number: int, place: str, given: object, limits: Limits) -> Line:
+def _line(number: int, location: str, value: object, limits: Limits) -> Line:
     try:
-        return Line(number, read_json(parse(given) if isinstance(given, bytes) else given, limits))
+        return Line(number, read_json(parse(value) if isinstance(value, bytes) else value, limits))
     except InvalidInputError as error:
-        return Line(number, InvalidInputError(f"{place}: {error}"))
+        return Line(number, InvalidInputError(f"{location}: {error}"))

@@ -1,4 +1,4 @@
-"""GitHub webhook deliveries: one HTTP request, read into what it says. No I/O; a repeat returns the same."""
+"""Verify and parse GitHub webhook requests. No I/O."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 MAX_BODY_BYTES = 10 * 1024 * 1024
-"""The default bound of a body, in bytes.
+"""Default maximum body size.
 
-GitHub sends up to 25 MB, but what comes near that is a push or a created branch, which become nothing here. An issue's
-or a pull request's payload is some 30 KB; with the longest bodies and 100 labels it stays under 2 MB. Reading takes
-about ten times a body's size in memory, so the bound is also what one request can make a process hold.
+GitHub sends up to 25 MB, but only for pushes and new branches, which are ignored. Issue and pull request payloads are
+about 30 KB, and under 2 MB with the longest bodies and 100 labels. Parsing needs about ten times the body size, so this
+also limits memory per request.
 """
 
 MAX_DELIVERY_ID_CHARS = 200
@@ -36,30 +36,29 @@ _SIGNATURE_PREFIX = "sha256="
 def read_delivery(
     headers: Mapping[str, str], raw: bytes, *, secret: str | None, max_bytes: int = MAX_BODY_BYTES
 ) -> Delivery | Ignored:
-    """Return what a delivery says, or that it is of a kind which becomes no event.
+    """Parse a delivery, or return Ignored if its type produces no event.
 
     Args:
-        headers: the request's headers; their names are compared without case.
-        raw: the body, byte for byte as it came: the signature is over these bytes.
-        secret: the webhook's secret; None takes deliveries unsigned.
-        max_bytes: the largest body that is read at all.
+        headers: the request's headers; names are case-insensitive.
+        raw: the unmodified body, which the signature covers.
+        secret: the webhook's secret; None accepts unsigned deliveries.
+        max_bytes: the maximum body size.
 
     Raises:
-        InvalidInputError: the body is too large, not signed with the secret, no JSON object,
-            or lacks what its kind must have; one line that says what to do.
-        ConfigurationError: the secret is empty, which would take any signature for granted.
+        InvalidInputError: the body is too large, has an invalid signature, is not a JSON object or lacks a field.
+        ConfigurationError: the secret is empty, so anyone could forge a signature.
     """
-    named = named_headers(headers, raw)
+    by_name = named_headers(headers, raw)
     require_size(len(raw), max_bytes)
     if secret is not None:
-        require_signature(named.get("x-hub-signature-256"), raw, secret)
-    kind = _required(named, "X-GitHub-Event")
-    delivery = _required(named, "X-GitHub-Delivery")
+        require_signature(by_name.get("x-hub-signature-256"), raw, secret)
+    kind = _required(by_name, "X-GitHub-Event")
+    delivery = _required(by_name, "X-GitHub-Delivery")
     return read_verified(kind, delivery, parse_json(raw))
 
 
 def read_verified(kind: str, delivery: str, payload: object) -> Delivery | Ignored:
-    """Return what a parsed payload says, once its size and its signature are known to be right.
+    """Convert a parsed payload whose size and signature have been verified.
 
     Raises InvalidInputError as `read_delivery` does.
     """
@@ -68,21 +67,21 @@ def read_verified(kind: str, delivery: str, payload: object) -> Delivery | Ignor
     event_id = fitting_id(delivery)
     if not isinstance(payload, dict):
         raise InvalidInputError(f"the payload is {_json_name(payload)}; GitHub sends a JSON object")
-    place = CARD_KINDS.get(kind) or COMMENT_KINDS.get(kind)
-    if place is None and kind not in ITEM_KINDS:
+    subject_key = CARD_KINDS.get(kind) or COMMENT_KINDS.get(kind)
+    if subject_key is None and kind not in ITEM_KINDS:
         return Ignored(event_id=event_id, kind=kind[:80].encode(errors="replace").decode(), reason=CONCERNS_NO_CARD)
     try:
-        read = (
+        parsed = (
             read_item(event_id, kind, payload)
-            if place is None
-            else read_payload(event_id, kind, place, payload, touches_card=kind in CARD_KINDS)
+            if subject_key is None
+            else read_payload(event_id, kind, subject_key, payload, touches_card=kind in CARD_KINDS)
         )
     except InvalidInputError as error:
-        raise InvalidInputError(f"this {kind} delivery is not as GitHub sends it: {error}") from None
+        raise InvalidInputError(f"invalid {kind} delivery: {error}") from None
     if event_id == delivery:
-        return read
-    # A lone surrogate, which only a header could hold, cannot be stored.
-    return replace(read, data={**read.data, "delivery": delivery.encode(errors="replace").decode()})
+        return parsed
+    # A header may contain a lone surrogate, which cannot be stored.
+    return replace(parsed, data={**parsed.data, "delivery": delivery.encode(errors="replace").decode()})
 
 
 def parse_json(raw: bytes) -> object:
@@ -97,7 +96,7 @@ def parse_json(raw: bytes) -> object:
 
 
 def require_size(size: int, max_bytes: int) -> None:
-    """Raise InvalidInputError where a body is larger than `max_bytes`."""
+    """Raise InvalidInputError if a body is larger than `max_bytes`."""
     if size > max_bytes:
         raise InvalidInputError(
             f"the body is {size:,} bytes, the limit is {max_bytes:,}; "
@@ -106,20 +105,20 @@ def require_size(size: int, max_bytes: int) -> None:
 
 
 def require_signature(signature: str | None, raw: bytes, secret: str) -> None:
-    """Raise InvalidInputError unless `signature` is this body's under the secret; compares in constant time."""
+    """Raise InvalidInputError unless the signature matches the body. Compares in constant time."""
     if not secret:
-        raise ConfigurationError("the webhook secret is empty; set it to the webhook's, or leave it unset")
+        raise ConfigurationError("the webhook secret is empty; use the secret configured on GitHub, or leave it unset")
     if not signature:
         raise InvalidInputError("no X-Hub-Signature-256; set the same secret in the webhook's settings")
     expected = _SIGNATURE_PREFIX + hmac.new(secret.encode(errors="surrogateescape"), raw, hashlib.sha256).hexdigest()
     if not hmac.compare_digest(expected.encode(), signature.encode(errors="replace")):
-        raise InvalidInputError("the signature does not fit the body; check that both sides have the same secret")
+        raise InvalidInputError("the signature does not match the body; check that both sides have the same secret")
 
 
 def _required(headers: Mapping[str, str], name: str) -> str:
     value = headers.get(name.lower(), "")
     if not value:
-        raise InvalidInputError(f"the header {name} is missing; send the request as GitHub made it")
+        raise InvalidInputError(f"the header {name} is missing; pass GitHub's headers unchanged")
     return value
 
 
@@ -132,6 +131,6 @@ def _json_name(value: Any) -> str:  # noqa: ANN401 - any JSON value
         case int() | float():
             return "a number"
         case str():
-            return "a text"
+            return "a string"
         case _:
             return "an array"

@@ -1,7 +1,7 @@
-"""GitHub's own boards: the cards of projects (classic), and the items of projects, as cards of their own.
+"""Convert GitHub project items and classic project cards to card changes.
 
-An item stands beside the issue or pull request that it may show: it has a column of its own, its board's, and another
-life. Its board is the project, `gh.project.<id>`.
+An item is a separate card from the issue or pull request it links to, with its own column and lifecycle. Its board is
+`gh.project.<id>`.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class _Named(_Part):
 
 
 class _Value(_Part):
-    """The change of one of an item's fields; GitHub tells the values only of some types of fields."""
+    """A change to an item's field. GitHub includes the values only for some field types."""
 
     field_name: Name | None = None
     field_type: Name | None = None
@@ -63,9 +63,9 @@ class _Value(_Part):
 
     @property
     def is_status(self) -> bool:
-        """It is the field after which a project's board has its columns, and its value is told."""
-        told = {"before", "after"} & self.model_fields_set
-        return self.field_type == "single_select" and (self.field_name or "").casefold() == _STATUS and bool(told)
+        """Whether this is the Status field, which defines the board's columns, and a value is included."""
+        included = {"before", "after"} & self.model_fields_set
+        return self.field_type == "single_select" and (self.field_name or "").casefold() == _STATUS and bool(included)
 
 
 class _From(_Part):
@@ -108,17 +108,17 @@ class _Envelope(_Part):
     changes: _Changes | None = None
 
 
-class _OfClassic(_Envelope):
+class _ClassicPayload(_Envelope):
     project_card: _ClassicCard
 
 
-class _OfItem(_Envelope):
+class _ItemPayload(_Envelope):
     projects_v2_item: _Item
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Read:
-    """What either kind of payload says of its card."""
+class _CardFields:
+    """The card fields common to both payload types."""
 
     card_id: str
     board: str | None
@@ -133,50 +133,52 @@ class _Read:
 
 
 def read_item(event_id: str, kind: str, payload: dict[str, Any]) -> Delivery:
-    """Return what a `project_card` or `projects_v2_item` payload says.
+    """Parse a `project_card` or `projects_v2_item` payload.
 
-    A classic card's state is its column's id, since GitHub sends no more of it; an item's is the value of its project's
-    field `Status`, where the delivery tells it. Raises InvalidInputError, naming the JSON path, where the action or the
-    card's id is missing, or where any field that is read has a wrong type.
+    A classic card's state is its column id, because GitHub sends no name. An item's state is its `Status` field, if
+    included. Raises InvalidInputError with the JSON path if the action or card id is missing or a field has the wrong
+    type.
     """
-    said: _OfClassic | _OfItem
+    parsed: _ClassicPayload | _ItemPayload
     try:
-        said = _OfClassic.model_validate(payload) if kind == "project_card" else _OfItem.model_validate(payload)
+        parsed = (
+            _ClassicPayload.model_validate(payload) if kind == "project_card" else _ItemPayload.model_validate(payload)
+        )
     except ValidationError as error:
         raise InvalidInputError(where_and_why(error)) from None
-    read = _classic(said) if isinstance(said, _OfClassic) else _item(said)
-    actor = said.sender.login if said.sender else ""
-    repo = said.repository.full_name if said.repository else None
+    fields = _classic(parsed) if isinstance(parsed, _ClassicPayload) else _item(parsed)
+    actor = parsed.sender.login if parsed.sender else ""
+    repo = parsed.repository.full_name if parsed.repository else None
     change = CardChange(
-        card_id=read.card_id,
-        at=read.changed_at or UNDATED,
-        board=read.board,
-        title=_title(read.note) if read.has_note else None,
-        body=(cut(read.note, MAX_BODY_CHARS) or "") if read.has_note else None,
-        state=read.state,
-        from_state=read.from_state,
-        archived=read.archived,
+        card_id=fields.card_id,
+        at=fields.changed_at or UNDATED,
+        board=fields.board,
+        title=_title(fields.note) if fields.has_note else None,
+        body=(cut(fields.note, MAX_BODY_CHARS) or "") if fields.has_note else None,
+        state=fields.state,
+        from_state=fields.from_state,
+        archived=fields.archived,
         repo=repo,
-        author=read.creator.login if read.creator else None,
-        deletes=said.action in DELETION_ACTIONS,
+        author=fields.creator.login if fields.creator else None,
+        deletes=parsed.action in DELETION_ACTIONS,
     )
     return Delivery(
         event_id=event_id,
         type=kind,
-        action=said.action,
-        subject=read.card_id,
+        action=parsed.action,
+        subject=fields.card_id,
         actor=actor,
         change=change,
-        seen=Snapshot(state=read.state or "", repo=repo or "", author=actor, board=read.board or ""),
-        data=present({**read.data, "sender": actor or None, "sender_type": said.sender and said.sender.type}),
-        occurred_at=read.changed_at,
+        seen=Snapshot(state=fields.state or "", repo=repo or "", author=actor, board=fields.board or ""),
+        data=present({**fields.data, "sender": actor or None, "sender_type": parsed.sender and parsed.sender.type}),
+        occurred_at=fields.changed_at,
     )
 
 
-def _classic(said: _OfClassic) -> _Read:
-    card, moved = said.project_card, said.changes and said.changes.column_id
+def _classic(parsed: _ClassicPayload) -> _CardFields:
+    card, moved = parsed.project_card, parsed.changes and parsed.changes.column_id
     project = (card.project_url or "").rstrip("/").rpartition("/")[2]
-    return _Read(
+    return _CardFields(
         card_id=f"gh.card.{card.id}",
         board=_board(project),
         state=str(card.column_id) if card.column_id else None,
@@ -196,10 +198,10 @@ def _classic(said: _OfClassic) -> _Read:
     )
 
 
-def _item(said: _OfItem) -> _Read:
-    item, value = said.projects_v2_item, said.changes and said.changes.field_value
+def _item(parsed: _ItemPayload) -> _CardFields:
+    item, value = parsed.projects_v2_item, parsed.changes and parsed.changes.field_value
     status = value if value and value.is_status else None
-    return _Read(
+    return _CardFields(
         card_id=f"gh.item.{item.id}",
         board=_board(item.project_node_id or ""),
         state=_name(status.after) or "" if status else None,
@@ -225,5 +227,5 @@ def _name(value: object) -> str | None:
 
 
 def _title(note: str | None) -> str:
-    """Return a note's first line; a card that shows an issue has no note."""
+    """Return a note's first line; a card that links to an issue has no note."""
     return cut(next(iter((note or "").strip().splitlines()), ""), MAX_TITLE_CHARS) or ""

@@ -1,12 +1,12 @@
-"""The names of GitHub's webhook events, and which of them concern a card."""
+"""The GitHub webhook event types that relate to cards."""
 
 from __future__ import annotations
 
 CARD_KINDS = {"issues": "issue", "pull_request": "pull_request"}
-"""Kinds that change a card, and where the payload holds it."""
+"""Types that change a card, mapped to the card's payload key."""
 
 ITEM_KINDS = ("project_card", "projects_v2_item")
-"""Kinds that change a card of a project, which stands beside the issue or pull request that it may show."""
+"""Types that change a project card, which is separate from the issue or pull request it links to."""
 
 COMMENT_KINDS = {
     "issue_comment": "issue",
@@ -14,9 +14,9 @@ COMMENT_KINDS = {
     "pull_request_review_comment": "pull_request",
     "pull_request_review_thread": "pull_request",
 }
-"""Kinds that speak of a card and leave it as it is, and where the payload holds the card."""
+"""Types that refer to a card without changing it, mapped to the card's payload key."""
 
 ISSUE_SIDE_KIND = "issues"
-"""A card's kind that only speaks of a card where its issue is the other side of a pull request."""
+"""This type does not change a card if its issue represents a pull request."""
 
 CONCERNS_NO_CARD = "concerns no card"

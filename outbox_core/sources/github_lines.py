@@ -1,7 +1,7 @@
 """A file of GitHub deliveries, one JSON object per line or a JSON array of such objects.
 
-A line is `{"event": …, "delivery": …, "payload": {…}}`, or, where its signature is to be verified,
-`{"event": …, "delivery": …, "body": "<the body as text>", "signature": "sha256=…"}`. Empty lines are passed over.
+A line is `{"event": …, "delivery": …, "payload": {…}}`, or, with a signature to verify,
+`{"event": …, "delivery": …, "body": "<the body as text>", "signature": "sha256=…"}`. Empty lines are skipped.
 """
 
 from __future__ import annotations
@@ -39,53 +39,51 @@ class _Envelope(BaseModel):
 
 
 def check_lines(stream: BinaryIO, *, secret: str | None, max_bytes: int = MAX_BODY_BYTES) -> Checked:
-    """Read a whole file and keep nothing of it but counts and the first errors; nothing is taken.
+    """Validate a file without ingesting it. Return counts and the first errors.
 
-    A caller that then takes the file seeks back to its start and uses `read_lines`. Raises ConfigurationError for an
-    empty secret.
+    To ingest it afterwards, rewind and call `read_lines`. Raises ConfigurationError for an empty secret.
     """
     return tally(read_lines(stream, secret=secret, max_bytes=max_bytes))
 
 
 def read_lines(stream: BinaryIO, *, secret: str | None, max_bytes: int = MAX_BODY_BYTES) -> Iterator[Line]:
-    """Read deliveries from where the stream stands, in their order; a bad line is told of and does not end the reading.
+    """Yield each delivery or its error, in order, from the stream's current position.
 
-    With a secret, a line without `body` and `signature` is bad: it cannot be verified. Raises ConfigurationError for an
-    empty secret.
+    With a secret, every line needs `body` and `signature`. Raises ConfigurationError for an empty secret.
     """
-    # A body stands in its line as a JSON text, which quoting lengthens.
-    longest = 2 * max_bytes + _QUOTED_BYTES
+    # Escaping a body as a JSON string makes it longer.
+    max_line_bytes = 2 * max_bytes + _QUOTED_BYTES
 
     def read(unit: str, number: int, raw: bytes, size: int) -> Line:
         try:
-            if size > longest:
+            if size > max_line_bytes:
                 require_size(size, max_bytes)
             return Line(number, _read(raw, secret, max_bytes))
         except InvalidInputError as error:
             return Line(number, InvalidInputError(f"{unit} {number}: {error}"))
 
     if stream.seekable() and first_byte(stream) == b"[":
-        yield from read_array(stream, longest, lambda number, raw: read("item", number, raw, len(raw)))
+        yield from read_array(stream, max_line_bytes, lambda number, raw: read("item", number, raw, len(raw)))
         return
-    for number, raw, size in raw_lines(stream, longest):
-        if size > longest or raw.strip():
+    for number, raw, size in raw_lines(stream, max_line_bytes):
+        if size > max_line_bytes or raw.strip():
             yield read("line", number, raw, size)
 
 
 def _read(raw: bytes, secret: str | None, max_bytes: int) -> Delivery | Ignored:
     try:
-        given = from_json(raw)
+        parsed = from_json(raw)
     except ValueError as error:
         raise InvalidInputError(f"not JSON: {error}; {_FORM}") from None
     try:
-        envelope = _Envelope.model_validate(given)
+        envelope = _Envelope.model_validate(parsed)
     except ValidationError as error:
-        if isinstance(given, dict) and "specversion" in given:
-            raise InvalidInputError("this is a CloudEvent; --format cloudevents takes those") from None
+        if isinstance(parsed, dict) and "specversion" in parsed:
+            raise InvalidInputError("this is a CloudEvent; use --format cloudevents") from None
         raise InvalidInputError(f"{where_and_why(error)}; {_FORM}") from None
     if secret is not None and (envelope.body is None or envelope.signature is None):
         raise InvalidInputError(
-            f"a secret is set, and this line has no body with its signature: give {_SIGNED_FORM}, or unset the secret"
+            f"a secret is set, but this line lacks a body or signature: use {_SIGNED_FORM}, or unset the secret"
         )
     if envelope.body is not None:
         body = envelope.body.encode()

@@ -1,7 +1,7 @@
-"""GitHub's payloads as far as they are read, and what they say of a card.
+"""Convert GitHub issue, pull request and comment payloads to deliveries.
 
-Fields that GitHub may add are ignored, and one that is missing leaves the card's; a wrong type is an error that names
-its path. Text is cut, names are bounded: whatever a payload holds, what leaves here stays small (`MOST_DATA_BYTES`).
+Unknown fields are ignored, missing fields leave the card unchanged, and a wrong type is an error. Text is truncated and
+names are limited, so event data never exceeds `MOST_DATA_BYTES`.
 """
 
 from __future__ import annotations
@@ -18,34 +18,34 @@ from outbox_core.domain.forge_delivery import Delivery
 
 MAX_TITLE_CHARS = 300
 MAX_BODY_CHARS = 65_536
-"""GitHub's own bound of a body; a card keeps no more than this."""
+"""GitHub's limit on body length, also applied to cards."""
 
 MAX_EXCERPT_CHARS = 2_000
 MAX_URL_CHARS = 1_000
 MAX_LABELS = 100
-"""GitHub's own bound of an issue's labels."""
+"""GitHub's limit on labels per issue."""
 
 MOST_DATA_BYTES = 64 * 1024
-"""What an event's data can come to at most, each character escaped: a quarter of what an event may be by default."""
+"""Maximum size of event data with every character escaped: a quarter of the default event size limit."""
 
 UNDATED = datetime(1970, 1, 1, tzinfo=UTC)
-"""The time of a delivery that tells none: older than everything."""
+"""The time used for deliveries without a timestamp, so that they sort first."""
 
-_WITHIN_64_BITS = 2**63 - 1
+_MAX_INT64 = 2**63 - 1
 
 
 def _as_utc(instant: datetime) -> datetime:
-    """Return an instant as stores keep it: aware UTC, whole milliseconds. A time without a zone is taken as UTC."""
+    """Convert to UTC with the store's millisecond precision. Naive times are treated as UTC."""
     try:
         utc = instant.replace(tzinfo=UTC) if instant.tzinfo is None else instant.astimezone(UTC)
     except OverflowError:
-        raise ValueError("lies outside of the years 1 to 9999") from None
+        raise ValueError("is outside the years 1 to 9999") from None
     return utc.replace(microsecond=utc.microsecond // 1_000 * 1_000)
 
 
 Name = Annotated[str, Field(max_length=200)]
 Instant = Annotated[datetime, AfterValidator(_as_utc)]
-Positive = Annotated[int, Field(strict=True, gt=0, le=_WITHIN_64_BITS)]
+Positive = Annotated[int, Field(strict=True, gt=0, le=_MAX_INT64)]
 
 
 class _Part(BaseModel):
@@ -76,7 +76,7 @@ class _Branch(_Part):
 
 
 class _Subject(_Part):
-    """An issue or a pull request. `pull_request` is set in an issue that is a pull request's other side."""
+    """An issue or a pull request. `pull_request` is set in an issue that represents a pull request."""
 
     id: Positive
     number: Positive
@@ -99,18 +99,18 @@ class _Subject(_Part):
 
     @property
     def last_changed(self) -> datetime | None:
-        """When it changed, as far as the payload says."""
+        """The time of the last change, if included."""
         return self.updated_at or self.merged_at or self.closed_at or self.created_at
 
     @property
     def card_state(self) -> str | None:
-        """`open`, `closed` or `merged`; None where the payload does not say."""
+        """`open`, `closed` or `merged`; None if the payload has no state."""
         merged = self.merged or self.merged_at or (self.pull_request and self.pull_request.merged_at)
         return "merged" if merged and self.state != "open" else self.state
 
     @property
     def label_names(self) -> tuple[str, ...]:
-        """Its labels, as the payload lists them."""
+        """The label names, in payload order."""
         return tuple(label.name for label in self.labels or ())
 
 
@@ -129,7 +129,7 @@ class _Comment(_Part):
 
     @property
     def last_changed(self) -> datetime | None:
-        """When it changed, as far as the payload says."""
+        """The time of the last change, if included."""
         return self.updated_at or self.submitted_at or self.created_at
 
 
@@ -155,78 +155,77 @@ class _Payload(_Part):
 
 
 def read_payload(event_id: str, kind: str, place: str, payload: dict[str, Any], *, touches_card: bool) -> Delivery:
-    """Return what a payload of `kind` says; its issue or pull request stands under `place`.
+    """Parse a payload of type `kind` whose issue or pull request is under the key `place`.
 
-    Raises InvalidInputError, naming the JSON path, where the action, or the subject's id or number, is missing, or
-    where any field that is read has a wrong type.
+    Raises InvalidInputError with the JSON path if the action or the subject's id or number is missing, or a field has
+    the wrong type.
 
-    The issue side of a pull request (an `issues` or `issue_comment` delivery whose issue has `pull_request`) carries
-    another id than the pull request itself. It is taken as talk about the card that has the pull request's link, and
-    changes nothing: what changes, GitHub says by `pull_request` too.
+    An issue that represents a pull request has a different id from that pull request. Its deliveries refer to the card
+    by URL and do not change it, because GitHub also sends each change as `pull_request`.
     """
     try:
-        said = _Payload.model_validate(payload)
+        parsed = _Payload.model_validate(payload)
     except ValidationError as error:
         raise InvalidInputError(where_and_why(error)) from None
-    subject = said.issue if place == "issue" else said.pull_request
+    subject = parsed.issue if place == "issue" else parsed.pull_request
     if subject is None:
         raise InvalidInputError(f"$.{place}: Field required")
     card_id = f"gh.pr.{subject.id}" if place == "pull_request" else f"gh.issue.{subject.id}"
-    other_side = subject.pull_request if place == "issue" else None
-    remark = said.comment or said.review
-    occurred_at = (remark.last_changed if remark else None) or subject.last_changed
-    actor = said.sender.login if said.sender else ""
+    pull_links = subject.pull_request if place == "issue" else None
+    comment = parsed.comment or parsed.review
+    occurred_at = (comment.last_changed if comment else None) or subject.last_changed
+    actor = parsed.sender.login if parsed.sender else ""
     return Delivery(
         event_id=event_id,
         type=kind,
-        action=said.action,
+        action=parsed.action,
         subject=card_id,
-        card_link=(url_of(other_side.html_url) or url_of(subject.html_url) or "") if other_side else "",
+        card_link=(url_of(pull_links.html_url) or url_of(subject.html_url) or "") if pull_links else "",
         actor=actor,
-        change=_card_change(card_id, said, subject) if touches_card and other_side is None else None,
+        change=_card_change(card_id, parsed, subject) if touches_card and pull_links is None else None,
         seen=Snapshot(
             state=subject.card_state or "",
             labels=subject.label_names,
-            repo=said.repository.full_name if said.repository else "",
+            repo=parsed.repository.full_name if parsed.repository else "",
             author=actor,
         ),
-        data=_extract(said, subject, remark),
+        data=_extract(parsed, subject, comment),
         occurred_at=occurred_at,
     )
 
 
-def _card_change(card_id: str, said: _Payload, subject: _Subject) -> CardChange:
-    """Return the change of a card.
+def _card_change(card_id: str, parsed: _Payload, subject: _Subject) -> CardChange:
+    """Build the card change.
 
-    The label list counts only if this delivery creates the card: a later list may still show a label that was consumed
-    here. A delivery without a time counts as older than all others.
+    The label list applies only if this delivery creates the card, because later lists may include consumed labels. A
+    delivery without a timestamp is treated as the oldest.
     """
-    label = (said.label.name,) if said.label else ()
+    label = (parsed.label.name,) if parsed.label else ()
     return CardChange(
         card_id=card_id,
         at=subject.last_changed or UNDATED,
         title=cut(subject.title, MAX_TITLE_CHARS),
-        body=_said(subject, "body", cut(subject.body, MAX_BODY_CHARS)),
+        body=_if_present(subject, "body", cut(subject.body, MAX_BODY_CHARS)),
         state=subject.card_state,
-        assignee=_said(subject, "assignee", subject.assignee.login if subject.assignee else None),
+        assignee=_if_present(subject, "assignee", subject.assignee.login if subject.assignee else None),
         link=url_of(subject.html_url),
-        repo=said.repository.full_name if said.repository else None,
+        repo=parsed.repository.full_name if parsed.repository else None,
         author=subject.user.login if subject.user else None,
         opening_labels=subject.label_names if "labels" in subject.model_fields_set else None,
         dated=subject.last_changed is not None,
-        labels_added=label if said.action == "labeled" else (),
-        labels_removed=label if said.action == "unlabeled" else (),
-        deletes=said.action in DELETION_ACTIONS,
+        labels_added=label if parsed.action == "labeled" else (),
+        labels_removed=label if parsed.action == "unlabeled" else (),
+        deletes=parsed.action in DELETION_ACTIONS,
     )
 
 
-def _said(subject: _Subject, name: str, value: str | None) -> str | None:
-    """Tell a field that is null, which empties the card's, from one that is missing, which leaves it."""
+def _if_present(subject: _Subject, name: str, value: str | None) -> str | None:
+    """Return "" for a null field, which clears the card's value, and None for a missing one, which keeps it."""
     return (value or "") if name in subject.model_fields_set else None
 
 
-def _extract(said: _Payload, subject: _Subject, remark: _Comment | None) -> dict[str, Any]:
-    """Return the event's data: what a bot most often asks, never the payload whole. A key without a value is left out.
+def _extract(parsed: _Payload, subject: _Subject, comment: _Comment | None) -> dict[str, Any]:
+    """Return the event's data: the payload fields that bots commonly need, omitting those without a value.
 
     - `number`, `title`, `url`, `body` (an excerpt), `author`, `draft` of the issue or pull request
     - `head`, `base` (branch names) and `head_sha` of a pull request
@@ -245,47 +244,47 @@ def _extract(said: _Payload, subject: _Subject, remark: _Comment | None) -> dict
             "head": subject.head and cut(subject.head.ref, MAX_TITLE_CHARS),
             "head_sha": subject.head and subject.head.sha,
             "base": subject.base and cut(subject.base.ref, MAX_TITLE_CHARS),
-            "comment": remark
+            "comment": comment
             and present(
                 {
-                    "id": remark.id,
-                    "url": url_of(remark.html_url),
-                    "author": remark.user and remark.user.login,
-                    "body": cut(remark.body, MAX_EXCERPT_CHARS),
-                    "path": cut(remark.path, MAX_TITLE_CHARS),
-                    "state": remark.state,
+                    "id": comment.id,
+                    "url": url_of(comment.html_url),
+                    "author": comment.user and comment.user.login,
+                    "body": cut(comment.body, MAX_EXCERPT_CHARS),
+                    "path": cut(comment.path, MAX_TITLE_CHARS),
+                    "state": comment.state,
                 }
             ),
-            "label": said.label and said.label.name,
-            "milestone": said.milestone and cut(said.milestone.title, MAX_TITLE_CHARS),
-            "assignee": said.assignee and said.assignee.login,
-            "reviewer": said.requested_reviewer and said.requested_reviewer.login,
-            "before": said.before,
-            "after": said.after,
-            "changed": [name[:40] for name in sorted(said.changes)[:10]] if said.changes else None,
-            "sender": said.sender and said.sender.login,
-            "sender_type": said.sender and said.sender.type,
+            "label": parsed.label and parsed.label.name,
+            "milestone": parsed.milestone and cut(parsed.milestone.title, MAX_TITLE_CHARS),
+            "assignee": parsed.assignee and parsed.assignee.login,
+            "reviewer": parsed.requested_reviewer and parsed.requested_reviewer.login,
+            "before": parsed.before,
+            "after": parsed.after,
+            "changed": [name[:40] for name in sorted(parsed.changes)[:10]] if parsed.changes else None,
+            "sender": parsed.sender and parsed.sender.login,
+            "sender_type": parsed.sender and parsed.sender.type,
         }
     )
 
 
 def present(fields: dict[str, Any]) -> dict[str, Any]:
-    """Leave out what has no value."""
+    """Drop None values."""
     return {name: value for name, value in fields.items() if value is not None}
 
 
 def cut(text: str | None, most_chars: int) -> str | None:
-    """Cut a text that is too long, and show that it was cut."""
+    """Truncate a long string with an ellipsis."""
     return text if text is None or len(text) <= most_chars else text[: most_chars - 1] + "…"
 
 
 def url_of(text: str | None) -> str | None:
-    """Return a web address; one that is none, or that is too long to be one of GitHub's, is left out."""
+    """Return the string if it is an HTTP(S) URL within MAX_URL_CHARS, otherwise None."""
     return text if text and len(text) <= MAX_URL_CHARS and text.startswith(("https://", "http://")) else None
 
 
 def where_and_why(error: ValidationError) -> str:
-    """Return the JSON path of the first fault, and what it is; nothing of the value itself."""
+    """Return the first error's JSON path and message, without the input value."""
     first = error.errors(include_url=False, include_input=False, include_context=False)[0]
     path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
     return f"${path}: {first['msg']}"

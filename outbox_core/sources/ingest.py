@@ -1,4 +1,4 @@
-"""Take in a forge's delivery: its card changes and its event is appended in one transaction, or nothing happens."""
+"""Ingest a GitHub delivery: update its card and append its event in one transaction."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Ingested:
-    """The event of a delivery, under its number.
+    """The id and sequence number of a delivery's event.
 
-    `fresh` is False where the log had it: a redelivery, or a first try whose answer was lost.
+    `fresh` is False if the event already existed, after a redelivery or an attempt whose response was lost.
     """
 
     event_id: str
@@ -32,31 +32,30 @@ class Ingested:
 
 
 def ingest_delivery(store: TenantStore, runtime: Runtime, delivery: Delivery) -> Ingested:
-    """Apply a delivery to its card and append its event, whose snapshot is the card after applying (E17).
+    """Apply a delivery to its card and append an event with a snapshot of the updated card (E17).
 
-    A redelivery (the same event id) changes nothing, the card included, and is answered with the first one's number
-    (E46): else a label that was consumed since would come back. A delivery that only speaks of a card takes its
-    snapshot from the stored card; where none is stored, from what the delivery itself says.
+    A redelivery returns the original sequence number and changes nothing, so consumed labels stay removed (E46). A
+    delivery that only refers to a card takes its snapshot from the stored card, or from the payload if there is none.
 
-    Asks a store that does not answer again for GAP_GRACE: a forge does not send twice by itself. Raises TransientError
-    after that, and the same call may then be made again; EventTooLargeError or InvalidInputError with nothing written.
+    Retries an unavailable store for GAP_GRACE, because GitHub does not redeliver automatically, then raises
+    TransientError; the call is safe to repeat. Raises EventTooLargeError or InvalidInputError with nothing written.
     """
     change = delivery.change
     recorder = LifecycleRecorder(store, runtime)
 
     def read(transaction: Transaction) -> Card | None:
-        return stored_card(store, change.card_id, transaction) if change else _spoken_of(store, delivery)
+        return stored_card(store, change.card_id, transaction) if change else _referenced_card(store, delivery)
 
     def write(transaction: OutboxTransaction, card: Card | None) -> None:
         recorder.forget()
         if change is None:
             transaction.append_event(
-                _event(delivery, card.card_id if card else delivery.subject, _seen(delivery, card))
+                _event(delivery, card.card_id if card else delivery.subject, _unchanged_snapshot(delivery, card))
             )
         else:
             after = _change(store, card, change, transaction.transaction)
             recorder.see(transaction, card, after, delivery.actor, delivery.action)
-            transaction.append_event(_event(delivery, after.card_id, _moved(delivery, change, card, after)))
+            transaction.append_event(_event(delivery, after.card_id, _changed_snapshot(delivery, change, card, after)))
 
     once = run_once(store, runtime, delivery.event_id, read, write)
     if once.known is not None:
@@ -66,28 +65,28 @@ def ingest_delivery(store: TenantStore, runtime: Runtime, delivery: Delivery) ->
     return Ingested(delivery.event_id, appended.seq, fresh=not appended.duplicate)
 
 
-def _spoken_of(store: TenantStore, delivery: Delivery) -> Card | None:
+def _referenced_card(store: TenantStore, delivery: Delivery) -> Card | None:
     return store.cards.linked(delivery.card_link) if delivery.card_link else stored_card(store, delivery.subject)
 
 
 def _change(store: TenantStore, card: Card | None, change: CardChange, transaction: Transaction) -> Card:
-    """Write the card where the change makes a difference; a delivery that says nothing new costs no write."""
+    """Apply the change, writing the card only if it differs."""
     after = apply_change(store.tenant_id, card, change)
     if after.gone and card is not None and not card.gone:
-        # The forge's own time is no identity: two deletions may share it.
+        # GitHub's timestamp cannot identify a deletion: two deletions may share it.
         deleted_at = deletion_time(card, store.log.head().now)
         after = replace(after, deleted_at=deleted_at, last_deleted_at=deleted_at)
     return after if after == card else store.cards.put(after, transaction)
 
 
-def _moved(delivery: Delivery, change: CardChange, before: Card | None, after: Card) -> Snapshot:
-    """Return the card after the change; where the delivery itself tells of a move, the card came from where it says."""
+def _changed_snapshot(delivery: Delivery, change: CardChange, before: Card | None, after: Card) -> Snapshot:
+    """Snapshot the updated card, preferring the delivery's `from_state` if it reports a move."""
     snapshot = snapshot_after(before, after, delivery.actor)
-    told = change.from_state if after.state == change.state != change.from_state else None
-    return replace(snapshot, from_state=told) if told else snapshot
+    from_state = change.from_state if after.state == change.state != change.from_state else None
+    return replace(snapshot, from_state=from_state) if from_state else snapshot
 
 
-def _seen(delivery: Delivery, card: Card | None) -> Snapshot:
+def _unchanged_snapshot(delivery: Delivery, card: Card | None) -> Snapshot:
     if card is None:
         return delivery.seen
     return Snapshot(

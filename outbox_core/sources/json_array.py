@@ -49,7 +49,7 @@ def _items(stream: BinaryIO, max_item_bytes: int) -> Iterator[bytes]:
     """Split at top-level commas. The caller's JSON parser validates each item."""
     raw = stream.read(MAX_ARRAY_BYTES + 1)
     if len(raw) > MAX_ARRAY_BYTES:
-        raise InvalidInputError(f"the batch is over {MAX_ARRAY_BYTES:,} bytes; write one event a line instead")
+        raise InvalidInputError(f"the batch is over {MAX_ARRAY_BYTES:,} bytes; write one event per line instead")
     first = start = position = raw.index(b"[") + 1
     depth = 0
     while found := (_NEXT_BRACKET if depth else _NEXT_BRACKET_OR_COMMA).match(raw, position):

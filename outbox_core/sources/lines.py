@@ -1,4 +1,4 @@
-"""What a file from outside holds, place by place, told before anything of it is taken."""
+"""Read input files line by line and summarize them before ingestion."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _SKIP_BYTES = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """What stands at this number of a file (a line, or a place in a batch), or an error that names it."""
+    """A numbered line or batch item: its parsed content or its error."""
 
     number: int
     said: Delivery | Ignored | NewEvent | InvalidInputError
@@ -29,7 +29,7 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """What a file holds: what becomes events, what is ignored by kind, and the errors of bad lines.
+    """Validation result: counts of events, ignored deliveries by type, and invalid lines.
 
     `errors` holds the first MOST_ERRORS and any that ended the reading; `bad` counts all of them.
     """
@@ -41,7 +41,7 @@ class Checked:
 
 
 def tally(lines: Iterable[Line]) -> Checked:
-    """Go through all lines and keep nothing of them but counts and the first errors."""
+    """Count the lines by result, keeping the first errors."""
     deliveries, bad, ignored = 0, 0, Counter[str]()
     errors: list[InvalidInputError] = []
     for line in lines:
@@ -57,9 +57,9 @@ def tally(lines: Iterable[Line]) -> Checked:
 
 
 def raw_lines(stream: BinaryIO, longest: int) -> Iterator[tuple[int, bytes, int]]:
-    """Read lines from where the stream stands: number, bytes, and how long the line is.
+    """Yield (number, content, size) for each line from the stream's current position.
 
-    Of a line that is longer than `longest` no more than that, and one byte, is held; it is read over to its end.
+    Content is truncated to `longest` + 1 bytes; size is the full length.
     """
     number = 0
     while raw := stream.readline(longest + 1):
@@ -71,7 +71,7 @@ def raw_lines(stream: BinaryIO, longest: int) -> Iterator[tuple[int, bytes, int]
 
 
 def _skip_line(stream: BinaryIO, read: bytes) -> int:
-    """Read on to the line's end; return how many bytes that were."""
+    """Skip the rest of the line and return the number of bytes skipped."""
     skipped = 0
     while not read.endswith(b"\n") and (read := stream.readline(_SKIP_BYTES)):
         skipped += len(read)

@@ -1,4 +1,4 @@
-"""Whether a rule can ever fire: its terms held against what the sources can yield."""
+"""Detect subscription terms that no event source can match."""
 
 from __future__ import annotations
 
@@ -16,62 +16,62 @@ if TYPE_CHECKING:
     from outbox_core.domain.subscription import Match, Subscription
 
 SOURCES = (BOARD, FORGE, APP, CLOUDEVENTS)
-_FREE = {APP, CLOUDEVENTS}
-"""Their events may have any type and state."""
+_UNRESTRICTED = {APP, CLOUDEVENTS}
+"""Sources whose events may have any type and state."""
 
 CARD_STATES = ("open", "closed", "merged")
 """The states of an issue and of a pull request."""
 
 _IN_COLUMNS = (CARD_TYPE, *ITEM_KINDS)
-"""Types of events whose cards have their column for a state, which may be any."""
+"""Event types whose state is a column name, which can be any string."""
 
 _MODES = (DIRECT, BOARD_MODE)
 _TYPES_OF = {BOARD: (*CARD_KINDS, *_IN_COLUMNS), FORGE: (*COMMENT_KINDS, ISSUE_SIDE_KIND)}
 
 
 def unmatchable_terms(subscription: Subscription) -> tuple[str, ...]:
-    """Return what in a rule no event can ever satisfy, one clause each; () where it may fire.
+    """Return a reason for each term that can never match.
 
-    Events from an application (source `app`) and CloudEvents may have any type and state, so only rules that exclude
-    both are held against GitHub's.
+    Application events and CloudEvents may have any type and state, so types and states are checked only if the
+    subscription excludes both sources.
     """
-    return tuple(_clauses(subscription))
+    return tuple(_reasons(subscription))
 
 
-def _clauses(subscription: Subscription) -> Iterator[str]:
+def _reasons(subscription: Subscription) -> Iterator[str]:
     match = subscription.match
     if subscription.mode not in _MODES:
-        yield f"mode {subscription.mode!r} is not known here; use {' or '.join(_MODES)}"
+        yield f"mode {subscription.mode!r} is unknown; use {' or '.join(_MODES)}"
     for name in match.__slots__:
         if any(not value.strip() for value in getattr(match, name)):
-            yield f"{name} holds an empty text"
+            yield f"{name} contains an empty string"
     for term in (subscription.repo, *(term for name in match.__slots__ for term in getattr(match, name))):
         if term.strip() not in {term, ""}:
             yield f"the term {term!r} has surrounding white space (did you mean {term.strip()!r}?)"
     unknown = [source for source in match.sources if source not in SOURCES]
     for source in unknown:
-        yield f"no source is called {source!r}{_hint(source, SOURCES)}; there are {', '.join(SOURCES)}"
+        yield f"unknown source {source!r}{_suggestion(source, SOURCES)}; valid sources: {', '.join(SOURCES)}"
     if not unknown:
         yield from _outside_of_sources(match)
     if subscription.repo and match.repos and subscription.repo.casefold() not in map(str.casefold, match.repos):
-        yield f"repo is {subscription.repo!r} and repos does not hold it"
+        yield f"repo is {subscription.repo!r} but repos does not include it"
 
 
 def _outside_of_sources(match: Match) -> Iterator[str]:
-    """Only where the sources that may say anything are excluded."""
-    if not match.sources or _FREE & set(match.sources):
+    """Yield a reason for each type or state that the selected sources never produce."""
+    if not match.sources or _UNRESTRICTED & set(match.sources):
         return
-    yielded = [one for source in match.sources for one in _TYPES_OF[source]]
-    for one in match.types:
-        if one not in yielded:
-            yield f"no type {one!r} comes from {' or '.join(match.sources)}{_hint(one, yielded)}"
+    valid_types = [name for source in match.sources for name in _TYPES_OF[source]]
+    for name in match.types:
+        if name not in valid_types:
+            yield f"no type {name!r} comes from {' or '.join(match.sources)}{_suggestion(name, valid_types)}"
     if BOARD in match.sources and (not match.types or set(match.types) & set(_IN_COLUMNS)):
         return
     for state in match.subject_states:
         if state not in CARD_STATES:
-            yield f"no card has the state {state!r}{_hint(state, CARD_STATES)}"
+            yield f"no card has the state {state!r}{_suggestion(state, CARD_STATES)}"
 
 
-def _hint(word: str, known: Iterable[str]) -> str:
-    near = get_close_matches(word, list(known), n=1)
-    return f" (did you mean {near[0]}?)" if near else ""
+def _suggestion(word: str, choices: Iterable[str]) -> str:
+    closest = get_close_matches(word, list(choices), n=1)
+    return f" (did you mean {closest[0]}?)" if closest else ""

@@ -1,4 +1,4 @@
-"""An HTTP request as a web framework hands it over: its headers by their names in lower case, and its body."""
+"""Validate the headers and body passed in by a web framework."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from outbox_core.domain.errors import InvalidInputError
 
 
 def named_headers(headers: object, body: object) -> dict[str, str]:
-    """Return the headers; raise InvalidInputError where they, or the body, are of a form that no request has.
+    """Return the headers with lower-case names. Raises InvalidInputError if either argument has the wrong type.
 
-    A framework that gives bytes (ASGI does) or pairs is told so, rather than found out by a header that is missing.
+    Bytes (as in ASGI) and lists of pairs are rejected here, to avoid a misleading error about a missing header.
     """
     items = getattr(headers, "items", None)  # The header classes of Flask and http.server are not Mappings.
     if not callable(items):
-        raise InvalidInputError(f"headers: a mapping of names to texts is needed, not a {type(headers).__name__}")
+        raise InvalidInputError(f"headers: expected a mapping of strings, not a {type(headers).__name__}")
     if not isinstance(body, bytes):
-        raise InvalidInputError(f"body: bytes as they came are needed, not a {type(body).__name__}")
+        raise InvalidInputError(f"body: expected the raw bytes, not a {type(body).__name__}")
     named: dict[str, str] = {}
     for name, value in items():
         if not isinstance(name, str) or not isinstance(value, str):
-            raise InvalidInputError(f"headers: {name!r:.60} is {value!r:.20}; names and values are text, decoded")
+            raise InvalidInputError(f"headers: {name!r:.60} is {value!r:.20}; decode names and values to str")
         named[name.lower()] = value
     return named

@@ -1,12 +1,12 @@
-"""The bot `webhook`: posts its event to an address, signed by the Standard Webhooks rules.
+"""The `webhook` bot, which posts events with a Standard Webhooks signature.
 
-OUTBOX_BOTS=outbox_core.webhook makes a worker know it. A rule's vars are `url`, and `secret`: the name of an entry of
-OUTBOX_WEBHOOK_SECRETS. The body is the event as `args_var` gives it to bots, and `timestamp`. The `webhook-id` is the
-effect id, each full stop in it written as a tilde: the same at each try, so that a receiver recognises a repeat.
+Load it with OUTBOX_BOTS=outbox_core.webhook. Its vars are `url` and `secret`, the name of an entry in
+OUTBOX_WEBHOOK_SECRETS. The body is the event in `args_var` format, plus `timestamp`. `webhook-id` is the effect id with
+`.` replaced by `~`. It is the same on every attempt, so receivers can deduplicate.
 
-What the answer means: 2xx is done; 429 or 503 with a Retry-After is tried again then, at no cost; 408, 425, 429, any
-5xx, and no answer at all are a failed try; everything else, redirects and 410 above all, parks the row. An address that
-is not public is refused unless OUTBOX_WEBHOOK_ALLOW_PRIVATE names it. No proxy is used.
+A 2xx response completes the effect. 429 or 503 with Retry-After reschedules it without counting an attempt. Otherwise
+408, 425, 429, 5xx and no response are failed attempts. Other responses, including redirects and 410, dead-letter it.
+Non-public addresses must be listed in OUTBOX_WEBHOOK_ALLOW_PRIVATE. Proxies are not used.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ __all__ = ["NotDeliveredError", "webhook"]
 
 CONNECT_TIME = timedelta(seconds=5)
 TOTAL_TIME = timedelta(seconds=20)
-"""From the first connection to the end of the answer, however slowly it drips. The system's resolver has its own."""
+"""Time limit from the first connection to the end of the response. DNS lookups use the system's timeout."""
 
 
 @bot("webhook", time_limit=timedelta(seconds=40))
 def webhook(run: Run, url: object = None, secret: object = None, **more: object) -> dict[str, Any]:
-    """Post the event; return the status of the answer, 2xx.
+    """Post the event and return the 2xx status.
 
-    Raises RetryLater, NotDeliveredError (a failed try) or DefinitiveError, as the module says.
+    Raises RetryLater, NotDeliveredError (a failed attempt) or DefinitiveError; see the module docstring.
     """
     settings = load_settings()
     if more or not isinstance(url, str) or not isinstance(secret, str):
-        raise DefinitiveError("webhook takes the vars url and secret, both text, and nothing else")
+        raise DefinitiveError("webhook takes the vars url and secret, both strings, and nothing else")
     secrets = settings.webhook_secrets.get(secret)
     if secrets is None:
-        # What the rule says is not told: by mistake it may be the secret itself.
+        # Do not echo the var: it may have been set to the secret itself by mistake.
         names = ", ".join(sorted(settings.webhook_secrets)) or "none"
-        raise DefinitiveError(f"the rule's var secret is no name in OUTBOX_WEBHOOK_SECRETS; that has {names}")
+        raise DefinitiveError(f"the var secret must name an entry in OUTBOX_WEBHOOK_SECRETS; available: {names}")
     target = Target.of(url, settings.webhook_allow_private)
     body = json.dumps(_payload(run.event), ensure_ascii=False, separators=(",", ":"))
     now = datetime.now(UTC)
@@ -57,18 +57,18 @@ def webhook(run: Run, url: object = None, secret: object = None, **more: object)
         "user-agent": "effect-outbox",
         **signed_headers(run.effect_id, now, body, secrets),
     }
-    answer = send(
+    response = send(
         target, headers, body.encode(), connect_s=CONNECT_TIME.total_seconds(), total_s=TOTAL_TIME.total_seconds()
     )
-    judge(answer, now)
-    return {"status": answer.status}
+    judge(response, now)
+    return {"status": response.status}
 
 
-def _as_rules_give_it(run: Run, url: str, secret: str) -> None: ...
+def _declared_signature(run: Run, url: str, secret: str) -> None: ...
 
 
-# A rule with other vars is refused where it is made; one that came by another way is parked, not tried again.
-webhook.__dict__["__signature__"] = inspect.signature(_as_rules_give_it)
+# Reject invalid vars when subscribing. If that check is bypassed, the bot dead-letters the effect without retrying.
+webhook.__dict__["__signature__"] = inspect.signature(_declared_signature)
 
 
 def _payload(event: Event) -> dict[str, Any]:

@@ -1,7 +1,7 @@
-"""One POST to a checked address: no redirect, no proxy, no second look-up of the name, a bound on time and on reading.
+"""Send one POST with time and read limits, without redirects or proxies.
 
-The name is resolved once and the connection goes to an address that was checked; Host, and the name that TLS verifies,
-are still the host's. So a name that is moved to a private address between check and connection is of no use.
+To prevent DNS rebinding, the host is resolved once and the connection uses the validated IP address. The Host header
+and TLS verification still use the host name.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ _WRITE_BYTES = 16 * 1024
 _LAST_PORT = 65_535
 _PORTS = {"http": 80, "https": 443}
 
-_NO_ANSWER = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolError)
+_TRANSPORT_ERRORS = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolError)
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Where to post. `origin` is what errors may say of it: a path or a query can hold a token."""
+    """A webhook destination. Errors show only `origin`, because the path or query may contain a token."""
 
     scheme: str
     host: str
@@ -46,29 +46,29 @@ class Target:
 
     @classmethod
     def of(cls, url: str, allow_private: Iterable[str]) -> Target:
-        """Read an address; raise DefinitiveError, without repeating it, where it is none to post to."""
+        """Parse a URL. Raises DefinitiveError if it is invalid, without echoing it."""
         try:
-            read = httpx.URL(url)
+            parsed = httpx.URL(url)
         except (httpx.InvalidURL, UnicodeError):
-            raise DefinitiveError("url is no address; use for example https://example.com/hooks") from None
-        if read.scheme not in _PORTS or not read.host or len(url) > MOST_URL_CHARS:
-            raise DefinitiveError("url must be an http or https address with a host, of up to 2,000 characters")
-        if read.userinfo:
-            raise DefinitiveError("url must hold no user or password: a rule is no place for a secret")
-        port = _PORTS[read.scheme] if read.port is None else read.port
+            raise DefinitiveError("url is invalid; use for example https://example.com/hooks") from None
+        if parsed.scheme not in _PORTS or not parsed.host or len(url) > MOST_URL_CHARS:
+            raise DefinitiveError("url must be an http or https URL with a host, of up to 2,000 characters")
+        if parsed.userinfo:
+            raise DefinitiveError("url must not contain a user or password; keep secrets out of subscriptions")
+        port = _PORTS[parsed.scheme] if parsed.port is None else parsed.port
         if not 0 < port <= _LAST_PORT:
-            raise DefinitiveError("url names a port that there is not")
-        host = read.raw_host.decode("ascii")
+            raise DefinitiveError("url has an invalid port; use 1 to 65535")
+        host = parsed.raw_host.decode("ascii")
         shown = f"[{host}]" if ":" in host else host
-        origin = f"{read.scheme}://{shown}" + ("" if read.port is None else f":{port}")
-        return cls(read.scheme, host, port, read.raw_path, origin, Allowed.of(allow_private))
+        origin = f"{parsed.scheme}://{shown}" + ("" if parsed.port is None else f":{port}")
+        return cls(parsed.scheme, host, port, parsed.raw_path, origin, Allowed.of(allow_private))
 
 
 def send(target: Target, headers: Mapping[str, str], body: bytes, *, connect_s: float, total_s: float) -> Answer:
-    """Post once; return the answer, of whatever status.
+    """Post once and return the response, whatever its status.
 
-    Raises NotDeliveredError where there was none within `total_s` seconds (`connect_s` for each connection), and
-    DefinitiveError where the address is refused.
+    Raises NotDeliveredError if there is no response within `total_s` seconds (`connect_s` per connection), or
+    DefinitiveError if the address is not allowed.
     """
     backend = _CheckedBackend(target.allowed, connect_s, time.monotonic() + total_s)
     url = httpcore.URL(scheme=target.scheme, host=target.host, port=target.port, target=target.target)
@@ -77,34 +77,36 @@ def send(target: Target, headers: Mapping[str, str], body: bytes, *, connect_s: 
             httpcore.ConnectionPool(ssl_context=_ssl_context(), network_backend=backend) as pool,
             pool.stream("POST", url, headers=list(headers.items()), content=body) as response,
         ):
-            excerpt = "" if 200 <= response.status < 300 else _excerpt(response)  # noqa: PLR2004 - success, as HTTP has it
-            named = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers}
-            return Answer(target.origin, response.status, named, excerpt)
-    except _NO_ANSWER as error:
-        why = " ".join(str(error).split())[:_EXCERPT_CHARS]
-        raise NotDeliveredError(f"{target.origin}: {type(error).__name__}{': ' + why if why else ''}") from None
+            excerpt = "" if 200 <= response.status < 300 else _excerpt(response)  # noqa: PLR2004 - HTTP success range
+            response_headers = {
+                name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers
+            }
+            return Answer(target.origin, response.status, response_headers, excerpt)
+    except _TRANSPORT_ERRORS as error:
+        detail = " ".join(str(error).split())[:_EXCERPT_CHARS]
+        raise NotDeliveredError(f"{target.origin}: {type(error).__name__}{': ' + detail if detail else ''}") from None
 
 
 def _excerpt(response: httpcore.Response) -> str:
-    """Return the beginning of a body as one printable line; what cannot be read of it does not matter."""
-    read = b""
-    with contextlib.suppress(*_NO_ANSWER):
+    """Return the start of the body as one printable line, ignoring read errors."""
+    body = b""
+    with contextlib.suppress(*_TRANSPORT_ERRORS):
         for chunk in response.iter_stream():
-            read += chunk
-            if len(read) >= MOST_READ_BYTES:
+            body += chunk
+            if len(body) >= MOST_READ_BYTES:
                 break
-    text = " ".join(read[:MOST_READ_BYTES].decode(errors="replace").split())
-    return "".join(one if one.isprintable() else "?" for one in text[:_EXCERPT_CHARS])
+    text = " ".join(body[:MOST_READ_BYTES].decode(errors="replace").split())
+    return "".join(char if char.isprintable() else "?" for char in text[:_EXCERPT_CHARS])
 
 
 @functools.cache
 def _ssl_context() -> ssl.SSLContext:
-    """Reading the certificates takes longer than a request; SSL_CERT_FILE and SSL_CERT_DIR add a deployment's own."""
+    """Cache the context, which is slower to load than a request. Honours SSL_CERT_FILE and SSL_CERT_DIR."""
     return httpx.create_ssl_context()
 
 
 class _CheckedBackend(httpcore.NetworkBackend):
-    """Connects to checked addresses alone, and ends everything at one deadline (of the monotonic clock)."""
+    """Connects only to permitted addresses and applies one monotonic deadline to all I/O."""
 
     def __init__(self, allowed: Allowed, connect_s: float, deadline: float) -> None:
         self._inner = httpcore.SyncBackend()
@@ -120,13 +122,13 @@ class _CheckedBackend(httpcore.NetworkBackend):
         local_address: str | None = None,
         socket_options: Iterable[httpcore.SOCKET_OPTION] | None = None,
     ) -> httpcore.NetworkStream:
-        """Connect to the first permitted address that answers."""
+        """Connect to the first permitted address that is reachable."""
         del timeout
         failed: Exception | None = None
         for address in addresses_of(host, port, self._allowed):
-            left = min(self._connect_s, _left(self._deadline, httpcore.ConnectTimeout))
+            remaining = min(self._connect_s, _remaining(self._deadline, httpcore.ConnectTimeout))
             try:
-                stream = self._inner.connect_tcp(address, port, left, local_address, socket_options)
+                stream = self._inner.connect_tcp(address, port, remaining, local_address, socket_options)
             except (httpcore.ConnectError, httpcore.ConnectTimeout) as error:
                 failed = error
             else:
@@ -135,43 +137,38 @@ class _CheckedBackend(httpcore.NetworkBackend):
 
 
 class _TimedStream(httpcore.NetworkStream):
-    """A stream whose every wait ends at the deadline: a peer that drips a byte a second gains nothing."""
+    """A stream with an overall deadline, which a slow peer cannot extend."""
 
     def __init__(self, inner: httpcore.NetworkStream, deadline: float) -> None:
         self._inner = inner
         self._deadline = deadline
 
     def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
-        """Read what comes first, or time out."""
         del timeout
-        return self._inner.read(max_bytes, _left(self._deadline, httpcore.ReadTimeout))
+        return self._inner.read(max_bytes, _remaining(self._deadline, httpcore.ReadTimeout))
 
     def write(self, buffer: bytes, timeout: float | None = None) -> None:
-        """Write all, piece by piece, or time out."""
         del timeout
         for start in range(0, len(buffer), _WRITE_BYTES):
-            left = _left(self._deadline, httpcore.WriteTimeout)
-            self._inner.write(buffer[start : start + _WRITE_BYTES], left)
+            remaining = _remaining(self._deadline, httpcore.WriteTimeout)
+            self._inner.write(buffer[start : start + _WRITE_BYTES], remaining)
 
     def close(self) -> None:
-        """Close the connection."""
         self._inner.close()
 
     def start_tls(
         self, ssl_context: ssl.SSLContext, server_hostname: str | None = None, timeout: float | None = None
     ) -> httpcore.NetworkStream:
-        """Shake hands, or time out; the name that is verified is the host's."""
         del timeout
-        left = _left(self._deadline, httpcore.ConnectTimeout)
-        return _TimedStream(self._inner.start_tls(ssl_context, server_hostname, left), self._deadline)
+        remaining = _remaining(self._deadline, httpcore.ConnectTimeout)
+        return _TimedStream(self._inner.start_tls(ssl_context, server_hostname, remaining), self._deadline)
 
-    def get_extra_info(self, info: str) -> Any:  # noqa: ANN401 - the library's own form
-        """Tell of the connection."""
+    def get_extra_info(self, info: str) -> Any:  # noqa: ANN401 - inherited signature
         return self._inner.get_extra_info(info)
 
 
-def _left(deadline: float, timed_out: type[httpcore.TimeoutException]) -> float:
-    left = deadline - time.monotonic()
-    if left <= 0:
+def _remaining(deadline: float, timed_out: type[httpcore.TimeoutException]) -> float:
+    remaining = deadline - time.monotonic()
+    if remaining <= 0:
         raise timed_out("out of time")
-    return left
+    return remaining

@@ -1,4 +1,4 @@
-"""The headers that the Standard Webhooks rules ask for."""
+"""Standard Webhooks signature headers."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 
 def webhook_id(effect_id: str) -> str:
-    """Return the webhook-id of an effect: its id with `~` for each full stop.
+    """Return the effect id with `.` replaced by `~`.
 
-    A full stop divides what is signed, and an id may hold one that its caller chose; no id holds a tilde, so two
-    effects never share a webhook-id. The bars stay: a header may hold them.
+    `.` separates the signed fields but may occur in caller-chosen ids. Ids never contain `~`, so the result is unique.
+    `|` is valid in a header and is kept.
     """
     return effect_id.replace(".", "~")
 
@@ -25,12 +25,12 @@ def webhook_id(effect_id: str) -> str:
 def signed_headers(effect_id: str, at: datetime, body: str, secrets: Iterable[SecretStr]) -> dict[str, str]:
     """Return webhook-id, webhook-timestamp and webhook-signature: one signature for each secret, joined by spaces.
 
-    `at` is aware UTC. While a secret is replaced both sign, and a receiver accepts either.
+    `at` is aware UTC. During rotation both secrets sign, and the receiver accepts either signature.
     """
-    named = webhook_id(effect_id)
-    signatures = [Webhook(secret.get_secret_value()).sign(named, at, body) for secret in secrets]
+    message_id = webhook_id(effect_id)
+    signatures = [Webhook(secret.get_secret_value()).sign(message_id, at, body) for secret in secrets]
     return {
-        "webhook-id": named,
+        "webhook-id": message_id,
         "webhook-timestamp": str(int(at.timestamp())),
         "webhook-signature": " ".join(signatures),
     }

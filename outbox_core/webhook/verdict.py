@@ -1,4 +1,4 @@
-"""What an answer means for the effect: done, later, again, or never."""
+"""Map an HTTP response to an effect's outcome."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ if TYPE_CHECKING:
 
 SOONEST = timedelta(seconds=1)
 LATEST = timedelta(hours=1)
-"""Bounds of what a Retry-After may ask for."""
+"""Retry-After is clamped to this range."""
 
-_AGAIN = {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_EARLY, HTTPStatus.TOO_MANY_REQUESTS}
-_NOT_NOW = {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE}
+_RETRYABLE = {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_EARLY, HTTPStatus.TOO_MANY_REQUESTS}
+_RETRY_AFTER_STATUSES = {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE}
 _SECONDS = re.compile(r"\d+", re.ASCII)
-_MOST_DIGITS = 9
+_MAX_DIGITS = 9
 
 
 class NotDeliveredError(OutboxError):
-    """A try that failed; another one may succeed."""
+    """A delivery attempt failed and can be retried."""
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """An answer of the host `origin`: headers by lower-case name, and the beginning of its body for a person."""
+    """A response from `origin`, with lower-case header names and an excerpt of the body."""
 
     origin: str
     status: int
@@ -39,39 +39,39 @@ class Answer:
 
 
 def judge(answer: Answer, now: datetime) -> None:
-    """Return where the answer is 2xx; raise RetryLater, NotDeliveredError or DefinitiveError otherwise."""
+    """Raise RetryLater, NotDeliveredError or DefinitiveError unless the status is 2xx."""
     status = answer.status
     if HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
         return
-    said = f"{answer.origin} answered {status}" + (f": {answer.excerpt}" if answer.excerpt else "")
+    message = f"{answer.origin} answered {status}" + (f": {answer.excerpt}" if answer.excerpt else "")
     if HTTPStatus.MULTIPLE_CHOICES <= status < HTTPStatus.BAD_REQUEST:
-        raise DefinitiveError(f"{said}; redirects are not followed: put the final address into the rule")
-    if status in _NOT_NOW and (delay := retry_after(answer.headers, now)) is not None:
-        raise RetryLater(delay, said)
-    if HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _AGAIN:
-        raise DefinitiveError(said)
-    raise NotDeliveredError(said)
+        raise DefinitiveError(f"{message}; redirects are not followed: use the final URL in the subscription")
+    if status in _RETRY_AFTER_STATUSES and (delay := retry_after(answer.headers, now)) is not None:
+        raise RetryLater(delay, message)
+    if HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _RETRYABLE:
+        raise DefinitiveError(message)
+    raise NotDeliveredError(message)
 
 
 def retry_after(headers: Mapping[str, str], now: datetime) -> timedelta | None:
-    """Return how long the answer asks to wait, within SOONEST and LATEST; None where it does not say, or not clearly.
+    """Return the Retry-After delay, clamped to SOONEST and LATEST, or None if it is missing or invalid.
 
-    A date is held against the answer's own Date, where it has one: its clock may differ from ours.
+    A date is compared with the response's Date header, if present, to allow for clock skew.
     """
     text = headers.get("retry-after", "").strip()
     if _SECONDS.fullmatch(text):
-        asked = LATEST if len(text) > _MOST_DIGITS else timedelta(seconds=int(text))
+        delay = LATEST if len(text) > _MAX_DIGITS else timedelta(seconds=int(text))
     else:
         until = _date(text)
         if until is None:
             return None
-        asked = until - (_date(headers.get("date", "")) or now)
-    return max(SOONEST, min(asked, LATEST))
+        delay = until - (_date(headers.get("date", "")) or now)
+    return max(SOONEST, min(delay, LATEST))
 
 
 def _date(text: str) -> datetime | None:
     try:
-        read = parsedate_to_datetime(text)
-        return read.replace(tzinfo=UTC) if read.tzinfo is None else read.astimezone(UTC)
+        parsed = parsedate_to_datetime(text)
+        return parsed.replace(tzinfo=UTC) if parsed.tzinfo is None else parsed.astimezone(UTC)
     except (ValueError, TypeError, IndexError, OverflowError):
         return None

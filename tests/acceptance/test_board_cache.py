@@ -194,7 +194,7 @@ def test_a_browsers_stream_begins_with_the_board_goes_on_with_changes_and_begins
             assert (kind, card["card_id"], card["state"]) == ("restored", "a", "todo")
             cache.outbox.consumers("acme").reconcile("board-cache", by="ann", why="to see it")
             kind, board = next(told)
-            assert (kind, board["why"]) == ("reconciled", "it was told to")
+            assert (kind, board["why"]) == ("reconciled", "reconciliation was requested")
         cache.boards.delete_card("b")
         cache.await_equal("a change that no browser saw")
         with client.stream("GET", "/events") as stream:
@@ -244,7 +244,7 @@ def test_a_real_browser_sees_deletions_and_restores_arrive_and_gets_over_a_resta
         cache.await_equal("what was missed")
         wait_until(lambda: len(shown("#cards > li")) == 11, SEEN_WITHIN_S, "the page comes back by itself")
         assert shown("#state") == ["connected"]
-        assert any("came anew" in line for line in shown("#log > li"))
+        assert any("reloaded the board" in line for line in shown("#log > li"))
         for width, scheme in ((1_000, "light"), (1_000, "dark"), (360, "light")):
             page.look(width=width, scheme=scheme)
             page.screenshot(tmp_path / f"{scheme}-{width}.png")

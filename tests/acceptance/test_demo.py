@@ -26,7 +26,7 @@ def of_this_demo(folder: Path) -> list[str]:
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.NoSuchProcess, psutil.AccessDenied):
-            if process.environ().get("TMPDIR") == str(folder) and process.status() != psutil.STATUS_ZOMBIE:
+            if process.environ().get("TMPDIR", "").startswith(str(folder)) and process.status() != psutil.STATUS_ZOMBIE:
                 found.append(" ".join(process.cmdline()))
     return found
 
@@ -69,7 +69,7 @@ def test_the_demo_settles_every_delivery_and_leaves_nothing(source: Path) -> Non
         verdict = r"^all (\d+) events and (\d+) effects are settled as expected$"
         ((events, effects),) = re.findall(verdict, done.stdout, re.MULTILINE)
         if source == EXAMPLES:
-            took = re.findall(r"(\d+) (?:deliveries became events|came again|concern no card)", done.stdout)
+            took = re.findall(r"(\d+) (?:deliveries became events|were duplicates|concern no card)", done.stdout)
             assert sum(map(int, took)) == 26
             # Whether the deleted card's events are drained before it is gone is a matter of moments.
             assert abs(int(effects) - 80) <= 5
@@ -110,7 +110,7 @@ def test_a_demo_that_is_cut_short_leaves_no_folder_and_no_process(end: str) -> N
 def test_a_mode_that_is_none_is_said(tmp_path: Path) -> None:
     done = play(tmp_path, DEMO="sty")
     assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr == "demo: DEMO=sty says nothing; DEMO=stay keeps everything running afterwards\n"
+    assert done.stderr == "demo: DEMO=sty is invalid; DEMO=stay keeps everything running afterwards\n"
     assert list(tmp_path.iterdir()) == []
 
 

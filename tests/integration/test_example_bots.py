@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import threading
 from collections import Counter
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 from pydantic import SecretStr
 
-import examples.bots  # noqa: F401 - registers them
+import examples.bots  # Registers the bots.
+import outbox_core
 from outbox_core.api import Outbox
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.subscription import Subscription
@@ -187,6 +190,18 @@ def test_wait_for_target_waits_out_an_outage_with_no_attempt_spent(outbox: Outbo
     wait_until(lambda: settled(outbox), 20)
     assert {(row["state"], row["outcome"]) for row in rows(outbox)} == {("done", "delivered")}
     assert target.accepted == {row["_id"] for row in rows(outbox)}
+
+
+def test_examples_import_only_names_exported_by_the_package_root() -> None:
+    imported: set[str] = set()
+    for file in Path(examples.bots.__file__).parent.rglob("*.py"):
+        for node in ast.walk(ast.parse(file.read_bytes())):
+            if isinstance(node, ast.Import | ast.ImportFrom):
+                prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+                imported.update(prefix + alias.name for alias in node.names)
+    used = {name.removeprefix("outbox_core.") for name in imported if name.startswith("outbox_core.")}
+    assert "Outbox" in used
+    assert used <= set(outbox_core.__all__)
 
 
 def test_print_it_prints_and_is_done(outbox: Outbox, capsys: pytest.CaptureFixture[str]) -> None:
