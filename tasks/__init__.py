@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from outbox_core.cli.group import tell
+from outbox_core.cli.group import report_error
 from outbox_core.domain.errors import ConfigurationError
 
 try:
@@ -15,6 +15,6 @@ except ConfigurationError as error:
     if click.get_current_context(silent=True) is None:
         raise
     # On the command line, exit with a one-line error instead of a traceback.
-    raise SystemExit(tell(error)) from None
+    raise SystemExit(report_error(error)) from None
 
 __all__ = ["app", "outbox"]

@@ -9,7 +9,7 @@ import billiard.pool
 from celery import signals
 
 from outbox_core.bots import load_bots, observers, registry
-from outbox_core.cli.group import tell
+from outbox_core.cli.group import report_error
 from outbox_core.cli.opening import import_from_here
 from outbox_core.domain.errors import ConfigurationError, OutboxError
 from tasks import clock, deployments
@@ -76,7 +76,7 @@ def _or_exit(step: Callable[[], None]) -> None:
         step()
     except ConfigurationError as error:
         # SystemExit passes through Celery's signals, which swallow and log any other exception.
-        raise SystemExit(tell(error)) from None
+        raise SystemExit(report_error(error)) from None
 
 
 @signals.worker_ready.connect

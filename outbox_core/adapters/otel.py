@@ -109,7 +109,7 @@ class OtelSpans:
         links: Sequence[Link],
     ) -> Iterator[Span | None]:
         """Activate a span and record the block's exception on it. Yield None if it cannot be started."""
-        started = harmless(partial(self._start, name, kind, attributes, parent, links))
+        started = suppress_errors(partial(self._start, name, kind, attributes, parent, links))
         if started is None:
             yield None
             return
@@ -119,11 +119,11 @@ class OtelSpans:
         except BaseException as error:
             # RetryLater is not a failure.
             if not isinstance(error, RetryLater):
-                harmless(partial(_record_error, span, error))
+                suppress_errors(partial(_record_error, span, error))
             raise
         finally:
             contexts.detach(token)
-            harmless(partial(_end, span))
+            suppress_errors(partial(_end, span))
 
     def _start(
         self,
@@ -169,7 +169,7 @@ def _context_of(carrier: Mapping[str, str]) -> Context | None:
     headers = {_PARENT: parent}
     if isinstance(state, str) and len(state) <= MAX_CARRIER_CHARS:
         headers[_STATE] = state
-    context = harmless(lambda: _propagator.extract(headers, contexts.Context()))
+    context = suppress_errors(lambda: _propagator.extract(headers, contexts.Context()))
     return context if context and _span_context(context) is not None else None
 
 
@@ -183,7 +183,7 @@ def _carrier_of(span: Span | None) -> dict[str, str]:
     """Return the carrier of `span`, or of the current span. Empty if there is neither."""
     carrier: dict[str, str] = {}
     context = None if span is None else trace.set_span_in_context(span)
-    harmless(lambda: _propagator.inject(carrier, context))
+    suppress_errors(lambda: _propagator.inject(carrier, context))
     if len(carrier.get(_STATE, "")) > MAX_CARRIER_CHARS:
         del carrier[_STATE]
     return carrier
@@ -206,7 +206,7 @@ def _current_link() -> list[Link]:
     return [] if current is None else [Link(current)]
 
 
-def harmless(call: Callable[[], _T]) -> _T | None:
+def suppress_errors(call: Callable[[], _T]) -> _T | None:
     """Call third-party tracing code. If it raises, return None and warn at most hourly per exception type."""
     try:
         return call()

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from opentelemetry import trace
 
-from outbox_core.adapters.otel import OtelSpans, harmless
+from outbox_core.adapters.otel import OtelSpans, suppress_errors
 from outbox_core.domain.effect import bounded
 from outbox_core.domain.errors import ConfigurationError
 
@@ -108,7 +108,7 @@ class _Flusher:
     def _serve(self) -> None:
         while True:
             done = self._requests.get()
-            harmless(self._flush)
+            suppress_errors(self._flush)
             done.set()
 
 

@@ -13,7 +13,7 @@ from outbox_core.domain.event import Event, Tombstone, Undecodable
 from outbox_core.domain.identity import join_key
 from outbox_core.domain.sequence import missing_between
 from outbox_core.domain.subscription import name_of_set
-from outbox_core.drain.matching import BY_RULES, RuleIndex, effects_for_event
+from outbox_core.drain.matching import BY_RULES, SubscriptionIndex, effects_for_event
 from outbox_core.drain.planning import CARD_GONE, POISON, UNDECODABLE, VOID
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class LogAuditor:
         self.numbers: Counter[str] = Counter()
         self._store = store
         self._first_seq = first_seq
-        self._rules: OrderedDict[str, RuleIndex | None] = OrderedDict()
+        self._rules: OrderedDict[str, SubscriptionIndex | None] = OrderedDict()
         self._reported_missing: set[str] = set()
         self._expected_counts: dict[str, int | None] = {}
 
@@ -236,14 +236,14 @@ class LogAuditor:
             error_class=error_class,
         )
 
-    def _index_of(self, name: str) -> RuleIndex | None:
+    def _index_of(self, name: str) -> SubscriptionIndex | None:
         """Return the index of a stored subscription set, or None if the set is incomplete or altered."""
         if name not in self._rules:
             rules = self._store.subscriptions.remembered(name)
             intact = rules is not None and name_of_set(rules) == name
             if len(self._rules) >= _CACHE_SIZE:
                 self._rules.popitem(last=False)
-            self._rules[name] = RuleIndex(rules) if rules is not None and intact else None
+            self._rules[name] = SubscriptionIndex(rules) if rules is not None and intact else None
         self._rules.move_to_end(name)
         return self._rules[name]
 

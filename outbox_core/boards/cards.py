@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.boards.changes import CardChanged, CardEventDraft, change_card, deletion_time, require_standing
+from outbox_core.boards.changes import CardChanged, CardEventDraft, change_card, deletion_time, require_live_card
 from outbox_core.boards.structure import enter_column, require_column_of
 from outbox_core.boards.validation import require_column, require_labels
 from outbox_core.domain.board import Card, with_labels
@@ -66,7 +66,7 @@ def move_card(
         raise InvalidInputError("a watchdog move sets its own reason; omit reason")
 
     def decide(card: Card | None, transaction: Transaction) -> tuple[Card, tuple[CardEventDraft, ...]]:
-        current = require_standing(card, card_id)
+        current = require_live_card(card, card_id)
         if current.archived_at is not None:
             raise InvalidInputError(f"card {card_id!r} is archived; restore it first")
         if not current.board:
@@ -104,7 +104,7 @@ def label_card(
 
     def decide(card: Card | None, transaction: Transaction) -> tuple[Card, tuple[CardEventDraft, ...]]:
         del transaction
-        current = require_standing(card, card_id)
+        current = require_live_card(card, card_id)
         labels = with_labels(current.labels, added, removed)
         require_labels(labels)
         new = [label for label in labels if label not in current.labels]
@@ -127,7 +127,7 @@ def archive_card(store: TenantStore, runtime: Runtime, card_id: str, cause: Caus
 
     def decide(card: Card | None, transaction: Transaction) -> tuple[Card, tuple[CardEventDraft, ...]]:
         del transaction
-        current = require_standing(card, card_id)
+        current = require_live_card(card, card_id)
         if current.archived_at is not None:
             return current, ()
         return replace(current, archived_at=store.log.head().now), (CardEventDraft(action="archived"),)

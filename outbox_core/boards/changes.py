@@ -139,7 +139,7 @@ def stored_card(store: TenantStore, card_id: str, transaction: Transaction | Non
         return None
 
 
-def require_standing(card: Card | None, card_id: str) -> Card:
+def require_live_card(card: Card | None, card_id: str) -> Card:
     """Return the card. Raises CardNotFoundError if it is missing or deleted."""
     if card is None:
         raise CardNotFoundError(f"there is no card {card_id!r}")

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.audit.tenant import ROWS
-from outbox_core.cli.consumers import said_options
+from outbox_core.cli.consumers import audit_options
 from outbox_core.cli.group import Exit
-from outbox_core.cli.opening import opened, say_if_unknown
+from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.output import echo, json_option, print_json, print_table, say
 from outbox_core.domain.audit_report import UNPROVEN, Fault
 from outbox_core.domain.errors import InvalidInputError, InvariantError
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 @click.option("--to", "last_seq", type=int, metavar="SEQ", help="Last sequence number; requires --tenant.")
 @click.option("--repair", is_flag=True, help="Recreate missing effects; requires --by and --why.")
 @click.option("--dry-run", is_flag=True, help="With --repair, only report what would be recreated.")
-@said_options
+@audit_options
 @json_option
 @click.pass_context
 def audit(  # noqa: PLR0913 - command options
@@ -117,7 +117,7 @@ def audit(  # noqa: PLR0913 - command options
 
 def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:
     if not report.cursor_seq and not report.found:
-        say_if_unknown(outbox, report.tenant_id)
+        warn_if_unknown_tenant(outbox, report.tenant_id)
     print_table(
         ("", ""),
         [

@@ -19,7 +19,7 @@ _Command = TypeVar("_Command", bound="Callable[..., Any]")
 consumer_id = click.argument("consumer_id", metavar="CONSUMER")
 
 
-def said_options(command: _Command) -> _Command:
+def audit_options(command: _Command) -> _Command:
     """Add the --by and --why options for the audit log."""
     for option in (
         click.option("--why", default="", metavar="TEXT", help="Reason for the audit log."),
@@ -173,7 +173,7 @@ def lag(*, tenant: str, as_json: bool) -> None:
 @consumers.command("retire")
 @tenant_option
 @consumer_id
-@said_options
+@audit_options
 @json_option
 def retire(*, tenant: str, consumer_id: str, by: str, why: str, as_json: bool) -> None:
     """Retire a consumer. Events are no longer retained for it, and its dead letters are resolved.
@@ -192,7 +192,7 @@ def retire(*, tenant: str, consumer_id: str, by: str, why: str, as_json: bool) -
 @click.option(
     "--skip", is_flag=True, help="Jump to the latest event without reconciling. Skipped events are never delivered."
 )
-@said_options
+@audit_options
 @json_option
 def reconcile(*, tenant: str, consumer_id: str, skip: bool, by: str, why: str, as_json: bool) -> None:
     """Resynchronize a consumer with the current cards.

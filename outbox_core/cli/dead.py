@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.dead_filter import LetterTerms, filter_options
+from outbox_core.cli.dead_filter import FilterOptions, filter_options
 from outbox_core.cli.dead_settling import settling_command
 from outbox_core.cli.opening import opened
 from outbox_core.cli.output import json_option, print_json, print_table, print_traceback, say
@@ -63,7 +63,7 @@ def list_letters(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
     Fields that do not apply are "" or 0. "seq" is the event's sequence
     number. "parked_at" is when the work became a dead letter.
     """  # noqa: D301 - click's no-wrap marker
-    filters = LetterTerms(**terms)
+    filters = FilterOptions(**terms)
     with opened() as outbox:
         page = filters.letters(outbox).page(after=after, limit=limit)
     if as_json:

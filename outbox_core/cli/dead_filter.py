@@ -48,7 +48,7 @@ def filter_options(command: _Command) -> _Command:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LetterTerms:
+class FilterOptions:
     """A dead letter filter as given on the command line."""
 
     tenant: str | None = None
@@ -75,7 +75,7 @@ class LetterTerms:
         """Whether any filter option was given."""
         return any(getattr(self, name) not in (None, ()) for name in _OPTIONS)
 
-    def fixed(self, outbox: Outbox) -> LetterTerms:
+    def fixed(self, outbox: Outbox) -> FilterOptions:
         """Return a copy with absolute times and `until` capped at the current time."""
         now = outbox.store.maintenance.now()
         since, until = parse_time("--since", self.since, now), parse_time("--until", self.until, now)

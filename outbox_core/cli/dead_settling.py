@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.dead_filter import LetterTerms, filter_options
+from outbox_core.cli.dead_filter import FilterOptions, filter_options
 from outbox_core.cli.group import Exit
 from outbox_core.cli.opening import login, opened
 from outbox_core.cli.output import echo, json_option, print_json, print_table, say
@@ -83,7 +83,7 @@ def settling_command(settling: Settling) -> click.Command:
         as_json: bool,
         **terms: Any,  # noqa: ANN401 - filter options
     ) -> None:
-        filters, per_second = LetterTerms(**terms), _rate(rate)
+        filters, per_second = FilterOptions(**terms), _rate(rate)
         _require_selection(settling, letter_ids, filters, every=every)
         if not why and not dry_run:
             raise InvalidInputError("--why is required: give a one-line reason for the audit log")
@@ -99,7 +99,7 @@ def settling_command(settling: Settling) -> click.Command:
     return command
 
 
-def _require_selection(settling: Settling, letter_ids: tuple[str, ...], filters: LetterTerms, *, every: bool) -> None:
+def _require_selection(settling: Settling, letter_ids: tuple[str, ...], filters: FilterOptions, *, every: bool) -> None:
     if letter_ids and (filters.given or every):
         raise InvalidInputError("give either dead letter ids or options that select them, not both")
     if every and filters.given:
@@ -136,7 +136,7 @@ def _settle_by_id(
 def _settle_by_filter(
     outbox: Outbox,
     settling: Settling,
-    filters: LetterTerms,
+    filters: FilterOptions,
     options: Mapping[str, Any],
     *,
     dry_run: bool,

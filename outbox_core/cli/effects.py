@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.opening import opened, say_if_unknown
+from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.output import (
     instant_text,
     json_option,
@@ -80,7 +80,7 @@ def list_effects(*, tenant: str, state: str | None, sub_id: str | None, after: s
         page = list_rows(store, state=state, sub_id=sub_id, after=after, limit=limit)
         rows = page.rows
         if not rows:
-            say_if_unknown(outbox, tenant)
+            warn_if_unknown_tenant(outbox, tenant)
             if sub_id is not None and sub_id not in store.subscriptions.get([sub_id]):
                 say(f"tenant {tenant} has no subscription {sub_id!r}")
     next_after = page.next_after or None

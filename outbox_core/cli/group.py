@@ -65,13 +65,13 @@ def exit_code(error: OutboxError) -> Exit:
     return Exit.REFUSED
 
 
-def tell(error: OutboxError) -> Exit:
+def report_error(error: OutboxError) -> Exit:
     """Print an error as one line on stderr and return its exit code."""
     say("outbox: " + " ".join(redact(str(error)).split()))
     return exit_code(error)
 
 
-class LateGroup(click.Group):
+class LazyGroup(click.Group):
     """A group that imports a command when it is used."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -101,11 +101,11 @@ class LateGroup(click.Group):
         try:
             return super().invoke(ctx)
         except OutboxError as error:
-            ctx.exit(tell(error))
+            ctx.exit(report_error(error))
 
 
 @click.version_option(package_name="effect-outbox", prog_name="outbox", message="%(prog)s %(version)s")
-@click.group(cls=LateGroup, epilog=EXIT_CODES, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(cls=LazyGroup, epilog=EXIT_CODES, context_settings={"help_option_names": ["-h", "--help"]})
 def outbox() -> None:
     """Manage a durable outbox for Celery on MongoDB.
 

@@ -55,7 +55,7 @@ def login() -> str:
         return ""
 
 
-def say_if_unknown(outbox: Outbox, tenant: str) -> None:
+def warn_if_unknown_tenant(outbox: Outbox, tenant: str) -> None:
     """Warn if the tenant has no data, since its name may be a typo."""
     store = outbox.tenant(tenant)
     if not (store.log.head().last_seq or store.subscriptions.all() or store.effects.list(limit=1)):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.opening import opened, say_if_unknown
+from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.output import (
     instant_text,
     json_option,
@@ -55,7 +55,7 @@ def stats(*, tenant: str, watch: bool, interval: float, as_json: bool) -> None:
     with opened() as outbox, contextlib.suppress(KeyboardInterrupt):
         found = tenant_stats(outbox.tenant(tenant))
         if not (found.last_seq or found.subscriptions or found.rows):
-            say_if_unknown(outbox, tenant)
+            warn_if_unknown_tenant(outbox, tenant)
         _print(found, _pauses(outbox, tenant), as_json=as_json, over=False)
         while watch:
             time.sleep(interval)

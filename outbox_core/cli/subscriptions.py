@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from outbox_core.bots import load_bots, registry, require_arguments
-from outbox_core.cli.opening import opened, say_if_unknown
+from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.output import echo, json_option, print_json, print_table, tenant_option
 from outbox_core.cli.subscription_input import from_file, from_options, parse_vars
 from outbox_core.domain.errors import InvalidInputError, SubscriptionNotFoundError
@@ -176,7 +176,7 @@ def list_subscriptions(*, tenant: str, as_json: bool) -> None:
     with opened() as outbox:
         subs = outbox.tenant(tenant).subscriptions.all()
         if not subs:
-            say_if_unknown(outbox, tenant)
+            warn_if_unknown_tenant(outbox, tenant)
     if as_json:
         print_json({"subscriptions": [subscription_document(sub) for sub in subs]})
         return

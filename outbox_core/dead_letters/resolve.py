@@ -15,7 +15,7 @@ from outbox_core.domain.errors import DefinitiveError, RowsRefusedError
 from outbox_core.domain.event import Event, Tombstone, Undecodable
 from outbox_core.domain.identity import dead_event_key, join_key
 from outbox_core.domain.settling import SettleReport, Settling
-from outbox_core.drain.planning import match_event, surroundings
+from outbox_core.drain.planning import match_event, read_match_context
 from outbox_core.retry import retry_transient
 
 if TYPE_CHECKING:
@@ -231,7 +231,7 @@ def _rematch(
         return Rematched(why=f"the log has no such event at sequence {letter.seq}")
     if isinstance(entry, Undecodable):
         return Rematched(why=f"it still cannot be read: {entry.error}")
-    context = surroundings(store, runtime, [entry])
+    context = read_match_context(store, runtime, [entry])
     verdict = match_event(store, runtime, entry, context, again=True)
     if verdict.failure:
         return Rematched(why=f"it still fails: {verdict.failure}")

@@ -173,14 +173,14 @@ _PART = re.compile(r"[._-]")
 _DIGITS = re.compile(r"\d+")
 
 
-def goes_on_after(cursor: int | None) -> int:
+def resume_after(cursor: int | None) -> int:
     """Return the sequence number to resume after: 0 if the cursor is missing or invalid."""
     return max(0, cursor or 0)
 
 
 def lag(cursor: int | None, head: int) -> int:
     """Return how many events a consumer has not acknowledged."""
-    return max(0, head - goes_on_after(cursor))
+    return max(0, head - resume_after(cursor))
 
 
 def require_consumer_id(text: object, *, host: str, process_id: int) -> str:

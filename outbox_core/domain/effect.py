@@ -311,7 +311,7 @@ def settlement(  # noqa: PLR0911 - one return per outcome
             failure = Settlement(
                 edge=lifecycle.FAIL,
                 error=bounded(error),
-                error_class=classed(error_class),
+                error_class=bounded_error_class(error_class),
                 traceback=traceback,
                 run=run,
             )
@@ -346,6 +346,6 @@ def bounded(text: str) -> str:
     return text if len(text) <= MAX_ERROR_CHARS else text[: MAX_ERROR_CHARS - 1] + "…"
 
 
-def classed(text: str) -> str:
+def bounded_error_class(text: str) -> str:
     """Return an error class as one truncated, storable line."""
     return " ".join(bounded(text).split())[:MAX_ERROR_CLASS_CHARS]

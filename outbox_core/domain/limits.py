@@ -47,7 +47,7 @@ CLAIM_WRITE_TIME = timedelta(seconds=2)
 CLAIM_ARRIVAL = timedelta(seconds=3)
 """A claim's write has no effect if it starts more than this long after its candidates were read."""
 
-MAX_CLAIM_BATCH = 200
+MAX_CLAIM_BATCH = 200  # Larger claims would save only one message and five commands per 500 effects.
 MAX_COMMAND_ROWS = 1_000
 MAX_EVENT_BATCH = 1_000
 """Also bounds journal lookups, because entries are indexed by their last sequence number."""

@@ -17,7 +17,7 @@ REST = "_other"
 
 _HIGHEST = 2**63 - 1
 
-ALARM_STANDS = timedelta(minutes=15)
+ALARM_ACTIVE_FOR = timedelta(minutes=15)
 """How long an alarm stays active after its condition last occurred."""
 
 
@@ -90,7 +90,7 @@ def is_number(value: object) -> TypeGuard[float]:
     return isinstance(value, int | float) and not isinstance(value, bool) and isfinite(value)
 
 
-def whole_of(value: object) -> int:
+def sequence_or_zero(value: object) -> int:
     """Return a stored sequence number, or 0 if it is invalid."""
     return int(value) if is_number(value) and abs(value) <= _HIGHEST else 0
 

@@ -16,7 +16,7 @@ DEFAULT_RATE = 50
 MAX_RATE = 100_000
 """Dead letters per second. Workers run replays at full speed, so a low rate protects a recovering service."""
 
-MOST_FAILURES_TOLD = 1_000
+MAX_REPORTED_FAILURES = 1_000
 
 
 class Settling(StrEnum):
@@ -53,7 +53,7 @@ class SettleReport:
         return self.settled + self.taken + self.failed
 
     def __add__(self, other: SettleReport) -> SettleReport:
-        failures = dict([*self.failures.items(), *other.failures.items()][:MOST_FAILURES_TOLD])
+        failures = dict([*self.failures.items(), *other.failures.items()][:MAX_REPORTED_FAILURES])
         return SettleReport(
             settled=self.settled + other.settled,
             taken=self.taken + other.taken,

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.effect import DEAD_EVENT, NewEffect, bounded, classed
+from outbox_core.domain.effect import DEAD_EVENT, NewEffect, bounded, bounded_error_class
 from outbox_core.domain.errors import TransientError
 from outbox_core.domain.event import Event, Tombstone, Undecodable
 from outbox_core.domain.identity import join_key
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.event import LogEntry
     from outbox_core.domain.poison import Poison
     from outbox_core.domain.subscription import Subscription
-    from outbox_core.drain.matching import RuleIndex
+    from outbox_core.drain.matching import SubscriptionIndex
     from outbox_core.ports.drain_progress import Cursor
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import TenantStore
@@ -62,7 +62,7 @@ def plan_batch(
     per POISON_INTERVAL, and the event is dead-lettered at POISON_TICKS. An undecodable entry is dead-lettered
     immediately. Raises TransientError, with nothing planned, if the store is unavailable (E10).
     """
-    context = surroundings(store, runtime, entries)
+    context = read_match_context(store, runtime, entries)
     with runtime.spans.drain(store.tenant_id, [entry for entry in entries if isinstance(entry, Event)]):
         verdicts = _match_until_full(store, runtime, entries, refused, context)
     failing = {entry.seq: verdict.failure for entry, verdict in verdicts if verdict.failure}
@@ -161,7 +161,7 @@ def match_event(
         raise
     except Exception as error:  # noqa: BLE001 - one bad event must not crash the drain
         name = type(error).__name__
-        return Verdict(failure=bounded(f"{name}: {error}"), failure_class=classed(name))
+        return Verdict(failure=bounded(f"{name}: {error}"), failure_class=bounded_error_class(name))
 
 
 def _match(store: TenantStore, runtime: Runtime, event: Event, context: MatchContext, *, again: bool) -> Verdict:
@@ -187,12 +187,12 @@ class MatchContext:
     """The state that a batch is matched against, read once per batch."""
 
     enabled: Sequence[Subscription]
-    index: RuleIndex
+    index: SubscriptionIndex
     existing_cards: frozenset[str]
     bindings: Mapping[str, Binding | str]
 
 
-def surroundings(store: TenantStore, runtime: Runtime, entries: Sequence[LogEntry]) -> MatchContext:
+def read_match_context(store: TenantStore, runtime: Runtime, entries: Sequence[LogEntry]) -> MatchContext:
     """Read the match context for these entries. Raises TransientError if the store is unavailable.
 
     An unreadable subscription matches nothing and raises an alarm.

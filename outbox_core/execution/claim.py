@@ -85,7 +85,7 @@ class ClaimState:
             self._running_lease_ends = self._lease_ends
             return True
 
-    def leave_out(self, effect_id: str) -> None:
+    def exclude_from_renewal(self, effect_id: str) -> None:
         """Exclude an effect whose lease covers its whole run, because a renewal would abort its transaction."""
         with self._lock:
             self._unrenewed.add(effect_id)
@@ -152,14 +152,14 @@ class ClaimHeartbeat(Heartbeat):
         state: ClaimState,
         *,
         slice_ends: float,
-        write_decided: Callable[[], None],
+        write_settlements: Callable[[], None],
         extend_slot: Callable[[], None],
     ) -> None:
         self._store = store
         self._runtime = runtime
         self._state = state
         self._slice_ends = slice_ends
-        self._write_settlements = write_decided
+        self._write_settlements = write_settlements
         self._extend_slot = extend_slot
         super().__init__("outbox-heart")
 
@@ -247,10 +247,10 @@ def read_context(store: TenantStore, claim: Claim) -> ExecutionContext:
 
 def _may_have_run(effect: Effect, event: Event | Undecodable | None) -> bool:
     """Return whether an earlier claim may have left a run record."""
-    return effect.claims > 1 or not isinstance(event, Event) or may_be_made_again(event, effect.created_at)
+    return effect.claims > 1 or not isinstance(event, Event) or may_be_recreated(event, effect.created_at)
 
 
-def may_be_made_again(event: Event, created_at: datetime) -> bool:
+def may_be_recreated(event: Event, created_at: datetime) -> bool:
     """Return whether an effect may be a duplicate of one that finished and was removed by its TTL (E37).
 
     This happens if the log is drained again after the cursor is lost. The effect is then much newer than its event.

@@ -112,7 +112,7 @@ def _in_transaction(store: TenantStore, runtime: Runtime, state: ClaimState, lau
     effect, claim, limits = launch.effect, state.claim, runtime.limits
     limit = launch.bot.limit(limits)
     # A renewal would abort the transaction, so extend the lease for the whole run first.
-    state.leave_out(effect.effect_id)
+    state.exclude_from_renewal(effect.effect_id)
     if store.effects.renew(claim, [effect.effect_id], limit + TRANSACTIONAL_MARGIN) != 1:
         raise ClaimLostError(f"{effect.effect_id}: the claim no longer holds the effect")
     unused_seqs: list[int] = []

@@ -116,7 +116,7 @@ class _ClaimRunner:
             self._runtime,
             self._state,
             slice_ends=slice_ends,
-            write_decided=lambda: self._write_settlements(0.0),
+            write_settlements=lambda: self._write_settlements(0.0),
             extend_slot=self._extend_slot,
         )
         try:

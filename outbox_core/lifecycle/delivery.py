@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.domain.callbacks import require_finished
-from outbox_core.domain.consumer import Poll, PollReport, goes_on_after
+from outbox_core.domain.consumer import Poll, PollReport, resume_after
 from outbox_core.domain.delivery import MAX_ATTEMPTS, failure_class, retry_delay
 from outbox_core.domain.errors import (
     EventConflictError,
@@ -48,7 +48,7 @@ _NOW = timedelta(0)
 _log = logging.getLogger("outbox.lifecycle")
 
 
-def put_off(consumer: Consumer, now: datetime) -> timedelta | None:
+def retry_wait(consumer: Consumer, now: datetime) -> timedelta | None:
     """Return the time until a failing consumer's next attempt, or None if it need not wait."""
     failing = consumer.failing
     return None if failing is None or failing.next_attempt_at <= now else failing.next_attempt_at - now
@@ -58,13 +58,13 @@ class ConsumerPoll:
     """One poll under a consumer's lease. `report` holds the result."""
 
     def __init__(
-        self, store: TenantStore, runtime: Runtime, observer: Observer, lease: Lease, heart: ConsumerHeartbeat
+        self, store: TenantStore, runtime: Runtime, observer: Observer, lease: Lease, heartbeat: ConsumerHeartbeat
     ) -> None:
         self.store = store
         self.runtime = runtime
         self.observer = observer
         self.lease = lease
-        self._heartbeat = heart
+        self._heartbeat = heartbeat
         self._cursor = lease.consumer.cursor
         self._failing = lease.consumer.failing
         # Cap the duration so that other processes do not wait long for the lease.
@@ -76,11 +76,11 @@ class ConsumerPoll:
     def work(self) -> None:
         """Reconcile if required, otherwise deliver events until the head or the deadline."""
         consumer = self.lease.consumer
-        delay = put_off(consumer, self.lease.taken_at)
+        delay = retry_wait(consumer, self.lease.taken_at)
         if delay is not None:
             self.ended(Poll.RETRYING, wait=delay)
             return
-        while self.goes_on():
+        while self.may_continue():
             page = self._read()
             why = why_reconcile(consumer, page.head) if self._cursor == consumer.cursor else ""
             if not (why or self._is_contiguous(page)):
@@ -109,7 +109,7 @@ class ConsumerPoll:
 
     # Reading the stream.
 
-    def goes_on(self, *, begun: bool = False) -> bool:
+    def may_continue(self, *, begun: bool = False) -> bool:
         """Return whether the poll may continue. If not, set `report.more`.
 
         The deadline does not apply to the first event, so that a slow store cannot prevent all progress.
@@ -160,7 +160,7 @@ class ConsumerPoll:
         """Deliver the page's entries. Return False if the poll must end."""
         while entries := [entry for entry in page.entries if entry.sequence > self._after]:
             self.report = replace(self.report, lag=page.head - self._after)
-            if not self.goes_on():
+            if not self.may_continue():
                 return False
             first = entries[0]
             if isinstance(first, UnreadableEvent):
@@ -182,7 +182,7 @@ class ConsumerPoll:
         for event in events:
             if superseded(event, deletions.get(event.task_id)):
                 skipped.append(event.event_id)
-            elif (observed and not self.goes_on(begun=True)) or not self.holds:
+            elif (observed and not self.may_continue(begun=True)) or not self.holds:
                 break
             else:
                 try:
@@ -207,7 +207,7 @@ class ConsumerPoll:
                 for event in events:
                     if superseded(event, deletions.get(event.task_id)):
                         skipped.append(event.event_id)
-                    elif observed and not self.goes_on(begun=True):
+                    elif observed and not self.may_continue(begun=True):
                         break
                     else:
                         self.call(event, txn)
@@ -337,7 +337,7 @@ class ConsumerPoll:
 
     @property
     def _after(self) -> int:
-        return goes_on_after(self._cursor)
+        return resume_after(self._cursor)
 
     @property
     def named(self) -> str:

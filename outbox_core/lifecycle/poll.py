@@ -22,7 +22,7 @@ from outbox_core.domain.errors import (
 )
 from outbox_core.domain.failures import log_failure, reraise_shutdown, stored_traceback
 from outbox_core.domain.lifecycle_event import superseded
-from outbox_core.lifecycle.delivery import CONTENDED, ConsumerPoll, put_off
+from outbox_core.lifecycle.delivery import CONTENDED, ConsumerPoll, retry_wait
 from outbox_core.lifecycle.heartbeat import ConsumerHeartbeat
 from outbox_core.lifecycle.reconcile import why_reconcile
 from outbox_core.ports.log_context import bound
@@ -58,7 +58,7 @@ def _poll(store: TenantStore, runtime: Runtime, observer: Observer) -> PollRepor
     report = replace(report, lag=lag(snapshot.consumer.cursor, snapshot.head))
     skip_reason = _skip_reason(snapshot.consumer, snapshot, observer)
     if skip_reason is not None:
-        return replace(report, poll=skip_reason, wait=put_off(snapshot.consumer, snapshot.now))
+        return replace(report, poll=skip_reason, wait=retry_wait(snapshot.consumer, snapshot.now))
     sent_at = runtime.clock.monotonic()
     # The thread id excludes other threads, and lets this thread retake a lease that it failed to release.
     owner = f"{runtime.worker}:{threading.get_native_id()}"
@@ -94,7 +94,7 @@ def _skip_reason(consumer: Consumer, snapshot: ConsumerSnapshot, observer: Obser
     behind = consumer.cursor is None or consumer.cursor < snapshot.head or why_reconcile(consumer, snapshot.head)
     if not behind:
         return Poll.IDLE
-    return Poll.RETRYING if put_off(consumer, snapshot.now) is not None else None
+    return Poll.RETRYING if retry_wait(consumer, snapshot.now) is not None else None
 
 
 def _alarm(store: TenantStore, runtime: Runtime, consumer: Consumer) -> None:
@@ -116,7 +116,7 @@ def replay_letters(turn: ConsumerPoll) -> bool:
         limit=turn.runtime.limits.observe_batch,
     )
     for letter in letters:
-        if not turn.goes_on():
+        if not turn.may_continue():
             return False
         poll = _replay(turn, letter)
         if poll is not Poll.OBSERVED:

@@ -46,7 +46,7 @@ def reconcile_consumer(
     runtime: Runtime,
     observer: Observer,
     lease: Lease,
-    heart: ConsumerHeartbeat,
+    heartbeat: ConsumerHeartbeat,
     *,
     head: int,
     why: str,
@@ -78,7 +78,7 @@ def reconcile_consumer(
         with (
             runtime.scope(observer.consumer_id, RECONCILING),
             observing(observer.consumer_id),
-            heart.call(limit),
+            heartbeat.call(limit),
             runtime.interrupt.limit(limit),
         ):
             require_finished(observer.reconcile(reconciliation), "reconcile")

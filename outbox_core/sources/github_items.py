@@ -25,9 +25,9 @@ from outbox_core.sources.github_payloads import (
     Name,
     Positive,
     cut,
+    describe_error,
     present,
     url_of,
-    where_and_why,
 )
 
 if TYPE_CHECKING:
@@ -145,7 +145,7 @@ def read_item(event_id: str, kind: str, payload: dict[str, Any]) -> Delivery:
             _ClassicPayload.model_validate(payload) if kind == "project_card" else _ItemPayload.model_validate(payload)
         )
     except ValidationError as error:
-        raise InvalidInputError(where_and_why(error)) from None
+        raise InvalidInputError(describe_error(error)) from None
     fields = _classic(parsed) if isinstance(parsed, _ClassicPayload) else _item(parsed)
     actor = parsed.sender.login if parsed.sender else ""
     repo = parsed.repository.full_name if parsed.repository else None

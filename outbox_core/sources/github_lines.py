@@ -13,7 +13,7 @@ from pydantic_core import from_json
 
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.sources.github import MAX_BODY_BYTES, parse_json, read_verified, require_signature, require_size
-from outbox_core.sources.github_payloads import where_and_why
+from outbox_core.sources.github_payloads import describe_error
 from outbox_core.sources.json_array import first_byte, read_array
 from outbox_core.sources.lines import Line, raw_lines, tally
 
@@ -80,7 +80,7 @@ def _read(raw: bytes, secret: str | None, max_bytes: int) -> Delivery | Ignored:
     except ValidationError as error:
         if isinstance(parsed, dict) and "specversion" in parsed:
             raise InvalidInputError("this is a CloudEvent; use --format cloudevents") from None
-        raise InvalidInputError(f"{where_and_why(error)}; {_FORM}") from None
+        raise InvalidInputError(f"{describe_error(error)}; {_FORM}") from None
     if secret is not None and (envelope.body is None or envelope.signature is None):
         raise InvalidInputError(
             f"a secret is set, but this line lacks a body or signature: use {_SIGNED_FORM}, or unset the secret"

@@ -166,7 +166,7 @@ def read_payload(event_id: str, kind: str, place: str, payload: dict[str, Any], 
     try:
         parsed = _Payload.model_validate(payload)
     except ValidationError as error:
-        raise InvalidInputError(where_and_why(error)) from None
+        raise InvalidInputError(describe_error(error)) from None
     subject = parsed.issue if place == "issue" else parsed.pull_request
     if subject is None:
         raise InvalidInputError(f"$.{place}: Field required")
@@ -283,7 +283,7 @@ def url_of(text: str | None) -> str | None:
     return text if text and len(text) <= MAX_URL_CHARS and text.startswith(("https://", "http://")) else None
 
 
-def where_and_why(error: ValidationError) -> str:
+def describe_error(error: ValidationError) -> str:
     """Return the first error's JSON path and message, without the input value."""
     first = error.errors(include_url=False, include_input=False, include_context=False)[0]
     path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])

@@ -13,7 +13,7 @@ from outbox_core.domain.forge_delivery import Delivery, Ignored
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-MOST_ERRORS = 20
+MAX_ERRORS = 20
 BYTE_ORDER_MARK = b"\xef\xbb\xbf"
 _SKIP_BYTES = 1024 * 1024
 
@@ -31,7 +31,7 @@ class Line:
 class Checked:
     """Validation result: counts of events, ignored deliveries by type, and invalid lines.
 
-    `errors` holds the first MOST_ERRORS and any that ended the reading; `bad` counts all of them.
+    `errors` holds the first MAX_ERRORS and any that ended the reading; `bad` counts all of them.
     """
 
     deliveries: int
@@ -52,7 +52,7 @@ def tally(lines: Iterable[Line]) -> Checked:
                 ignored[kind] += 1
             case InvalidInputError() as error:
                 bad += 1
-                errors += [error] if len(errors) < MOST_ERRORS or line.ends_reading else []
+                errors += [error] if len(errors) < MAX_ERRORS or line.ends_reading else []
     return Checked(deliveries, ignored, bad, tuple(errors))
 
 

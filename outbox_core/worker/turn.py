@@ -12,7 +12,7 @@ from outbox_core.domain.effect import DEAD_EVENT, Claim, InitialLease
 from outbox_core.domain.errors import TransientError
 from outbox_core.domain.event import Event
 from outbox_core.drain.tenant import drain_into
-from outbox_core.execution.claim import ExecutionContext, may_be_made_again
+from outbox_core.execution.claim import ExecutionContext, may_be_recreated
 from outbox_core.execution.slice import SliceReport, slice_in, work_claim
 from outbox_core.ports.slots import Lane
 from outbox_core.retry import retry_transient
@@ -109,7 +109,7 @@ class PreclaimedEffects:
         """
         events = {entry.event_id: entry for entry in entries if isinstance(entry, Event)}
         # Leave possibly recreated effects to a normal claim, which checks for a finished run.
-        maybe_drained = {event_id for event_id, event in events.items() if may_be_made_again(event, now)}
+        maybe_drained = {event_id for event_id, event in events.items() if may_be_recreated(event, now)}
         limits, pace = self._runtime.limits, self._runtime.pace
         runnable = [effect for effect in batch.rows if effect.kind != DEAD_EVENT and not effect.paused]
         eligible = [effect for effect in runnable if effect.event_id not in maybe_drained][: limits.claim_batch]

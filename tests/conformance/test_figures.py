@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.domain import effect_lifecycle as lifecycle
-from outbox_core.domain.overview import ALARM_STANDS, REST, Raised
+from outbox_core.domain.overview import ALARM_ACTIVE_FOR, REST, Raised
 from outbox_core.domain.poison import Poison
 from outbox_core.subscriptions import add_subscription
 from outbox_core.worker.ticks import dispatch_drains
@@ -42,17 +42,17 @@ def test_counts_add_up_by_name_and_label(harness: Harness) -> None:
 def test_a_condition_stands_for_a_while_after_it_was_last_met(harness: Harness) -> None:
     figures = harness.store.figures
     figures.raised([Raised(alarm="dead_event", subject="acme", text="$one"), Raised(alarm="x", subject="a", text="")])
-    harness.advance(ALARM_STANDS / 2)
+    harness.advance(ALARM_ACTIVE_FOR / 2)
     figures.raised([Raised(alarm="dead_event", subject="acme", text="$two")])
     assert figures.read(TOP).alarms == {"dead_event": 1, "x": 1}
-    harness.advance(ALARM_STANDS * 0.75)
+    harness.advance(ALARM_ACTIVE_FOR * 0.75)
     assert figures.read(TOP).alarms == {"dead_event": 1}
     (standing,) = figures.read(TOP).conditions
     (condition,) = harness.raw("alarms", alarm="dead_event")
     assert (standing.alarm, standing.subject, standing.text) == ("dead_event", "acme", "$two")
     assert standing.since == condition["first_at"]
     assert (condition["text"], condition["times"]) == ("$two", 2)
-    assert condition["last_at"] - condition["first_at"] >= ALARM_STANDS / 2
+    assert condition["last_at"] - condition["first_at"] >= ALARM_ACTIVE_FOR / 2
 
 
 def test_of_each_alarm_the_conditions_that_stand_the_longest_are_told(harness: Harness) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.adapters.meters import StoredMeters
-from outbox_core.domain.overview import ALARM_STANDS
+from outbox_core.domain.overview import ALARM_ACTIVE_FOR
 from outbox_core.domain.throttle import LogThrottle
 from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
@@ -59,7 +59,7 @@ def test_a_rule_that_cannot_be_read_is_told_once_and_stands_while_events_are_dra
     assert "tenant acme: a subscription cannot be read, so it matches nothing" in told
     assert standing(harness, meters) == {"unreadable_rule": 1}
     harness.change("trigger_subscriptions", "acme|bad", match={"labels": ["x"]})
-    harness.advance(ALARM_STANDS)
+    harness.advance(ALARM_ACTIVE_FOR)
     append(store, runtime, "c")
     drain_whole(store, runtime)
     assert standing(harness, meters) == {}
@@ -77,7 +77,7 @@ def test_an_event_that_is_parked_is_told_once_and_stands_for_a_while(
     assert len(errors(caplog)) == 1
     assert standing(harness, meters) == {"dead_event": 1}
     assert harness.store.figures.read(20).dead["event"] == 1
-    harness.advance(ALARM_STANDS)
+    harness.advance(ALARM_ACTIVE_FOR)
     drain_whole(store, runtime)
     assert standing(harness, meters) == {}
     assert harness.store.figures.read(20).dead["event"] == 1, "it waits for an operator all the same"
@@ -92,10 +92,10 @@ def test_a_counter_below_its_cursor_stands_until_it_is_lifted(
     harness.change("event_sequences", "acme", last_seq=1, undrained=True)
     for _ in range(3):
         drain(store, runtime)
-        harness.advance(ALARM_STANDS / 2)
+        harness.advance(ALARM_ACTIVE_FOR / 2)
     drain(store, runtime)
     assert standing(harness, meters) == {"counter_below_cursor": 1}
     harness.change("event_sequences", "acme", last_seq=3)
-    harness.advance(ALARM_STANDS)
+    harness.advance(ALARM_ACTIVE_FOR)
     drain(store, runtime)
     assert standing(harness, meters) == {}

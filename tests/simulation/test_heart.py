@@ -127,7 +127,7 @@ def test_what_waits_runs_or_is_decided_is_renewed_and_nothing_else(harness: Harn
         hand.finish(effect_id, decided)
     hand.start(ids[2], LEASE)
     assert sorted(hand.to_renew()) == [ids[0], ids[2], ids[3]]
-    hand.leave_out(ids[2])
+    hand.exclude_from_renewal(ids[2])
     assert sorted(hand.to_renew()) == [ids[0], ids[3]]
 
 
@@ -136,7 +136,7 @@ def test_a_lease_that_was_renewed_for_some_rows_alone_is_not_counted_on(harness:
     ids = materialize(harness.acme, 2, now=harness.now())
     hand = ClaimState(claim(harness.acme, 2, LEASE), harness.clock, LEASE)
     heart = ClaimHeartbeat(
-        harness.acme, harness.runtime(), hand, slice_ends=0.0, write_decided=lambda: None, extend_slot=lambda: None
+        harness.acme, harness.runtime(), hand, slice_ends=0.0, write_settlements=lambda: None, extend_slot=lambda: None
     )
     first = hand.lease_ends
     heart._renew(harness.clock.monotonic() + 10)
@@ -153,15 +153,15 @@ def test_what_runs_beyond_its_limit_has_not_the_lease_that_those_who_wait_were_g
     ids = materialize(harness.acme, 2, now=harness.now())
     hand = ClaimState(claim(harness.acme, 2, LEASE), harness.clock, LEASE)
     heart = ClaimHeartbeat(
-        harness.acme, harness.runtime(), hand, slice_ends=0.0, write_decided=lambda: None, extend_slot=lambda: None
+        harness.acme, harness.runtime(), hand, slice_ends=0.0, write_settlements=lambda: None, extend_slot=lambda: None
     )
     assert hand.start(ids[0], timedelta(seconds=30))
     harness.advance(timedelta(seconds=20))
     heart._renew(harness.clock.monotonic())
     harness.advance(timedelta(seconds=45))
-    over = [hand.lease_is_over]
+    over = [hand.running_lease_expired]
     heart._renew(harness.clock.monotonic())
     harness.advance(timedelta(seconds=20))
-    over.append(hand.lease_is_over)
+    over.append(hand.running_lease_expired)
     assert hand.start(ids[1], LEASE)
-    assert [*over, hand.lease_is_over] == [False, True, False]
+    assert [*over, hand.running_lease_expired] == [False, True, False]

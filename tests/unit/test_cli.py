@@ -13,7 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from outbox_core.cli import outbox
-from outbox_core.cli.group import LateGroup, exit_code
+from outbox_core.cli.group import LazyGroup, exit_code
 from outbox_core.cli.output import print_json, table_text
 from outbox_core.cli.stack import _worker_is_ready
 from outbox_core.domain.errors import (
@@ -121,7 +121,7 @@ def test_wrong_usage_ends_with_2_and_says_what_is_wrong(words: list[str], said: 
     ids=lambda value: type(value).__name__ if isinstance(value, Exception) else "",
 )
 def test_an_error_becomes_one_line_and_its_exit_code(error: OutboxError, code: int) -> None:
-    @click.group(cls=LateGroup)
+    @click.group(cls=LazyGroup)
     def group() -> None:
         raise type(error)("first line\n  second line")
 

@@ -22,7 +22,7 @@ from outbox_core.sources.github import read_delivery
 from outbox_core.sources.github_kinds import CARD_KINDS, COMMENT_KINDS, ITEM_KINDS
 from outbox_core.sources.github_lines import check_lines, read_lines
 from outbox_core.sources.github_payloads import MAX_BODY_CHARS, MAX_LABELS, MOST_DATA_BYTES
-from outbox_core.sources.lines import MOST_ERRORS
+from outbox_core.sources.lines import MAX_ERRORS
 from tests.deliveries import deliveries_of, delivery_files, issue_payload, pull_payload
 
 if TYPE_CHECKING:
@@ -504,7 +504,7 @@ class TestLines:
 
     def test_a_file_of_bad_lines_is_counted_whole_and_told_of_in_part(self) -> None:
         checked = check_lines(io.BytesIO(b"x\n" * 500), secret=None)
-        assert (checked.bad, len(checked.errors)) == (500, MOST_ERRORS)
+        assert (checked.bad, len(checked.errors)) == (500, MAX_ERRORS)
 
 
 @pytest.mark.parametrize("path", delivery_files(), ids=lambda path: path.stem)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from outbox_core.domain.subscription import Match, mismatch
 from outbox_core.drain import matching as rule_index
-from outbox_core.drain.matching import RuleIndex, index_of
+from outbox_core.drain.matching import SubscriptionIndex, index_of
 from tests.harness.examples import attributes, subscription
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def taken_one_by_one(rules: Sequence[Subscription], seen: Attributes) -> list[st
     return [rule.sub_id for rule in rules if mismatch(rule, seen) is None]
 
 
-def taken_by_index(index: RuleIndex, seen: Attributes) -> list[str]:
+def taken_by_index(index: SubscriptionIndex, seen: Attributes) -> list[str]:
     return [rule.sub_id for rule in index.candidates(seen) if mismatch(rule, seen) is None]
 
 
@@ -53,8 +53,8 @@ def test_the_index_finds_what_asking_rule_after_rule_finds_in_the_same_order(
 ) -> None:
     rules = [subscription(f"s{place}", repo=repo, **match) for place, (repo, match) in enumerate(terms)]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rule_index, "_MOST_TOGETHER", together)
-        index = RuleIndex(rules)
+        patch.setattr(rule_index, "_SHARD_SIZE", together)
+        index = SubscriptionIndex(rules)
     for seen in (attributes(**event) for event in given_events):
         assert taken_by_index(index, seen) == taken_one_by_one(rules, seen)
 
@@ -92,7 +92,7 @@ def test_a_rule_is_found_by_each_term_and_not_by_another_value_of_it(term: str) 
         for number in range(50)
     ]
     seen = attributes(**EVENT)
-    index = RuleIndex([*others[:25], subscription("any"), fits, *others[25:]])
+    index = SubscriptionIndex([*others[:25], subscription("any"), fits, *others[25:]])
     assert [rule.sub_id for rule in index.candidates(seen)] == ["any", "fits"]
 
 
@@ -100,8 +100,8 @@ def test_a_rule_is_found_by_each_term_and_not_by_another_value_of_it(term: str) 
 def test_rules_that_share_a_label_are_told_apart_by_the_one_that_few_demand() -> None:
     rules = [subscription(f"s{number}", labels=("shared", f"own {number}", "always")) for number in range(100)]
     seen = attributes(labels=("Always", "OWN 42", "Shared"))
-    assert [rule.sub_id for rule in RuleIndex(rules).candidates(seen)] == ["s42"]
-    assert list(RuleIndex(rules).candidates(attributes(labels=("shared", "always")))) == []
+    assert [rule.sub_id for rule in SubscriptionIndex(rules).candidates(seen)] == ["s42"]
+    assert list(SubscriptionIndex(rules).candidates(attributes(labels=("shared", "always")))) == []
 
 
 @pytest.mark.promise("E20")
@@ -110,11 +110,11 @@ def test_of_thousands_of_rules_an_event_asks_those_that_may_match() -> None:
     rules = [
         subscription(f"s{number}", types=(f"t{number % 61}",), actions=(f"a{number % 59}",)) for number in range(3_000)
     ]
-    index = RuleIndex(rules)
+    index = SubscriptionIndex(rules)
     for number in (0, 1_023, 1_024, 2_047, 2_048, 2_999):
         seen = attributes(type=f"t{number % 61}", action=f"A{number % 59}")
         assert [rule.sub_id for rule in index.candidates(seen)] == [f"s{number}"]
-    everything = RuleIndex([subscription(f"s{number}") for number in range(3_000)])
+    everything = SubscriptionIndex([subscription(f"s{number}") for number in range(3_000)])
     assert [rule.sub_id for rule in everything.candidates(attributes())] == [f"s{number}" for number in range(3_000)]
 
 

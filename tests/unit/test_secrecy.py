@@ -10,9 +10,9 @@ import pytest
 from pydantic import SecretStr
 
 from outbox_core.api import Outbox
-from outbox_core.cli.group import tell
+from outbox_core.cli.group import report_error
 from outbox_core.domain import redaction as secrecy
-from outbox_core.domain.effect import bounded, classed
+from outbox_core.domain.effect import bounded, bounded_error_class
 from outbox_core.domain.errors import OutboxError
 from outbox_core.domain.redaction import redact, register_secrets
 from outbox_core.settings import Settings, load_settings, secrets_of
@@ -49,7 +49,7 @@ def test_a_secret_of_this_process_is_concealed_wherever_it_stands_and_whatever_i
     register_secrets(["correct-horse", "correct-horse-battery", "a.b*c(d)e"])
     register_secrets(["correct-horse"])
     assert redact("<correct-horse-battery/correct-horse/a.b*c(d)e>") == "<***/***/***>"
-    assert classed("NoSuch correct-horse") == "NoSuch ***"
+    assert bounded_error_class("NoSuch correct-horse") == "NoSuch ***"
 
 
 @pytest.mark.parametrize(
@@ -154,5 +154,5 @@ def test_every_secret_of_the_settings_is_one(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_command_prints_an_error_without_secrets(capsys: pytest.CaptureFixture[str]) -> None:
-    tell(OutboxError("no answer from\nredis://:hunter2@there/0"))
+    report_error(OutboxError("no answer from\nredis://:hunter2@there/0"))
     assert capsys.readouterr().err == "outbox: no answer from redis://***@there/0\n"

@@ -1,4 +1,4 @@
-"""What OutboxTest tells a test of one's own bots; the examples of docs/testing.md run elsewhere."""
+"""What OutboxTest tells a test of one's own bots; the examples of docs/how-to/testing.md run elsewhere."""
 
 from __future__ import annotations
 

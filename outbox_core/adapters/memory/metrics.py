@@ -13,15 +13,15 @@ from outbox_core.domain.consumer import LetterState, lag
 from outbox_core.domain.dead_letter import LetterKind, kind_of_row
 from outbox_core.domain.effect_lifecycle import LIVE, State
 from outbox_core.domain.overview import (
-    ALARM_STANDS,
+    ALARM_ACTIVE_FOR,
     REST,
     Overview,
     first_of,
     is_number,
     latest_ticks,
     longest_of,
+    sequence_or_zero,
     standing_of,
-    whole_of,
 )
 from outbox_core.domain.pause import Paused
 
@@ -127,7 +127,7 @@ class MemoryMetricsStore:
 
     def _standing(self, now: datetime) -> list[Standing]:
         """Return the active conditions by alarm, oldest first."""
-        stored = [one for one in self._all("alarms") if one["last_at"] > now - ALARM_STANDS]
+        stored = [one for one in self._all("alarms") if one["last_at"] > now - ALARM_ACTIVE_FOR]
         stored.sort(key=lambda one: (one["alarm"], one["first_at"], one["_id"]))
         return [standing_of(one["alarm"], {**one, "since": one["first_at"]}) for one in stored]
 
@@ -140,8 +140,8 @@ class MemoryMetricsStore:
         ages: dict[str, timedelta] = {}
         for counter in self._all("event_sequences"):
             tenant = str(counter["_id"])
-            reached = whole_of((self._database.get("trigger_cursors", tenant) or {}).get("seq"))
-            head = whole_of(counter.get("last_seq"))
+            reached = sequence_or_zero((self._database.get("trigger_cursors", tenant) or {}).get("seq"))
+            head = sequence_or_zero(counter.get("last_seq"))
             if counter.get("undrained") is True and head > reached:
                 behind[tenant] = head - reached
                 waiting = [e for e in self._all("board_events") if e["tenant_id"] == tenant and e["seq"] > reached]
@@ -154,7 +154,7 @@ class MemoryMetricsStore:
         found = {}
         for row in self._all("lifecycle_consumer_cursors"):
             if row.get("retired_at") is None:
-                head = whole_of(
+                head = sequence_or_zero(
                     (self._database.get("lifecycle_sequences", row["tenant_id"]) or {}).get("last_sequence")
                 )
                 key = (str(row["tenant_id"]), str(row["consumer_id"]))

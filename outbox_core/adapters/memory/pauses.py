@@ -43,7 +43,7 @@ class MemoryPauses:
     def pause(self, scope: Scope, said: OperatorRequest) -> bool:
         """See the port."""
         with self._database.lock:
-            if (standing := standing_pause(self._database, scope)) is not None:
+            if (standing := active_pause(self._database, scope)) is not None:
                 return bool(standing["operation"] == said.operation)
             if was_audited(self._database, scope, AUDIT_PAUSED, said):
                 return True
@@ -57,7 +57,7 @@ class MemoryPauses:
         """See the port."""
         with self._database.lock:
             before = was_audited(self._database, scope, AUDIT_RESUMED, said)
-            if before or standing_pause(self._database, scope) is None:
+            if before or active_pause(self._database, scope) is None:
                 return before
             write_resumption(self._database, scope, said)
             self._mark(scope, None)
@@ -158,7 +158,7 @@ def mark_rule(database: MemoryDatabase, rule: Subscription) -> None:
         stored = database.get(RULES, join_key(rule.tenant_id, rule.sub_id))
         if stored is None or (scope.kind is Paused.BOT and stored.get("bot_id") != scope.name):
             continue
-        if standing_pause(database, scope) is not None:
+        if active_pause(database, scope) is not None:
             database.put(RULES, _marked(stored, scope, database.clock.now()))
 
 
@@ -169,7 +169,7 @@ def pauses_of_rules(database: MemoryDatabase, tenant_id: str) -> frozenset[Scope
     return frozenset(one for one in standing if one.kind in _OF_RULES and one.tenant_id in {tenant_id, ""})
 
 
-def standing_pause(database: MemoryDatabase, scope: Scope) -> Document | None:
+def active_pause(database: MemoryDatabase, scope: Scope) -> Document | None:
     """Return the document of an active pause, or None."""
     found = database.get(PAUSES, scope.key)
     return found if found is not None and _stands(found) else None
@@ -185,7 +185,7 @@ def write_pause(database: MemoryDatabase, scope: Scope, said: OperatorRequest) -
 
 def write_resumption(database: MemoryDatabase, scope: Scope, said: OperatorRequest) -> None:
     """Mark a pause as lifted and write the audit record."""
-    found = standing_pause(database, scope)
+    found = active_pause(database, scope)
     if found is not None and scope.kind in _OF_RULES:
         database.put(PAUSES, {**found, "lifted_at": database.clock.now()})
     else:

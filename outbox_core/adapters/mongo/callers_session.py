@@ -34,7 +34,7 @@ class CallersSessions:
         self._known: WeakSet[MongoClient[Any]] = WeakSet()
         self._default: tuple[float, Mapping[str, Any]] | None = None
 
-    def require_fit(self, session: object) -> ClientSession:
+    def validate(self, session: object) -> ClientSession:
         """Return the session, or raise InvalidInputError if an append in it could be lost or reach another cluster.
 
         Does not affect the caller's transaction. Raises TransientError if a server does not respond.

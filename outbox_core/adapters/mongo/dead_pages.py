@@ -53,7 +53,7 @@ def dead_page(
         # A plain comparison would skip keys whose BSON type differs from that of the last key.
         found = read({time: after.parked_at, "$expr": {"$gt": ["$_id", {"$literal": after.key}]}}, limit)
         times = {"$gt": after.parked_at, **{bound: at for bound, at in times.items() if bound != "$gte"}}
-    looked_at = stretches(collection, query, time, times, first=_FIRST_LOOK * limit)
+    looked_at = time_chunks(collection, query, time, times, first=_FIRST_LOOK * limit)
     for stretch in looked_at if query.keys() - _SCOPE else (times,):
         if len(found) == limit:
             break
@@ -61,7 +61,7 @@ def dead_page(
     return [readable(document) for document in found]
 
 
-def stretches(
+def time_chunks(
     collection: Collection[dict[str, Any]],
     query: dict[str, Any],
     time: str,
@@ -92,7 +92,7 @@ def dead_groups(
     collection: Collection[dict[str, Any]], query: dict[str, Any], time: str, asked: DeadFilter, group: dict[str, Any]
 ) -> Iterator[tuple[dict[str, Any], int]]:
     """Yield groups and their sizes, counted from index keys. A group may be yielded more than once."""
-    for stretch in stretches(collection, query, time, window(asked)):
+    for stretch in time_chunks(collection, query, time, window(asked)):
         pipeline: list[dict[str, Any]] = [
             {"$match": {**query, time: stretch}},
             {"$group": {"_id": group, "letters": {"$sum": 1}}},

@@ -12,7 +12,7 @@ from pymongo.errors import DuplicateKeyError
 from outbox_core.adapters.mongo.documents import StoredDocument, Text, Whole, why_invalid
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.adapters.mongo.inserts import insert_all
-from outbox_core.adapters.mongo.slots import holds, replacement, slots_of, taking
+from outbox_core.adapters.mongo.slots import acquire_update, holds, replacement, slots_of
 from outbox_core.domain.errors import InvariantError, TransientError
 from outbox_core.domain.identity import join_key
 from outbox_core.domain.limits import MAX_EVENT_BATCH
@@ -112,7 +112,7 @@ class MongoDrainProgress:
         new_token = self._entropy.token()
         selector: dict[str, Any] = {"_id": self._tenant}
         if token is None:
-            update = taking(self._tenant, Lane.DRAIN, new_token, hold, self._limits)
+            update = acquire_update(self._tenant, Lane.DRAIN, new_token, hold, self._limits)
         else:
             selector[f"{Lane.DRAIN.value}.token"] = token
             update = replacement(Lane.DRAIN, token, new_token, hold, self._limits)

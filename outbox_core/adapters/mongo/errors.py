@@ -62,7 +62,7 @@ def is_contention(error: BaseException) -> bool:
     return isinstance(error, PyMongoError) and error.has_error_label(_TRANSACTION_LABEL)
 
 
-def is_refused_for_good(code: int | None) -> bool:
+def is_permanent_rejection(code: int | None) -> bool:
     """Return whether the error code is a permanent rejection of the document."""
     return code in _REFUSED_FOR_GOOD
 
@@ -99,7 +99,7 @@ def server_error(code: int | None, message: str, kind: str) -> OutboxError:
             f"MongoDB did not authorize {action}; OUTBOX_MONGO_URL needs a user with the readWrite role on "
             "the database in OUTBOX_MONGO_DB"
         )
-    if is_refused_for_good(code):
+    if is_permanent_rejection(code):
         return UnstorableRowError(f"MongoDB refused this: {message}")
     return TransientError(f"{kind}: {message}")
 

@@ -201,6 +201,7 @@ class MongoEventLog:
 
     def clear_undrained(self, reached_seq: int) -> bool:
         """See the port."""
+        # Wait for a majority: ticks read the flag from a majority and would otherwise dispatch needless drains.
         with translated():
             cleared = self._sequences.update_one(
                 {"_id": self._tenant, "last_seq": reached_seq}, {"$set": {"undrained": False}}

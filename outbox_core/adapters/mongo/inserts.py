@@ -11,7 +11,7 @@ from outbox_core.adapters.mongo.errors import (
     DUPLICATE_KEY,
     as_outbox_error,
     is_contention,
-    is_refused_for_good,
+    is_permanent_rejection,
     server_error,
     translated,
 )
@@ -70,6 +70,6 @@ def _rejections(error: BulkWriteError, sent: int, *, in_transaction: bool) -> li
     ]
     for rejection in rejections:
         # mongos reports a shard's timeout or failover per document, although the document is not at fault.
-        if rejection.code != DUPLICATE_KEY and not is_refused_for_good(rejection.code):
+        if rejection.code != DUPLICATE_KEY and not is_permanent_rejection(rejection.code):
             raise server_error(rejection.code, rejection.reason, f"write error {rejection.code}") from error
     return rejections

@@ -20,15 +20,15 @@ from outbox_core.domain.dead_letter import LetterKind
 from outbox_core.domain.effect import DEAD_EVENT
 from outbox_core.domain.effect_lifecycle import LIVE, State
 from outbox_core.domain.overview import (
-    ALARM_STANDS,
+    ALARM_ACTIVE_FOR,
     REST,
     Overview,
     first_of,
     is_number,
     latest_ticks,
     longest_of,
+    sequence_or_zero,
     standing_of,
-    whole_of,
 )
 from outbox_core.domain.pause import Paused
 
@@ -176,9 +176,9 @@ class MongoMetricsStore:
         sequences = self._of("event_sequences")
         query = {"undrained": True, "tenant_id": {"$gt": ""}}
         numbers = sequences.find(query, {"tenant_id": 1, "last_seq": 1}).hint("undrained").limit(_MOST)
-        heads = {str(one["_id"]): whole_of(one.get("last_seq")) for one in numbers.batch_size(_MOST + 1)}
+        heads = {str(one["_id"]): sequence_or_zero(one.get("last_seq")) for one in numbers.batch_size(_MOST + 1)}
         found = self._of("trigger_cursors").find({"_id": {"$in": list(heads)}}, {"seq": 1})
-        reached = {str(one["_id"]): whole_of(one.get("seq")) for one in found.batch_size(len(heads) + 1)}
+        reached = {str(one["_id"]): sequence_or_zero(one.get("seq")) for one in found.batch_size(len(heads) + 1)}
         behind = {tenant: head - seq for tenant, head in heads.items() if head > (seq := reached.get(tenant, 0))}
         places = {tenant: (tenant, reached.get(tenant, 0)) for tenant in behind.keys() - set(paused)}
         ages = self._first_after("board_events", "seq", "recorded_at", places)
@@ -240,7 +240,9 @@ class MongoMetricsStore:
         rows = [row for row in found if isinstance(row.get("tenant_id"), str)]
         tenants = sorted({row["tenant_id"] for row in rows})
         counters = self._of(SEQUENCES).find({"_id": {"$in": tenants}}, {"last_sequence": 1})
-        heads = {one["_id"]: whole_of(one.get("last_sequence")) for one in counters.batch_size(len(tenants) + 1)}
+        heads = {
+            one["_id"]: sequence_or_zero(one.get("last_sequence")) for one in counters.batch_size(len(tenants) + 1)
+        }
         return {
             (row["tenant_id"], str(row.get("consumer_id"))): (
                 lag(_cursor(row.get("last_acked_sequence")), heads.get(row["tenant_id"], 0)),
@@ -254,12 +256,14 @@ class MongoMetricsStore:
     ) -> dict[tuple[str, str], timedelta]:
         """Return the age of each unpaused consumer's next event."""
         behind = {key: one for key, (lag, one) in consumers.items() if lag and one.get("paused_at") is None}
-        places = {key: (key[0], max(0, whole_of(one.get("last_acked_sequence")))) for key, one in behind.items()}
+        places = {
+            key: (key[0], max(0, sequence_or_zero(one.get("last_acked_sequence")))) for key, one in behind.items()
+        }
         return self._first_after(OUTBOX, "sequence", "occurred_at", places)
 
     def _standing(self, top: int) -> tuple[dict[str, int], Sequence[Standing]]:
         """Return the number of active conditions per alarm and the first `top` of each."""
-        since = {"$subtract": [NOW, int(ALARM_STANDS.total_seconds() * 1_000)]}
+        since = {"$subtract": [NOW, int(ALARM_ACTIVE_FOR.total_seconds() * 1_000)]}
         told = {"subject": "$subject", "text": "$text", "since": "$first_at"}
         first = {"$topN": {"n": top, "sortBy": {"first_at": 1, "_id": 1}, "output": told}}
         pipeline: list[dict[str, Any]] = [

@@ -46,7 +46,7 @@ class MongoSlots:
         with translated():
             found = slots_of(self._database, lane).find_one_and_update(
                 {"_id": self._tenant},
-                taking(self._tenant, lane, token, hold, self._limits),
+                acquire_update(self._tenant, lane, token, hold, self._limits),
                 upsert=True,
                 return_document=ReturnDocument.AFTER,
             )
@@ -101,7 +101,8 @@ def take_slots(
     for start in range(0, len(tenants), _CHUNK):
         chunk = tenants[start : start + _CHUNK]
         writes = [
-            UpdateOne({"_id": tenant}, taking(tenant, lane, token, hold, limits), upsert=True) for tenant in chunk
+            UpdateOne({"_id": tenant}, acquire_update(tenant, lane, token, hold, limits), upsert=True)
+            for tenant in chunk
         ]
         with translated():
             try:
@@ -115,7 +116,7 @@ def take_slots(
     return taken
 
 
-def taking(tenant_id: str, lane: Lane, token: str, hold: timedelta, limits: Limits) -> list[dict[str, Any]]:
+def acquire_update(tenant_id: str, lane: Lane, token: str, hold: timedelta, limits: Limits) -> list[dict[str, Any]]:
     """Return the update that acquires a slot under `token` if one is free and the tenant is not paused."""
     cap = _cap(lane, limits)
     return [

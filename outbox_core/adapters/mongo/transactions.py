@@ -139,7 +139,7 @@ class MongoTransactions:
         """See the port."""
         # The caller's client may have no timeout.
         with pymongo.timeout(self._limits.op_timeout.total_seconds()):
-            validated = self._callers.require_fit(session)
+            validated = self._callers.validate(session)
             try:
                 yield AdoptedTransaction(database_of(validated.client, self._database.name), validated)
             except (ContentionError, EventConflictError) as error:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.adapters.memory.audit import MemoryAuditLog
 from outbox_core.adapters.memory.documents import Fields, attributes_of, document_id, storable_document
-from outbox_core.adapters.memory.effects.rows import born
+from outbox_core.adapters.memory.effects.rows import new_document
 from outbox_core.adapters.memory.transactions import inside
 from outbox_core.domain.dead_letter import REPAIRED
 from outbox_core.domain.errors import ContentionError
@@ -82,7 +82,7 @@ class AuditedRows:
 
 def _restored(effect: NewEffect, now: datetime, said: OperatorRequest) -> Document:
     entry = {"edge": effect.birth.name, "at": now, "by": said.by, "why": said.why, "operation": said.operation}
-    return storable_document({**born(effect, now), "history": [entry]})
+    return storable_document({**new_document(effect, now), "history": [entry]})
 
 
 def _made(row: Document) -> Made:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.adapters.memory.audit import MemoryAuditLog
 from outbox_core.adapters.memory.documents import document_id
-from outbox_core.adapters.memory.effects.rows import Values, may_take, over
+from outbox_core.adapters.memory.effects.rows import Values, apply_edge, may_take
 from outbox_core.adapters.memory.transactions import inside
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.dead_letter import (
@@ -126,7 +126,7 @@ class DeadRows:
                     or is_after(row.get("updated_at"), upto)
                 ):
                     continue
-                self._database.put(_EFFECTS, over(row, edge, now, values), opened)
+                self._database.put(_EFFECTS, apply_edge(row, edge, now, values), opened)
                 detail = {**settled_detail(row), **(told or {}), "operation": said.operation}
                 audit.write(code, named, what, said.by, said.why, detail, opened)
                 settled.add(named)

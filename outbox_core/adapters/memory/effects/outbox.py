@@ -11,10 +11,10 @@ from outbox_core.adapters.memory.effects.audit import AuditedRows
 from outbox_core.adapters.memory.effects.dead_letters import DeadRows
 from outbox_core.adapters.memory.effects.pausing import PausedRows
 from outbox_core.adapters.memory.effects.queries import PagingRows
-from outbox_core.adapters.memory.effects.rows import Values, born, due_time, effect_of, may_take, over
+from outbox_core.adapters.memory.effects.rows import Values, apply_edge, due_time, effect_of, may_take, new_document
 from outbox_core.adapters.memory.transactions import inside
 from outbox_core.domain import effect_lifecycle as lifecycle
-from outbox_core.domain.claim_order import looked_at, taken
+from outbox_core.domain.claim_order import candidate_limit, select_candidates
 from outbox_core.domain.effect import MALFORMED_ROW, Claim, bounded
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import (
@@ -168,7 +168,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
 
     def _born(self, effect: NewEffect, now: datetime) -> Document:
         require_own(self._tenant_id, effect.tenant_id, "an effect")
-        return born(effect, now)
+        return new_document(effect, now)
 
     def _own(self) -> Iterator[Document]:
         for row in self._database.documents(_EFFECTS).values():
@@ -198,16 +198,16 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         self, limit: int, now: datetime, claim_id: str, *, crowded: bool
     ) -> tuple[Sequence[Document], bool]:
         """Return the oldest due effects for one claim, and whether more are due."""
-        window = looked_at(limit, crowded=crowded)
+        window = candidate_limit(limit, crowded=crowded)
         candidates = self._due(now)[:window]
         shared = _choose(candidates) if candidates else []
-        chosen = taken(shared, limit, claim_id, crowded=crowded and len(candidates) == window)
+        chosen = select_candidates(shared, limit, claim_id, crowded=crowded and len(candidates) == window)
         return chosen, len(chosen) < len(candidates)
 
     def _claim(self, row: Document, now: datetime, values: Values) -> Effect | None:
         """Claim an effect. If it is malformed, dead-letter it under the claim and return None."""
         edge = lifecycle.CLAIM if row["state"] == State.PENDING else lifecycle.RECLAIM
-        claimed = over(row, edge, now, values)
+        claimed = apply_edge(row, edge, now, values)
         self._database.put(_EFFECTS, claimed)
         try:
             return effect_of(claimed)
@@ -224,7 +224,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
 
     def _park(self, row: Document, now: datetime, error: str) -> None:
         values = Values(error=bounded(f"malformed: {error}"), error_class=MALFORMED_ROW)
-        self._database.put(_EFFECTS, over(row, lifecycle.PARK_MALFORMED, now, values))
+        self._database.put(_EFFECTS, apply_edge(row, lifecycle.PARK_MALFORMED, now, values))
 
     def _state_under(self, claim: Claim, effect_id: str) -> str | None:
         """Return the effect's state if it has this claim's id, otherwise None."""
@@ -247,7 +247,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
             for effect_id in effect_ids:
                 row = self._row(effect_id, opened)
                 if row is not None and may_take(row, edge, now, claim.claim_id):
-                    self._database.put(_EFFECTS, over(row, edge, now, values), opened)
+                    self._database.put(_EFFECTS, apply_edge(row, edge, now, values), opened)
                     moved.append(effect_id)
         return moved
 

@@ -35,7 +35,7 @@ class Values:
     operation: str = ""
 
 
-def born(effect: NewEffect, now: datetime) -> Document:
+def new_document(effect: NewEffect, now: datetime) -> Document:
     """Build the document for a new effect. Raises UnstorableRowError if it cannot be stored."""
     try:
         if effect.attributes is not None:
@@ -63,7 +63,9 @@ def born(effect: NewEffect, now: datetime) -> Document:
         raise UnstorableRowError(f"an effect of event {effect.event_id} cannot be stored: {error}") from error
     hold = effect.hold
     held = Values() if hold is None else Values(claim_id=hold.claim_id, worker=hold.worker, duration=hold.lease)
-    return over(row, effect.birth, truncated(now), replace(held, error=effect.error, error_class=effect.error_class))
+    return apply_edge(
+        row, effect.birth, truncated(now), replace(held, error=effect.error, error_class=effect.error_class)
+    )
 
 
 def may_take(row: Document, edge: Edge, now: datetime, claim_id: str = "") -> bool:
@@ -84,7 +86,7 @@ def may_take(row: Document, edge: Edge, now: datetime, claim_id: str = "") -> bo
             return bool(claim_id) or due_time(row) is None
 
 
-def over(row: Document, edge: Edge, now: datetime, values: Values) -> Document:  # noqa: C901, PLR0912 - one branch per field
+def apply_edge(row: Document, edge: Edge, now: datetime, values: Values) -> Document:  # noqa: C901, PLR0912 - one branch per field
     """Return the effect after a transition, preserving unrelated fields."""
     moved = {**row, "state": edge.target.value, "updated_at": now}
     match edge.attempts:

@@ -11,7 +11,7 @@ from outbox_core.adapters.memory.lifecycle.leasing import LeasedRows
 from outbox_core.adapters.memory.lifecycle.rows import CURSORS, FREE, active, leased
 from outbox_core.adapters.memory.pauses import PAUSES, was_audited, write_pause, write_resumption
 from outbox_core.domain import delivery
-from outbox_core.domain.consumer import Consumer, ConsumerSnapshot, LetterState, Start, goes_on_after, lag
+from outbox_core.domain.consumer import Consumer, ConsumerSnapshot, LetterState, Start, lag, resume_after
 from outbox_core.domain.identity import is_id
 from outbox_core.domain.pause import AUDIT_PAUSED, AUDIT_RESUMED, Paused, Scope
 
@@ -175,7 +175,7 @@ class MemoryConsumers(LeasedRows, LetterRows):
         with self._database.lock:
             for consumer_id, behind in self.lags().items():
                 cursor = consumer_of(self._found(consumer_id)).cursor
-                rows = self._stream.rows_after(goes_on_after(cursor)) if behind else []
+                rows = self._stream.rows_after(resume_after(cursor)) if behind else []
                 if rows:
                     found[consumer_id] = rows[0]["occurred_at"]
         return found

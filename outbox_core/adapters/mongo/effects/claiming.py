@@ -8,7 +8,7 @@ import pymongo
 from pymongo.read_concern import ReadConcern
 
 from outbox_core.adapters.mongo.documents import decode, decode_leniently, raw, why_invalid
-from outbox_core.adapters.mongo.effects.documents import launch_of
+from outbox_core.adapters.mongo.effects.documents import decode_effect
 from outbox_core.adapters.mongo.effects.rows import BY_ID, EPOCH, LIVE_STATES, EffectRows
 from outbox_core.adapters.mongo.effects.transitions import (
     DUE,
@@ -20,7 +20,7 @@ from outbox_core.adapters.mongo.effects.transitions import (
 )
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.domain import effect_lifecycle as lifecycle
-from outbox_core.domain.claim_order import looked_at, taken
+from outbox_core.domain.claim_order import candidate_limit, select_candidates
 from outbox_core.domain.effect import MALFORMED_ROW, Claim, Effect, bounded
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import (
@@ -45,7 +45,7 @@ class ClaimingRows(EffectRows):
     def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False) -> Claim:
         """See the port."""
         claim_id = self._entropy.token()
-        window = looked_at(limit, crowded=crowded)
+        window = candidate_limit(limit, crowded=crowded)
         candidates = self._candidates(window)
         read_at = self._clock.monotonic()
         if not candidates:
@@ -60,7 +60,7 @@ class ClaimingRows(EffectRows):
                 parked=dead_lettered,
             )
         edge, shared = _choose(candidates)
-        chosen = taken(shared, limit, claim_id, crowded=crowded and len(candidates) == window)
+        chosen = select_candidates(shared, limit, claim_id, crowded=crowded and len(candidates) == window)
         now = candidates[0]["now"]
         sent_at, unclear = self._clock.monotonic(), False
         update = edge_update(edge, Values(claim_id=claim_id, worker=worker, duration=lease))
@@ -132,7 +132,7 @@ class ClaimingRows(EffectRows):
         effects, malformed = [], []
         for document in documents:
             try:
-                effects.append(launch_of(decode(document)))
+                effects.append(decode_effect(decode(document)))
             except ValueError as error:
                 # A list of pairs, because an `_id` may be a document, which is not hashable.
                 malformed.append((decode_leniently(document).get("_id"), why_invalid(error)))

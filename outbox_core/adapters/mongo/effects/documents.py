@@ -39,7 +39,7 @@ class EffectDocument(StoredDocument):
     trace: dict[str, str] | None = None
 
 
-def launch_of(document: dict[str, Any]) -> Effect:
+def decode_effect(document: dict[str, Any]) -> Effect:
     """Decode a claimed effect. Raises ValueError if it is malformed (E45).
 
     The key must match the fields, which rejects an effect forged under another event's key. If only the tenant differs,

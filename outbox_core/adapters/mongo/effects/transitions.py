@@ -62,6 +62,7 @@ def edge_filter(edge: Edge, tenant_id: str, effect_ids: Iterable[Any], claim_id:
 
 def edge_update(edge: Edge, values: Values) -> list[dict[str, Any]]:
     """Return an edge's update pipeline. Strings use $literal, so a leading $ is not read as a field path."""
+    # Always a pipeline: plain operators save only about 5 µs per effect and would need a second form of each edge.
     fields: dict[str, Any] = {"state": edge.target.value, "updated_at": NOW}
     if edge.fence is Fence.MINT:
         if not values.claim_id:

@@ -18,11 +18,17 @@ from outbox_core.adapters.mongo.lifecycle.documents import consumer_of
 from outbox_core.adapters.mongo.lifecycle.leasing import LeasedRows
 from outbox_core.adapters.mongo.lifecycle.rows import BY_ID, CURSORS, LETTERS, end_of, written_at
 from outbox_core.adapters.mongo.lifecycle.stream import OUTBOX, SEQUENCES
-from outbox_core.adapters.mongo.lifecycle.transitions import RUNNING, STANDING, edge_update, lease_is_over, literal
+from outbox_core.adapters.mongo.lifecycle.transitions import (
+    RUNNING,
+    STANDING,
+    edge_update,
+    literal,
+    running_lease_expired,
+)
 from outbox_core.adapters.mongo.pauses import PAUSES, done_before, write_pause, write_resumption
 from outbox_core.adapters.mongo.transactions import session_of
 from outbox_core.domain import delivery
-from outbox_core.domain.consumer import Consumer, ConsumerSnapshot, LetterState, Start, goes_on_after, lag
+from outbox_core.domain.consumer import Consumer, ConsumerSnapshot, LetterState, Start, lag, resume_after
 from outbox_core.domain.errors import InvariantError
 from outbox_core.domain.identity import is_id, require_id
 from outbox_core.domain.pause import AUDIT_PAUSED, AUDIT_RESUMED, Paused, Scope
@@ -112,7 +118,7 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
                 "failing": None,
                 "$expr": {
                     "$and": [
-                        lease_is_over(self._limits.longest_consumer_lease + self._limits.op_timeout),
+                        running_lease_expired(self._limits.longest_consumer_lease + self._limits.op_timeout),
                         {
                             "$or": [
                                 {"$not": {"$isNumber": "$last_acked_sequence"}},
@@ -220,7 +226,7 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
 
     def oldest_unacknowledged(self) -> Mapping[str, datetime]:
         """See the port. If the event after a cursor was pruned, uses the oldest remaining event."""
-        rows = {row.consumer_id: goes_on_after(row.cursor) for row in self.all() if row.retired_at is None}
+        rows = {row.consumer_id: resume_after(row.cursor) for row in self.all() if row.retired_at is None}
         with translated():
             head = self._head()
             lagging = {consumer_id: cursor for consumer_id, cursor in rows.items() if cursor < head}
