@@ -6,7 +6,7 @@ READY := .venv/.ready
 .PHONY: setup servers demo test test-long chaos mutants bench bench-quick lint format lock
 .DELETE_ON_ERROR:
 
-# Without bytecode each of the hundreds of processes that tests start would compile every module anew.
+# Without bytecode each of the hundreds of processes that tests start would recompile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
 setup: $(READY)
@@ -49,19 +49,19 @@ mutants: servers
 	$(BIN)/pytest -q tests/mutants/check_catalogue.py
 	@$(BIN)/python -m tests.mutants
 
-# Real faults at real processes: SECONDS=3600 for a soak, SEED=7 to replay a plan, FAULTS=kill-worker,step-down for some.
+# Injects faults into real processes. Options: SECONDS=3600, SEED=7, FAULTS=kill-worker,step-down.
 SECONDS ?= 120
 chaos: $(READY)
 	@$(BIN)/python -m tests.chaos --seconds $(SECONDS) $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults $(FAULTS))
 
-# Ratios against peers and the raw limit within one run: about half an hour on a machine that is left alone. Peers and
-# results go to .bench; CASES=throughput,latency for some. docs/benchmarks.md says more.
+# Ratios against peers and the raw limit within one run: about half an hour on an idle machine. Peers and
+# results go to .bench; CASES=throughput,latency selects cases. See docs/benchmarks.md.
 BENCH = $(BIN)/python -m benchmarks $(if $(CASES),--cases $(CASES))
 
 bench: $(READY)
 	$(BENCH)
 
-# Small sizes, under five minutes: for its counts, and to see that all of it runs.
+# Small sizes, under five minutes: checks the command counts and that every case runs.
 bench-quick: $(READY)
 	$(BENCH) --quick
 

@@ -31,25 +31,25 @@ class Added:
     fresh: bool
 
 
-def add_subscription(store: TenantStore, subscription: Subscription) -> Added:
+def add_subscription(store: TenantStore, rule: Subscription) -> Added:
     """Store a subscription and return it with its horizon (E07).
 
     Events already in the log never match; an event that later fills a gap can. A read error creates nothing.
     Idempotent: an identical subscription keeps its horizon, enabled state and origin. Raises InvalidInputError if a
     different subscription has the id or `require_storable` fails.
     """
-    require_storable(subscription)
+    require_storable(rule)
     cursor = store.progress.load()
-    created = replace(subscription, horizon=store.log.horizon(cursor.seq), created_at=cursor.now)
+    created = replace(rule, horizon=store.log.horizon(cursor.seq), created_at=cursor.now)
     if store.subscriptions.add(created):
         return Added(created, fresh=True)
-    prefix = f"tenant {store.tenant_id} already has a subscription {subscription.sub_id!r}"
-    existing = store.subscriptions.get([subscription.sub_id]).get(subscription.sub_id)
+    prefix = f"tenant {store.tenant_id} already has a subscription {rule.sub_id!r}"
+    existing = store.subscriptions.get([rule.sub_id]).get(rule.sub_id)
     if existing is None:
         raise TransientError(f"{prefix}, which is being created or removed; try again")
     if isinstance(existing, str):
         raise InvalidInputError(f"{prefix}, which cannot be read ({existing}); remove it first")
-    if conflicts := differences(existing, subscription):
+    if conflicts := differences(existing, rule):
         raise InvalidInputError(
             f"{prefix}, with different content: {'; '.join(conflicts)}; "
             "change it with update_subscription() or `outbox subscriptions update`"

@@ -12,12 +12,11 @@ from outbox_core.domain.consumer import Poll, PollReport
 from outbox_core.domain.errors import ConfigurationError, OutboxError
 from outbox_core.domain.identity import Id, as_id
 from outbox_core.domain.observer import Observer
-from outbox_core.lifecycle.consumers import Consumers
 from outbox_core.lifecycle.poll import observe_lifecycle
 
 if TYPE_CHECKING:
+    from outbox_core.api import Outbox
     from outbox_core.domain.lifecycle_event import LifecycleEvent
-    from outbox_core.wiring import Wiring
 
 _NO_DELAY = timedelta(0)
 _NOTHING_TO_DO = frozenset({Poll.IDLE, Poll.PAUSED, Poll.STOPPED, Poll.RETIRED, Poll.UNREGISTERED})
@@ -32,7 +31,7 @@ class LifecycleConsumer:
     `stop`, call `run` in your own thread, or call `poll_once`.
     """
 
-    def __init__(self, outbox: Wiring, tenant: Id, observer: Observer | str) -> None:
+    def __init__(self, outbox: Outbox, tenant: Id, observer: Observer | str) -> None:
         """Set up the consumer without any I/O. Raises ConfigurationError if the observer is not registered."""
         self._outbox = outbox
         self._tenant = as_id(tenant)
@@ -58,7 +57,7 @@ class LifecycleConsumer:
 
     def register(self) -> None:
         """Register the consumer with its observer's `start` if it is new. A retired consumer stays retired."""
-        consumers = Consumers(self._outbox.tenant(self._tenant))
+        consumers = self._outbox.consumers(self._tenant)
         if all(consumer.consumer_id != self.consumer_id for consumer in consumers.all()):
             consumers.register(self.consumer_id, start=self._observer.start, by=self.consumer_id)
         self._registered = True

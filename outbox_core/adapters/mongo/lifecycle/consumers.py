@@ -22,8 +22,8 @@ from outbox_core.adapters.mongo.lifecycle.transitions import (
     RUNNING,
     STANDING,
     edge_update,
+    lease_expired,
     literal,
-    running_lease_expired,
 )
 from outbox_core.adapters.mongo.pauses import PAUSES, done_before, write_pause, write_resumption
 from outbox_core.adapters.mongo.transactions import session_of
@@ -118,7 +118,7 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
                 "failing": None,
                 "$expr": {
                     "$and": [
-                        running_lease_expired(self._limits.longest_consumer_lease + self._limits.op_timeout),
+                        lease_expired(self._limits.longest_consumer_lease + self._limits.op_timeout),
                         {
                             "$or": [
                                 {"$not": {"$isNumber": "$last_acked_sequence"}},

@@ -12,7 +12,7 @@ from outbox_core.adapters.mongo.effects.transitions import NOW
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.mongo.lifecycle.rows import BY_ID, CURSORS, LETTERS
 from outbox_core.adapters.mongo.lifecycle.stream import SEQUENCES
-from outbox_core.adapters.mongo.lifecycle.transitions import RUNNING, ahead, running_lease_expired
+from outbox_core.adapters.mongo.lifecycle.transitions import RUNNING, ahead, lease_expired
 from outbox_core.domain.consumer import LetterState
 from outbox_core.domain.errors import TransientError
 
@@ -94,7 +94,7 @@ def _write(cursors: Collection[dict[str, Any]], due: dict[str, Any], ids: Sequen
 
 def _due(limits: Limits, consumer_ids: Sequence[str]) -> dict[str, Any]:
     """Return the filter for due consumers. A missing time counts as elapsed."""
-    over = running_lease_expired(limits.longest_consumer_lease + limits.op_timeout)
+    over = lease_expired(limits.longest_consumer_lease + limits.op_timeout)
     return {
         "consumer_id": {"$in": list(consumer_ids)},
         **RUNNING,

@@ -16,9 +16,9 @@ from outbox_core.adapters.mongo.lifecycle.transitions import (
     ahead,
     edge_filter,
     edge_update,
+    lease_expired,
     literal,
     plus_one,
-    running_lease_expired,
 )
 from outbox_core.domain import delivery
 from outbox_core.domain.consumer import Lease
@@ -42,7 +42,7 @@ class LeasedRows(ConsumerRows):
         free = {
             "$or": [
                 {"$eq": ["$lease_owner", literal(owner)]},
-                running_lease_expired(max(duration, self._limits.longest_consumer_lease) + self._limits.op_timeout),
+                lease_expired(max(duration, self._limits.longest_consumer_lease) + self._limits.op_timeout),
             ]
         }
         query = {**edge_filter(delivery.LEASE, self._tenant, self._key(consumer_id)), **ACTIVE, "$expr": free}

@@ -80,7 +80,7 @@ def plus_one(field: str) -> dict[str, Any]:
     return {"$add": [{"$cond": [{"$isNumber": f"${field}"}, f"${field}", 0]}, 1]}
 
 
-def running_lease_expired(reach: timedelta) -> dict[str, Any]:
+def lease_expired(reach: timedelta) -> dict[str, Any]:
     """Return a condition that matches a missing, expired or invalid lease.
 
     A lease that ends more than `reach` ahead is invalid: it was written before the server clock moved backward.
