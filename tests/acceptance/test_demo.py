@@ -100,7 +100,7 @@ def test_a_demo_that_is_cut_short_leaves_no_folder_and_no_process(end: str) -> N
                 demo.stdout.close()
             said = demo.stderr.read()
             code = demo.wait(timeout=60)
-        told = [line for line in said.splitlines() if not line.startswith("waiting for the bots in hand")]
+        told = [line for line in said.splitlines() if not line.startswith("waiting for running bots")]
         assert (code, told) == ((130, ["demo: stopped"]) if end == "SIGTERM" else (141, []))
         assert of_this_demo(Path(name)) == []
         assert list(Path(name).iterdir()) == []

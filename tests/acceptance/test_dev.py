@@ -175,7 +175,7 @@ def test_a_part_that_is_killed_is_started_again_and_the_work_goes_on(tmp_path: P
             pid = next(part["pid"] for part in found["parts"] if part["name"] == name)
             psutil.Process(pid).kill()
         for name in ("mongod", "redis", "worker"):
-            wait_until(lambda: f"{name} runs again\n" in dev.errors, timeout=60, what=f"{name} runs again")  # noqa: B023 - awaited here
+            wait_until(lambda: f"{name} restarted\n" in dev.errors, timeout=60, what=f"{name} restarted")  # noqa: B023 - awaited here
         cli(environment, "ingest", str(EXAMPLES), "--tenant", "t")
         wait_until(lambda: delivered(environment, 7), timeout=60, what="seven launches of bugs are delivered")
         dev.family = psutil.Process(dev.pid).children(recursive=True)
@@ -211,15 +211,15 @@ def test_a_second_signal_stops_at_once_and_the_next_start_waits_for_what_a_kill_
         cli(environment, "ingest", str(EXAMPLES), "--tenant", "t")
         wait_until(began.exists, timeout=30, what="a bot is in hand")
         dev.send(signal.SIGTERM)
-        waits = "waiting for the bots in hand; again (Ctrl-C or SIGTERM) to stop at once\n"
+        waits = "waiting for running bots; send Ctrl-C or SIGTERM again to stop immediately\n"
         wait_until(lambda: waits in dev.errors, timeout=20, what="it says what it waits for")
         dev.send(signal.SIGTERM)
         assert dev.exit_code() == 0, dev.errors
         dev.await_nothing_left()
         dev._reader.join()
         assert dev.errors[-2:] == [
-            "stopping at once: what is in hand is tried again when its lease is over\n",
-            f"stopped; the data stays in {folder}\n",
+            "stopping immediately: interrupted effects are retried when their leases expire\n",
+            f"stopped; data is kept in {folder}\n",
         ]
 
     with Dev(folder, "--no-flower", bots="slow_bots", cwd=place) as killed:
@@ -229,7 +229,7 @@ def test_a_second_signal_stops_at_once_and_the_next_start_waits_for_what_a_kill_
         killed.send(signal.SIGKILL)
         killed.exit_code()
         with Dev(folder, "--no-flower", bots="slow_bots", cwd=place) as again:
-            waits = "waiting for the processes of the former stack to end …\n"
+            waits = "waiting for the processes of the previous `outbox dev` to exit …\n"
             wait_until(lambda: waits in again.errors, timeout=START_S, what="it waits for what is left")
             with contextlib.suppress(psutil.NoSuchProcess):
                 psutil.Process(worker).resume()

@@ -58,8 +58,8 @@ def test_a_bot_that_never_returns_is_interrupted_in_its_process_and_parks_after_
     wait_until(lambda: stack.states("acme") == {"failed": 1}, 20, "the row is parked")
     wait_until(lambda: stack.all_done("apex", 3), 10, "others run in the same process")
     row = stack.outbox.tenant("acme").effects.get(f"acme|{event}|rule")
-    assert (row["attempts"], row["last_error"]) == (2, "overstayed its limit of 1s")
-    assert row["run"]["error"] == "overstayed its limit of 1s"
+    assert (row["attempts"], row["last_error"]) == (2, "timed out after 1s")
+    assert row["run"]["error"] == "timed out after 1s"
     assert {pid for _, _, pid in stack.starts} == set(pool)
     assert children(worker) == pool
 

@@ -142,7 +142,7 @@ def test_a_worker_whose_clock_jumps_ahead_says_so_when_it_discards_and_works_on_
     set_shift(clock, 0)
     wait_until(lambda: stack.all_done("acme", 4), 30, "it works on")
     (alarm,) = alarms(worker)
-    assert "clock is 3600 s ahead of the database's: this process discards the messages it takes" in alarm
+    assert "clock is 3600 s ahead of the database's: this process discards the messages it receives" in alarm
     assert "so far: 0)" not in alarm
     assert alarms(beat) == []
     assert set(stack.runs.values()) == {1}
