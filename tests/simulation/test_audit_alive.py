@@ -252,7 +252,7 @@ def test_it_tells_how_far_it_is(twin: TwinHarness) -> None:
 @pytest.mark.promise("O06")
 @pytest.mark.parametrize(("first_seq", "last_seq"), [(0, None), (-1, 5), (3, 2)])
 def test_a_range_that_is_none_is_refused(harness: Harness, first_seq: int, last_seq: int | None) -> None:
-    with pytest.raises(InvalidInputError, match="is no range of numbers"):
+    with pytest.raises(InvalidInputError, match="invalid sequence range"):
         audited(harness, first_seq, last_seq)
 
 

@@ -193,7 +193,7 @@ def test_dead_events_stand_again_as_dead_letters(harness: Harness) -> None:
         ("dead_event", "failed", 16),
         ("dead_event", "failed", 15),
     ]
-    assert "gave it up as poison" in rows[0]["last_error"]
+    assert "dead-lettered by the drain as poison" in rows[0]["last_error"]
     assert "type" in rows[1]["last_error"]
     assert audit_tenant(harness.acme, harness.runtime()).proven
 

@@ -143,7 +143,7 @@ def test_a_card_that_names_no_id_is_made_once_for_one_event_id(harness: Harness,
     again = boards.create_card("b", "Twice", event_id="x")
     assert (first.card, first.seqs) == (again.card, again.seqs)
     assert told(harness.acme) == ["created", "created"]
-    with pytest.raises(InvalidInputError, match="not of card 'other'"):
+    with pytest.raises(InvalidInputError, match="not for card 'other'"):
         boards.create_card("b", "Twice", card_id="other", event_id="x")
 
 
@@ -153,7 +153,7 @@ def test_the_id_of_another_cards_event_is_refused_and_not_taken_for_a_repeat(har
     boards.move_card("c", "doing", event_id="x")
     append(harness.acme, harness.runtime(), "of-an-app")
     for event_id in ("x", "of-an-app"):
-        with pytest.raises(InvalidInputError, match="not of card 'd'"):
+        with pytest.raises(InvalidInputError, match="not for card 'd'"):
             boards.move_card("d", "doing", event_id=event_id)
     assert boards.card("d").state == "todo"
 
@@ -265,8 +265,8 @@ def test_archived_and_deleted_cards_are_not_listed(harness: Harness, boards: Boa
     [
         (lambda b: b.create_board("b", ["other"]), InvalidInputError, "already"),
         (lambda b: b.create_board("b2", []), InvalidInputError, "at least one column"),
-        (lambda b: b.create_board("b2", "todo"), InvalidInputError, "not one text"),
-        (lambda b: b.create_board("b2", ["a", "A"]), InvalidInputError, "called the same"),
+        (lambda b: b.create_board("b2", "todo"), InvalidInputError, "not a single string"),
+        (lambda b: b.create_board("b2", ["a", "A"]), InvalidInputError, "must be unique"),
         (lambda b: b.create_board("b2", [" a"]), InvalidInputError, "without space"),
         (lambda b: b.create_board("b2", ["a\nb"]), InvalidInputError, "one line"),
         (lambda b: b.create_board("b2", ["x" * 101]), InvalidInputError, "limit is 100"),
@@ -282,7 +282,7 @@ def test_archived_and_deleted_cards_are_not_listed(harness: Harness, boards: Boa
         ),
         (lambda b: b.create_card("b", "t", card_id="c"), InvalidInputError, "already"),
         (lambda b: b.create_card("b", ""), InvalidInputError, "title"),
-        (lambda b: b.create_card("b", "t", labels="one"), InvalidInputError, "not one text"),
+        (lambda b: b.create_card("b", "t", labels="one"), InvalidInputError, "not a single string"),
         (lambda b: b.create_card("b", "t", body="\ud800"), InvalidInputError, "Unicode"),
         (lambda b: b.create_card("b", "t", body="x" * 70_000), InvalidInputError, "70,000 characters"),
         (lambda b: b.move_card("c", "no"), BoardNotFoundError, "no column 'no'"),
@@ -295,13 +295,17 @@ def test_archived_and_deleted_cards_are_not_listed(harness: Harness, boards: Boa
         (lambda b: b.delete_card("nobody"), CardNotFoundError, "no card"),
         (lambda b: b.restore_card("nobody"), CardNotFoundError, "no card"),
         (lambda b: b.rename_column("b", "no", "new"), BoardNotFoundError, "no column 'no'"),
-        (lambda b: b.rename_column("b", "todo", "Done"), InvalidInputError, "called the same"),
+        (lambda b: b.rename_column("b", "todo", "Done"), InvalidInputError, "must be unique"),
         (lambda b: b.rename_column("b", "todo", ""), InvalidInputError, "column"),
-        (lambda b: b.remove_column("b", "todo"), InvalidInputError, "holds 1 cards; name the column"),
+        (lambda b: b.remove_column("b", "todo"), InvalidInputError, "holds 1 cards; specify a column"),
         (lambda b: b.remove_column("b", "todo", into="no"), BoardNotFoundError, "no column 'no'"),
-        (lambda b: b.remove_column("b", "todo", into="todo"), InvalidInputError, "its own cards"),
+        (lambda b: b.remove_column("b", "todo", into="todo"), InvalidInputError, "the column being removed"),
         *(
-            (lambda b, reason=reason: b.move_card("c", "doing", reason=reason), InvalidInputError, "machine's own")
+            (
+                lambda b, reason=reason: b.move_card("c", "doing", reason=reason),
+                InvalidInputError,
+                "reserved for automated changes",
+            )
             for reason in sorted(MACHINE_REASONS)
         ),
     ],
@@ -340,7 +344,7 @@ def test_a_deleted_card_changes_no_more_and_an_archived_one_does_not_move(boards
     for change in changes:
         with pytest.raises(CardNotFoundError, match="deleted; restore it first"):
             change()
-    with pytest.raises(InvalidInputError, match="already; it is deleted"):
+    with pytest.raises(InvalidInputError, match="already exists; it is deleted"):
         boards.create_card("b", "again", card_id="c")
 
 
@@ -643,7 +647,7 @@ def test_an_event_id_that_another_card_takes_meanwhile_leaves_no_change_of_which
 ) -> None:
     boards.create_card("b", "Other", card_id="d")
     store = before_find(harness.acme, 2, lambda: boards.label_card("c", add=["x"], event_id="x"))
-    with pytest.raises(InvalidInputError, match="not of card 'd'"):
+    with pytest.raises(InvalidInputError, match="not for card 'd'"):
         boards_of(harness, store).label_card("d", add=["x"], event_id="x")
     assert boards.card("d").labels == ()
     assert told(harness.acme) == ["created", "created", "labeled"]

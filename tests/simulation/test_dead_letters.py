@@ -440,7 +440,7 @@ def test_a_number_that_holds_another_event_now_is_not_matched_for_the_dead_one(h
     runtime = unreadable(harness, "broken")
     harness.change("trigger_effects", BROKEN, seq=1)
     report = settle(harness, runtime)
-    assert report.failures[BROKEN] == "the log has no such event under the number 1"
+    assert report.failures[BROKEN] == "the log has no such event at sequence 1"
     assert harness.row(BROKEN)["state"] == "failed"
 
 
@@ -547,7 +547,7 @@ def test_letters_of_all_kinds_and_tenants_come_in_pages_in_one_order(harness: Ha
                 break
         assert walked == whole
     assert len(list(DeadLetters(harness.store, runtime, "other", dead_filter()))) == 2
-    with pytest.raises(InvalidInputError, match="no place"):
+    with pytest.raises(InvalidInputError, match="not a valid pagination cursor"):
         every.page(after="acme@yesterday")
     counted = every.count()
     assert counted["other"] == {LetterGroup(kind=DELIVERY, name="cache", error_class="ConnectionRefusedError"): 2}

@@ -49,7 +49,7 @@ pytestmark = pytest.mark.promise("O02")
 
 LEASE = timedelta(seconds=60)
 AT = datetime(2026, 11, 30, 15, tzinfo=UTC)
-DRAINED_PAUSE = "paused since 2026-11-30 15:00:00Z by ann: a look"
+DRAINED_PAUSE = "paused at 2026-11-30 15:00:00Z by ann: a look"
 
 
 def pause(kind: Paused, name: str = "", tenant: str = "acme") -> Pause:
@@ -121,7 +121,7 @@ class TestWhatDidNotMatch:
         add_subscription(harness.acme, subscription(**rule))
         drained(harness, **event)
         found = of_event(harness, "e1")
-        assert found.verdict == f"did not fire: rule sub {text}"
+        assert found.verdict == f"did not fire: subscription sub {text}"
         verdict = one(found.rules)
         assert (verdict.verdict, verdict.term, verdict.text) == (Verdict.TERM, term.value, text)
         assert (found.stands, found.rows) == (Stands.DRAINED, ())
@@ -132,12 +132,12 @@ class TestWhatDidNotMatch:
         add_subscription(harness.acme, subscription("near", types=("thing",), labels=("ship",)))
         drained(harness)
         assert of_event(harness, "e1").verdict == (
-            "did not fire: none of 2 rules matched; the nearest, near, needs labels [ship], the event had []"
+            "did not fire: none of 2 subscriptions matched; the closest, near, needs labels [ship], the event had []"
         )
 
     def test_where_there_was_no_rule(self, harness: Harness) -> None:
         drained(harness)
-        assert of_event(harness, "e1").verdict == "did not fire: there was no rule"
+        assert of_event(harness, "e1").verdict == "did not fire: there were no subscriptions"
 
     def test_an_event_that_was_there_before_the_rule(self, harness: Harness) -> None:
         runtime = harness.runtime()
@@ -148,15 +148,15 @@ class TestWhatDidNotMatch:
         verdict = one(of_event(harness, "e1").rules)
         assert (verdict.verdict, verdict.text) == (
             Verdict.HORIZON,
-            "was made, or enabled, when the event was in the log already",
+            "was created or enabled after the event was appended",
         )
-        assert of_event(harness, "e2").verdict.startswith("fired: rule sub, bot bot: due since")
+        assert of_event(harness, "e2").verdict.startswith("fired: subscription sub, bot bot: due since")
 
     @pytest.mark.parametrize(
         ("event", "skip", "text"),
         [
             ({"run_id": "r1"}, "observational", "it reports on a run, so it launches nothing"),
-            ({"reason": "watchdog"}, "machine_caused", "a machine's hand caused it, so it launches nothing"),
+            ({"reason": "watchdog"}, "machine_caused", "it reports an automatic change, so it launches nothing"),
             ({"source": "board", "subject": "none"}, "card_gone", "its card was gone when it was drained"),
         ],
     )
@@ -175,9 +175,7 @@ class TestWhatDidNotMatch:
         harness.acme.log.fill([harness.acme.log.allocate(1).first_seq])
         drain_whole(harness.acme, runtime)
         found = of_event(harness, 1)
-        assert found.verdict == (
-            "did not fire: there is no event: the number was given out, and its writer never came back"
-        )
+        assert found.verdict == ("did not fire: there is no event: the sequence number was allocated but never used")
         assert (found.event_id, found.event.attributes) == ("", None)
 
     def test_a_document_that_cannot_be_read(self, harness: Harness) -> None:
@@ -198,10 +196,11 @@ class TestWhatDidNotMatch:
         harness.change("board_events", "acme|e1", snapshot={"labels": OVERSIZED})
         drain_tenant(harness.acme, runtime)
         waiting = (
-            "has not fired: waits for a drain: {} each time, 1 of 20 times so far; then it is parked, and the rest"
+            "has not fired: waiting for a drain: {} has failed 1 of 20 attempts; "
+            "at the limit it is dead-lettered and skipped"
         )
-        assert of_event(harness, "e1").verdict.startswith(waiting.format("it fails"))
-        assert of_event(harness, "e2").verdict.startswith(waiting.format("the event number 1 before it fails"))
+        assert of_event(harness, "e1").verdict.startswith(waiting.format("it"))
+        assert of_event(harness, "e2").verdict.startswith(waiting.format("the earlier event at sequence 1"))
         harness.advance(timedelta(seconds=6))
         drain_whole(harness.acme, runtime)
         found = of_event(harness, "e1")
@@ -244,9 +243,9 @@ class TestRulesOfThen:
             "off": (Verdict.MATCHED, ("disabled since",)),
         }
         texts = {row.sub_id: row.text for row in found.rows}
-        assert texts["gone"].endswith("; its rule is gone: it will be dropped")
-        assert texts["off"].endswith("; its rule is disabled: it will be dropped")
-        assert texts["kept"].endswith("; it waits for a worker")
+        assert texts["gone"].endswith("; it will be dropped because its subscription was removed")
+        assert texts["off"].endswith("; it will be dropped because its subscription is disabled")
+        assert texts["kept"].endswith("; waiting for a worker")
 
     def test_a_rule_that_was_made_later_or_was_disabled_then(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription("off"))
@@ -258,11 +257,11 @@ class TestRulesOfThen:
         enable_subscription(harness.acme, "off")
         found = of_event(harness, "e1")
         assert one(found.rules, "off").verdict is Verdict.DISABLED
-        assert one(found.rules, "off").text == "was not enabled, or could not be read, when the event was drained"
+        assert one(found.rules, "off").text == "was disabled or unreadable when the event was drained"
         assert one(found.rules, "late").verdict is Verdict.LATER
         assert one(found.rules, "late").text.endswith(", after the event was drained")
-        assert found.verdict.startswith("did not fire: none of 2 rules matched")
-        assert of_rule(harness, "late").reasons[0].text == "the rule was not there, or not enabled"
+        assert found.verdict.startswith("did not fire: none of 2 subscriptions matched")
+        assert of_rule(harness, "late").reasons[0].text == "the subscription did not exist or was disabled"
 
     def test_events_drained_long_ago_wherever_their_entries_stand(self, harness: Harness) -> None:
         """More batches than stand on a cursor: the older entries have moved to the journal."""
@@ -289,14 +288,14 @@ class TestRulesOfThen:
         unkept = [{name: value for name, value in one.items() if name != "rules"} for one in cursor["journal"]]
         harness.put_raw("trigger_cursors", {**cursor, "journal": unkept})
         found = of_event(harness, "e1")
-        assert "the rules of then are not kept, so those of now were asked" in found.text
+        assert "no subscription snapshot was stored, so current versions are shown" in found.text
         assert found.drained is not None
         assert not found.drained.rules_known
         assert one(found.rules).text == "needs labels [ship], the event had []"
         harness.put_raw("trigger_cursors", {**cursor, "journal": []})
         found = of_event(harness, "e1")
         assert found.drained is None
-        assert "no entry of the journal tells of it" in found.text
+        assert "no journal entry covers it" in found.text
 
     def test_a_log_that_was_drained_twice_tells_of_the_rules_of_both_times(self, harness: Harness) -> None:
         for sub_id, types in (("first", "thing"), ("edited", "thing"), ("never", "other")):
@@ -315,7 +314,7 @@ class TestRulesOfThen:
         assert found.drained is not None
         assert found.drained.times == 2
         assert found.drained.entry_id == harness.raw("trigger_cursors")[0]["entry_id"]
-        assert "the last of 2 times" in found.text
+        assert "latest of 2 drains" in found.text
         assert {rule.sub_id: rule.verdict for rule in found.rules} == {
             "first": Verdict.MATCHED,
             "edited": Verdict.MATCHED,
@@ -337,8 +336,8 @@ class TestBeforeTheDrain:
         append(harness.acme, harness.runtime(), "e1", "e2")
         found = of_event(harness, "e2")
         assert found.verdict == (
-            "has not fired: waits for a drain, with 1 number before it; a worker and its ticks see to that; "
-            "as the rules are now, sub will match"
+            "has not fired: waiting for a drain, with 1 event ahead of it; "
+            "if this persists, check the worker and beat; currently matches sub"
         )
         assert (found.stands, [rule.sub_id for rule in found.rules]) == (Stands.WAITING, ["sub"])
 
@@ -347,14 +346,14 @@ class TestBeforeTheDrain:
         append(harness.acme, harness.runtime(), "e1", source="board", type="moved", subject="lost", state="done")
         found = of_event(harness, "e1")
         assert found.verdict == (
-            "has not fired: waits for a drain, which will pass it: its card is gone, so it launches nothing"
+            "has not fired: waiting for a drain, which will skip it because its card no longer exists"
         )
         assert found.rules == ()
 
     def test_the_pause_of_its_tenant_comes_first(self, harness: Harness) -> None:
         append(harness.acme, harness.runtime(), "e1")
         found = of_event(harness, "e1", pause(Paused.TENANT))
-        assert found.text == f"waits for a drain: the tenant acme is {DRAINED_PAUSE}"
+        assert found.text == f"waiting for a drain: tenant acme was {DRAINED_PAUSE}"
         assert DRAINED_PAUSE not in of_event(harness, "e1", pause(Paused.TENANT, tenant="other")).text
 
     def test_a_hole_before_it_and_the_hole_itself(self, harness: Harness) -> None:
@@ -362,22 +361,22 @@ class TestBeforeTheDrain:
         append(harness.acme, runtime, "e1")
         harness.acme.log.allocate(1)
         append(harness.acme, runtime, "e3")
-        text = "waits: nothing is stored under number 2 (no drain has met it yet); a writer may be under way, and after"
+        text = "waiting on a gap at sequence 2 (not yet seen by a drain); a drain skips it after"
         assert of_event(harness, "e3").text.startswith(text)
-        assert of_event(harness, "e1").text.startswith("waits for a drain, with 0 numbers before it")
+        assert of_event(harness, "e1").text.startswith("waiting for a drain, with 0 events ahead of it")
         drain(harness.acme, runtime)
-        assert "under number 2 (since 2" in of_event(harness, "e3").text
+        assert "at sequence 2 (since 2" in of_event(harness, "e3").text
         hole = of_event(harness, 2)
         assert hole.stands is Stands.MISSING
-        assert hole.text.startswith("waits: nothing is stored under it (since ")
+        assert hole.text.startswith("waiting on a gap at this sequence number (since ")
 
     def test_a_counter_that_fell_below_the_cursor(self, harness: Harness) -> None:
         drained(harness)
         harness.change("trigger_cursors", "acme", seq=9)
         append(harness.acme, harness.runtime(), "e2")
         found = of_event(harness, "e2")
-        assert "the cursor has passed it" in found.text
-        told = "; the counter stands at 2, below the cursor at 9, so nothing is drained"
+        assert "the cursor has passed this event" in found.text
+        told = "; the sequence counter (2) is below the cursor (9), so draining stopped"
         assert told in found.text
         assert told in found.verdict
 
@@ -393,8 +392,8 @@ class TestBeforeTheDrain:
 
         store = with_calls(harness.acme, "effects", history_of=drains_then_reads)
         found = explain(store, harness.limits, [], event="e1")
-        assert found.verdict.startswith("has not fired: waits for a drain")
-        assert of_event(harness, "e1").verdict.startswith("fired: rule sub, bot bot: due since")
+        assert found.verdict.startswith("has not fired: waiting for a drain")
+        assert of_event(harness, "e1").verdict.startswith("fired: subscription sub, bot bot: due since")
 
     def test_a_missing_number_below_the_cursor_is_for_the_audit(self, harness: Harness) -> None:
         runtime = harness.runtime()
@@ -404,7 +403,7 @@ class TestBeforeTheDrain:
         found = of_event(harness, 2)
         assert (found.stands, found.verdict) == (
             Stands.MISSING,
-            "the log has no entry under this number, and the cursor has passed it; `outbox audit` looks into it",
+            "the cursor has passed this sequence number, but the log has no entry for it; run `outbox audit`",
         )
 
 
@@ -416,7 +415,7 @@ class TestRows:
         drain_whole(harness.acme, runtime)
         run_whole(harness.acme, runtime)
         found = of_event(harness, "e1")
-        assert found.verdict.startswith("fired: rule sub, bot bot: its bot finished, at ")
+        assert found.verdict.startswith("fired: subscription sub, bot bot: its bot finished, at ")
         (row,) = found.rows
         (tried,) = row.tries
         assert (tried.worker, tried.ended, tried.text) == ("worker-1", "done", "finished")
@@ -442,8 +441,8 @@ class TestRows:
             run_slice(harness.acme, harness.runtime({"bot": fails}, worker=f"worker-{number % 2}"))
             if number == 0:
                 waiting = of_event(harness, "e1").rows[0]
-                assert waiting.text.startswith("waits until ")
-                assert waiting.text.endswith("; it failed before: KeyError: 'no 1'")
+                assert waiting.text.startswith("waiting until ")
+                assert waiting.text.endswith("; last error: KeyError: 'no 1'")
         found = of_event(harness, "e1")
         assert "a dead letter since" in found.verdict
         assert found.verdict.endswith(": KeyError: 'no 5'")
@@ -460,15 +459,15 @@ class TestRows:
         add_subscription(harness.acme, subscription())
         drained(harness)
         claim(harness.acme, 1, LEASE, worker="lost")
-        assert "in hand of lost since" in of_event(harness, "e1").verdict
+        assert "claimed by lost at" in of_event(harness, "e1").verdict
         (tried,) = of_event(harness, "e1").rows[0].tries
-        assert (tried.worker, tried.ended, tried.text) == ("lost", "in hand", "has it in hand")
+        assert (tried.worker, tried.ended, tried.text) == ("lost", "in hand", "holds the lease")
         harness.advance(LEASE + timedelta(seconds=1))
-        assert "its worker lost never came back" in of_event(harness, "e1").verdict
+        assert "the lease of worker lost expired" in of_event(harness, "e1").verdict
         claim(harness.acme, 1, LEASE, worker="next")
         first, second = of_event(harness, "e1").rows[0].tries
         assert (first.worker, first.ended) == ("lost", "reclaim")
-        assert first.text == "never came back: its lease ended, and another took the row"
+        assert first.text == "lease expired; the effect was reclaimed"
         assert (second.worker, second.ended) == ("next", "in hand")
 
     @pytest.mark.parametrize("kind", [Paused.SUBSCRIPTION, Paused.BOT])
@@ -478,9 +477,9 @@ class TestRows:
         said = pause(
             kind, "sub" if kind is Paused.SUBSCRIPTION else "bot", "acme" if kind is Paused.SUBSCRIPTION else ""
         )
-        assert of_event(harness, "e1", said).rows[0].text == f"paused; the {kind} {said.scope.name} is {DRAINED_PAUSE}"
-        assert "nothing pauses it any more" in of_event(harness, "e1").rows[0].text
-        assert of_rule(harness, "sub", said).verdict.startswith(f"is enabled, but the {kind} ")
+        assert of_event(harness, "e1", said).rows[0].text == f"paused; {kind} {said.scope.name} was {DRAINED_PAUSE}"
+        assert "no pause is active" in of_event(harness, "e1").rows[0].text
+        assert of_rule(harness, "sub", said).verdict.startswith(f"is enabled, but {kind} ")
 
     def test_a_row_that_was_put_off_says_by_whom(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
@@ -492,14 +491,16 @@ class TestRows:
         drain_whole(harness.acme, harness.runtime())
         run_slice(harness.acme, harness.runtime({"bot": later}))
         (row,) = of_event(harness, "e1").rows
-        assert row.text.endswith("; its bot asked to be retried: the shop is closed")
+        assert row.text.endswith("; its bot requested a retry: the shop is closed")
         assert [(one.ended, one.text, one.error) for one in row.tries] == [
-            ("given back", "was asked to retry it later", "the shop is closed")
+            ("given back", "deferred by RetryLater", "the shop is closed")
         ]
         harness.advance(timedelta(minutes=6))
         harness.acme.effects.release(claim(harness.acme, 1, LEASE), ["acme|e1|sub"])
         (row,) = of_event(harness, "e1").rows
-        assert [(one.ended, one.text, one.error) for one in row.tries] == [("given back", "gave it back unrun", "")]
+        assert [(one.ended, one.text, one.error) for one in row.tries] == [
+            ("given back", "released without running", "")
+        ]
 
     def test_a_row_of_a_bot_that_nobody_knows(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
@@ -507,8 +508,8 @@ class TestRows:
         drain_whole(harness.acme, harness.runtime())
         run_slice(harness.acme, harness.runtime({}))
         (row,) = of_event(harness, "e1").rows
-        assert row.text.endswith("; no worker knew how to run it: this worker does not know the bot 'bot'")
-        assert row.tries[0].text == "did not know how to run it"
+        assert row.text.endswith("; the worker had no handler for it: this worker does not know the bot 'bot'")
+        assert row.tries[0].text == "had no handler for it"
 
     def test_a_row_that_was_given_back_unrun(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
@@ -516,14 +517,14 @@ class TestRows:
         held = claim(harness.acme, 1, LEASE)
         harness.acme.effects.release(held, ["acme|e1|sub"])
         (row,) = of_event(harness, "e1").rows
-        assert [(one.ended, one.text) for one in row.tries] == [("given back", "gave it back unrun")]
+        assert [(one.ended, one.text) for one in row.tries] == [("given back", "released without running")]
 
     @pytest.mark.parametrize(
         ("since", "text"),
         [
-            ("removed", "dropped: its rule was gone when it was to run"),
-            ("disabled", "dropped: its rule was disabled when it was to run"),
-            ("edited", "dropped: its rule had been edited, and did not match it any more"),
+            ("removed", "dropped: its subscription was removed before it ran"),
+            ("disabled", "dropped: its subscription was disabled before it ran"),
+            ("edited", "dropped: its subscription was edited and no longer matched"),
         ],
     )
     def test_a_row_that_was_dropped(self, harness: Harness, since: str, text: str) -> None:
@@ -570,7 +571,7 @@ class TestRows:
             ("replayed", "ann", "fixed"),
             ("discarded", "ann", "too late"),
         ]
-        assert found.verdict == "its row has left; the last run of its bot failed: DefinitiveError: no"
+        assert found.verdict == "effect expired; its last run failed: DefinitiveError: no"
 
     def test_rows_that_have_left_are_told_apart_from_rows_that_are_missing(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
@@ -578,11 +579,11 @@ class TestRows:
         run_whole(harness.acme, runtime)
         drained(harness, "e2")
         harness.remove_raw("trigger_effects", "acme|e2|sub")
-        assert of_event(harness, "e2").verdict == ("fired: rule sub: its row is missing; `outbox audit` looks into it")
+        assert of_event(harness, "e2").verdict == ("fired: subscription sub: effect is missing; run `outbox audit`")
         harness.advance(timedelta(days=8))
         harness.expire_now()
-        assert of_event(harness, "e1").verdict == "fired: rule sub: its row has left; its bot had finished"
-        assert "its row may have left" in of_event(harness, "e2").verdict
+        assert of_event(harness, "e1").verdict == "fired: subscription sub: effect expired; its bot finished"
+        assert "effect may have expired" in of_event(harness, "e2").verdict
         assert of_rule(harness).rows == {"gone": 2}
 
     @pytest.mark.long
@@ -615,7 +616,7 @@ class TestRows:
         entry = {**cursor["journal"][0], "skips": [{"seq": 1, "reason": "card_gone"}], "rows": 0}
         harness.change("trigger_cursors", "acme", journal=[entry])
         found = of_event(harness, "e1")
-        assert found.verdict == "fired: rule sub: its row has left; its bot had finished"
+        assert found.verdict == "fired: subscription sub: effect expired; its bot finished"
         assert [(one.effect_id, one.run is not None) for one in found.left] == [("acme|e1|sub", True)]
 
     def test_rows_of_a_drain_that_died_before_its_cursor_moved(self, harness: Harness) -> None:
@@ -625,18 +626,21 @@ class TestRows:
         harness.change("trigger_cursors", "acme", seq=0, journal=[])
         found = of_event(harness, "e1")
         assert found.stands is Stands.WAITING
-        assert found.verdict.startswith("fired: rule sub, bot bot: its bot finished, at ")
-        assert "; its log is not drained up to it yet: waits for a drain" in found.verdict
+        assert found.verdict.startswith("fired: subscription sub, bot bot: its bot finished, at ")
+        assert "; the cursor has not reached it yet: waiting for a drain" in found.verdict
 
     def test_a_rule_that_cannot_be_read(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
         drained(harness)
         (rule,) = harness.raw("trigger_subscriptions")
         harness.change("trigger_subscriptions", rule["_id"], bot_id=7)
-        assert "its rule cannot be read, and each try fails until that is mended: " in of_event(harness, "e1").verdict
+        assert (
+            "its subscription is unreadable, so every attempt fails until it is fixed: "
+            in of_event(harness, "e1").verdict
+        )
         drained(harness, "e2")
         assert of_event(harness, "e2").verdict.startswith(
-            "did not fire: there was no rule; a rule that cannot be read matches nothing: "
+            "did not fire: there were no subscriptions; an unreadable subscription matches nothing: "
         )
 
     def test_a_damaged_row_is_told_as_far_as_it_can_be(self, harness: Harness) -> None:
@@ -671,8 +675,10 @@ class TestCards:
         run_whole(harness.acme, runtime)
         found = of_card(harness, "c1", limit=3)
         assert [event.seq for event in found.events] == [5, 4, 3]
-        assert found.verdict.startswith("in doing, labels [bug]; its newest event fired: rule sub, bot bot: its bot")
-        assert found.events[1].verdict == "did not fire: rule sub needs labels [ship], the event had []"
+        assert found.verdict.startswith(
+            "in doing, labels [bug]; its newest event fired: subscription sub, bot bot: its bot"
+        )
+        assert found.events[1].verdict == "did not fire: subscription sub needs labels [ship], the event had []"
         assert found.next_before == 3
         rest = of_card(harness, "c1", before=3, limit=3)
         assert ([event.seq for event in rest.events], rest.next_before) == ([2, 1], None)
@@ -706,12 +712,12 @@ class TestSubscriptions:
             ("observational", 1, "d1"),
             ("types", 1, "c1"),
         ]
-        assert found.reasons[0].text == "the rule needs labels [ship], the event had []"
+        assert found.reasons[0].text == "the subscription needs labels [ship], the event had []"
         assert found.rows == {"done:delivered": 2}
         assert found.verdict == "is enabled; matched 2 of the last 8 events (2 done:delivered)"
         few = of_rule(harness, limit=2)
         assert (few.first_seq, few.last_seq, few.looked_at, few.matched) == (7, 8, 2, 0)
-        assert "; most often: " in few.verdict
+        assert "; most common reason: " in few.verdict
 
     def test_one_that_is_removed_is_told_of_as_long_as_it_is_remembered(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
@@ -719,15 +725,15 @@ class TestSubscriptions:
         harness.acme.subscriptions.remove("sub")
         found = of_rule(harness)
         assert (found.rule, found.matched) == (None, 1)
-        assert found.verdict.startswith("is removed; matched 1 of the last 1 events")
+        assert found.verdict.startswith("was removed; matched 1 of the last 1 events")
         with pytest.raises(SubscriptionNotFoundError, match="no subscription 'none'"):
             of_rule(harness, "none")
 
     def test_one_that_is_disabled_and_one_of_a_tenant_without_events(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
-        assert of_rule(harness).verdict == "is enabled; no event was drained yet"
+        assert of_rule(harness).verdict == "is enabled; no events have been drained yet"
         harness.acme.subscriptions.set_enabled("sub", enabled=False)
-        assert of_rule(harness).verdict == "is disabled; no event was drained yet"
+        assert of_rule(harness).verdict == "is disabled; no events have been drained yet"
 
 
 class TestRuns:
@@ -738,7 +744,7 @@ class TestRuns:
         run_whole(harness.acme, runtime)
         found = of_effect(harness, "acme|e1|sub")
         assert found.verdict.startswith("done: its bot finished, at ")
-        assert found.verdict.endswith("(claimed once, 0 tries spent)")
+        assert found.verdict.endswith("(claimed once, attempts used: 0)")
         assert found.row is not None
         assert found.run is not None
         assert found.run.result == {"ran": "e1"}
@@ -757,7 +763,7 @@ class TestRuns:
         harness.expire_now()
         found = of_effect(harness, "acme|e1|sub")
         assert found.row is None
-        assert found.verdict.startswith("its row has left; its bot finished at ")
+        assert found.verdict.startswith("effect expired; its bot finished at ")
         assert found.event is not None
 
     def test_a_dead_event_is_a_row_too(self, harness: Harness) -> None:
@@ -784,8 +790,8 @@ def test_what_is_not_there_is_said_in_one_line(harness: Harness) -> None:
     append(harness.acme, harness.runtime(), "e1")
     for event, text in (
         ("none", "tenant acme has no event 'none' in its log"),
-        (2, "tenant acme has no event number 2: its log gave out the numbers 1 to 1"),
-        (0, "tenant acme has no event number 0"),
+        (2, "tenant acme has no event at sequence 2: its log has sequence numbers 1 to 1"),
+        (0, "tenant acme has no event at sequence 0"),
     ):
         with pytest.raises(EventNotFoundError, match=text):
             of_event(harness, event)

@@ -122,7 +122,7 @@ def test_the_tenth_failure_parks_audits_and_goes_on_with_later_events(
     watched(store, runtime, 3)
     with caplog.at_level(logging.ERROR, "outbox.lifecycle"):
         poll_to_rest(harness, store, runtime, observer(cache))
-    assert ["dead letter" in record.message for record in caplog.records] == [False] * 9 + [True]
+    assert ["dead-lettered" in record.message for record in caplog.records] == [False] * 9 + [True]
     assert cache.ids == ["-c1", *["-c2"] * 10, "-c3"]
     (letter,) = store.consumers.letters()
     assert (letter.consumer_id, letter.sequence, letter.attempts, letter.failure_class) == (

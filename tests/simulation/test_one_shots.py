@@ -355,7 +355,7 @@ def test_a_projection_with_nowhere_to_go_is_an_error_and_never_done(harness: Har
     run_whole(harness.acme, runtime)
     row = harness.row(projection_key(ACME, "m"))
     assert (row["state"], row["attempts"]) == ("pending", 1)
-    assert "nowhere" in row["last_error"]
+    assert "has no binding" in row["last_error"]
     until_all_settled(harness, harness.acme, runtime)
     assert harness.row(projection_key(ACME, "m"))["state"] == "failed"
 

@@ -210,7 +210,7 @@ def test_a_rule_that_is_made_for_a_paused_bot_waits_like_the_others(harness: Har
 def test_a_refused_rule_whose_bot_is_paused_pauses_nothing_else(harness: Harness, runs: Runs) -> None:
     other = Scope(Paused.BOT, "", "other")
     pause_work(harness.store, runs.runtime, other, said())
-    with pytest.raises(InvalidInputError, match="with other content"):
+    with pytest.raises(InvalidInputError, match="with different content"):
         add_subscription(harness.acme, subscription("s", bot_id="other"))
     append(harness.acme, runs.runtime, "a")
     drain_whole(harness.acme, runs.runtime)

@@ -353,7 +353,7 @@ def test_a_bot_that_kills_its_process_parks_itself_and_costs_each_neighbour_one_
     rows = {row["event_id"]: row for row in harness.raw("trigger_effects")}
     killer = rows.pop("e05")
     assert (killer["state"], runs["e05"]) == ("failed", 5)
-    assert "budget" in killer["last_error"]
+    assert "no attempts remain" in killer["last_error"]
     assert {row["state"] for row in rows.values()} == {"done"}
     assert all(row["attempts"] <= 1 for row in rows.values())
 

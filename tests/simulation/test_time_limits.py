@@ -74,7 +74,7 @@ def test_each_bot_has_its_own_limit_else_the_deployments_and_a_try_that_overstay
     assert interrupt.limits == [timedelta(seconds=limit_s)]
     row = harness.row(effect_id)
     assert (row["state"], row["attempts"]) == ("pending", 1)
-    assert row["last_error"] == f"overstayed its limit of {limit_s}s"
+    assert row["last_error"] == f"timed out after {limit_s}s"
     for _ in range(4):
         harness.advance(timedelta(minutes=10))
         run_slice(harness.acme, runtime)
@@ -97,7 +97,7 @@ def test_a_projector_has_the_deployments_limit_and_is_ended_as_a_bot_is(harness:
     run_slice(harness.acme, replace(harness.runtime(projectors=projectors), interrupt=InterruptAtOnce()))
     row = harness.row(projection_key(ACME, "m"))
     assert (row["state"], row["attempts"]) == ("pending", 1)
-    assert row["last_error"] == "overstayed its limit of 60s"
+    assert row["last_error"] == "timed out after 60s"
     harness.advance(timedelta(minutes=10))
     unhurried = InterruptAtOnce(ends=False)
     run_whole(harness.acme, replace(harness.runtime(projectors=projectors), interrupt=unhurried))
@@ -186,7 +186,7 @@ def test_a_row_whose_worker_vanishes_in_its_last_try_parks_and_blocks_nothing_be
     assert ran == [behind]
     row = harness.row(doomed)
     assert (row["state"], row["attempts"]) == ("failed", 5)
-    assert "without coming back" in row["last_error"]
+    assert "without finishing" in row["last_error"]
 
 
 @pytest.mark.promise("E42")

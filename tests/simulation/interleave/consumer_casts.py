@@ -267,7 +267,7 @@ def a_poller_a_retirement_and_a_return(stage: Stage) -> Judge:
             store.consumers.register("cache", Start.BEGINNING, "ann")
         view.rest()
         returned = sum("consumer-registered" in row["code"] for row in stage.read("run_audit")) > 1
-        assert (not returned) or any("reconciles: it was told to" in told for told in stage.told)
+        assert (not returned) or any("reconciles: reconciliation was requested" in told for told in stage.told)
         view.require_live()
 
     return judge
