@@ -147,7 +147,7 @@ class TestPagesOfAState:
 
     @pytest.mark.promise("O06")
     def test_a_place_among_the_rows_of_another_rule_is_refused(self, harness: Harness) -> None:
-        with pytest.raises(InvalidInputError, match="among the rows of first"):
+        with pytest.raises(InvalidInputError, match="cursor for subscription first"):
             harness.acme.effects.page("paused", sub_id="second", after="paused@1.1@first")
         assert harness.acme.effects.page("paused", sub_id="first", after="paused@1.1@first").rows == []
 
@@ -182,7 +182,7 @@ class TestAllRows:
         ]
 
     def test_a_place_of_another_list_is_refused(self, harness: Harness) -> None:
-        with pytest.raises(InvalidInputError, match="not in 'events'"):
+        with pytest.raises(InvalidInputError, match="for the list 'pending', not 'events'"):
             list_effects(harness.acme, after="pending@1.1")
         assert list_effects(harness.acme, after="events@999999999999999999.7").rows == []
 

@@ -9,11 +9,12 @@ from pydantic import SecretStr
 
 from outbox_core.adapters.meters import StoredMeters
 from outbox_core.adapters.mongo.schema import STEPS
-from outbox_core.api import Outbox, ProcessResources
+from outbox_core.api import Outbox
 from outbox_core.domain.errors import OutboxError
 from outbox_core.ports.hints import NoHints
 from outbox_core.settings import Settings
 from outbox_core.subscriptions import add_subscription
+from outbox_core.wiring import ProcessResources
 from tests.fuzz.hostile import require_one_clear_line
 from tests.fuzz.profile import tried
 from tests.harness.base import ACME, OTHER

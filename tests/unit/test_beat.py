@@ -132,7 +132,7 @@ def test_where_a_queue_cannot_be_looked_into_beat_sends_as_it_did_and_says_so(
     with monkeypatch.context() as patch, caplog.at_level(logging.WARNING):
         patch.setattr(beat, "waiting_in", away)
         assert one.tick("a", "a") == 2
-    assert "beat cannot look into the queue ticks-of-a-test: ConnectionError" in caplog.text
+    assert "beat cannot inspect queue ticks-of-a-test: ConnectionError" in caplog.text
     assert one.tick("a", "a") == 0, "it has sent one since the queue was empty"
 
 

@@ -145,45 +145,45 @@ class TestItsId:
 
 
 VIOLATIONS: list[tuple[object, str]] = [
-    (ce(specversion=None), "specversion missing; a CloudEvent has id, source, type, specversion"),
+    (ce(specversion=None), "specversion missing; a CloudEvent requires id, source, type, specversion"),
     (ce(id=None, type=None), "id, type missing"),
     (ce(specversion="0.3"), "'specversion' must be '1.0'"),
-    (ce(specversion=1.0), "specversion is neither text"),
+    (ce(specversion=1.0), "specversion is not a string"),
     (ce(id=""), "'id' must not be None or empty"),
-    (ce(id=17), "id is no text"),
+    (ce(id=17), "id must be a string"),
     (ce(source=""), "'source' must not be None or empty"),
-    (ce(source="not a uri"), "source is no URI reference"),
-    (ce(source="/ü"), "source is no URI reference"),
+    (ce(source="not a uri"), "source is not a URI reference"),
+    (ce(source="/ü"), "source is not a URI reference"),
     (ce(type=""), "'type' must not be None or empty"),
     (ce(subject=""), "'subject' must not be empty"),
-    (ce(time="yesterday"), "time is no RFC 3339 time"),
-    (ce(time="2018-04-05 17:31:00Z"), "time is no RFC 3339 time"),
-    (ce(time="2018-04-05T17:31:00"), "time is no RFC 3339 time"),
-    (ce(time="20180405T173100Z"), "time is no RFC 3339 time"),
-    (ce(time="2018-02-30T17:31:00Z"), "time is no time of the years"),
-    (ce(time="0001-01-01T00:00:00+23:00"), "time is no time of the years"),
-    (ce(time=1_522_949_460), "time is no text"),
-    (ce(dataschema="relative/schema"), "dataschema is no absolute URI"),
+    (ce(time="yesterday"), "time is not an RFC 3339 time"),
+    (ce(time="2018-04-05 17:31:00Z"), "time is not an RFC 3339 time"),
+    (ce(time="2018-04-05T17:31:00"), "time is not an RFC 3339 time"),
+    (ce(time="20180405T173100Z"), "time is not an RFC 3339 time"),
+    (ce(time="2018-02-30T17:31:00Z"), "time is not a valid time in the years"),
+    (ce(time="0001-01-01T00:00:00+23:00"), "time is not a valid time in the years"),
+    (ce(time=1_522_949_460), "time must be a string"),
+    (ce(dataschema="relative/schema"), "dataschema is not an absolute URI"),
     (ce(dataschema=""), "'dataschema' must not be empty"),
-    (ce(datacontenttype="json"), "datacontenttype is no media type"),
+    (ce(datacontenttype="json"), "datacontenttype is not a media type"),
     (ce(datacontenttype=""), "'datacontenttype' must not be empty"),
-    (ce(myExtension="x"), "'myExtension' is no name of an attribute; use a-z and 0-9"),
-    (ce(my_extension="x"), "is no name of an attribute"),
-    ({**ce(), "": "x"}, "'' is no name of an attribute"),
-    ({**ce(), "newline\n": "x"}, "is no name of an attribute"),
-    (ce(extension={"a": 1}), "extension is neither text, integer nor boolean; put it into data"),
-    (ce(extension=[1]), "extension is neither text, integer nor boolean"),
-    (ce(extension=1.5), "extension is neither text, integer nor boolean"),
+    (ce(myExtension="x"), "'myExtension' is not a valid attribute name; use a-z and 0-9"),
+    (ce(my_extension="x"), "is not a valid attribute name"),
+    ({**ce(), "": "x"}, "'' is not a valid attribute name"),
+    ({**ce(), "newline\n": "x"}, "is not a valid attribute name"),
+    (ce(extension={"a": 1}), "extension is not a string, integer or boolean; put it into data"),
+    (ce(extension=[1]), "extension is not a string, integer or boolean"),
+    (ce(extension=1.5), "extension is not a string, integer or boolean"),
     (ce(extension=2**31), "extension is an integer beyond 32 bits"),
-    (ce(subject="a\0b"), "subject holds a character that an attribute cannot hold"),
-    (ce(extension="a\nb"), "extension holds a character"),
+    (ce(subject="a\0b"), "subject contains a control character or invalid Unicode"),
+    (ce(extension="a\nb"), "extension contains a control character or invalid Unicode"),
     (ce(data=1, data_base64="AA=="), "both data and data_base64"),
     (ce(data_base64="?"), "data_base64 is not Base64"),
-    (ce(data_base64=5), "data_base64 is no text"),
+    (ce(data_base64=5), "data_base64 must be a string"),
     (ce(data={"big": 2**64}), "does not fit 64 bits"),
-    ([ce()], "a CloudEvent is one JSON object"),
-    ("text", "a CloudEvent is one JSON object"),
-    (None, "a CloudEvent is one JSON object"),
+    ([ce()], "a CloudEvent must be one JSON object"),
+    ("text", "a CloudEvent must be one JSON object"),
+    (None, "a CloudEvent must be one JSON object"),
 ]
 
 
@@ -200,7 +200,7 @@ def test_what_breaks_the_specification_is_refused_in_one_line(wrong: object, sai
 def test_what_is_over_a_limit_of_the_log_is_refused_before_anything_is_taken() -> None:
     with pytest.raises(EventTooLargeError, match=r"data is .* the limit is 262144"):
         read(data="x" * 262_144)
-    with pytest.raises(EventTooLargeError, match="the attributes that rules match"):
+    with pytest.raises(EventTooLargeError, match="the attributes that subscriptions match"):
         read(subject="x" * 9_000)
     deep: object = 1
     for _ in range(70):
@@ -275,13 +275,13 @@ class TestHttp:
             (STRUCTURED, b'{"a": NaN}', "not JSON"),
             (STRUCTURED, b"[" * 100_000, "not JSON"),
             (STRUCTURED, b" " * (MAX_BODY_BYTES + 1), "the limit is"),
-            (BATCHED, b"[]", "take it with ingest_cloudevents"),
+            (BATCHED, b"[]", "use ingest_cloudevents"),
             ({"Content-Type": "application/cloudevents+avro"}, b"", "event format 'application/cloudevents+avro'"),
             ({"Content-Type": "application/json"}, b"{}", "neither a Content-Type of application/cloudevents+json nor"),
             ({}, b"", "neither a Content-Type"),
             ({"ce-id": "1"}, b"", "source, type, specversion missing"),
             ({"ce-id": "%FF"}, b"", "the header ce-id is not percent-encoded UTF-8"),
-            ({"ce-datacontenttype": "a/b"}, b"", "give Content-Type"),
+            ({"ce-datacontenttype": "a/b"}, b"", "use Content-Type"),
         ],
         ids=lambda value: str(value)[:40],
     )
@@ -330,13 +330,13 @@ class TestAFile:
         good, bad = json.dumps(ce()).encode(), json.dumps(ce(id=None)).encode()
         assert lines(good + b"\n\n" + bad + b"\n[]\n" + good) == [
             "1",
-            "line 3: id missing; a CloudEvent has id, source, type, specversion",
-            "line 4: a CloudEvent is one JSON object",
+            "line 3: id missing; a CloudEvent requires id, source, type, specversion",
+            "line 4: a CloudEvent must be one JSON object",
             "1",
         ]
         assert lines(b"[" + good + b"," + bad + b",7]")[1:] == [
-            "event 2: id missing; a CloudEvent has id, source, type, specversion",
-            "event 3: a CloudEvent is one JSON object",
+            "event 2: id missing; a CloudEvent requires id, source, type, specversion",
+            "event 3: a CloudEvent must be one JSON object",
         ]
         assert lines(bad)[0].startswith("line 1: id missing")
         assert lines(b"{\n" + good)[0].startswith("line 1: not JSON")

@@ -87,7 +87,7 @@ class TestEnvelope:
     @pytest.mark.promise("O06")
     def test_a_body_changed_by_one_byte_does_not_fit_its_signature(self) -> None:
         raw = json.dumps(issue_payload()).encode()
-        with pytest.raises(InvalidInputError, match="does not fit the body"):
+        with pytest.raises(InvalidInputError, match="does not match the body"):
             read_delivery(headers() | {"X-Hub-Signature-256": signature(raw)}, raw + b" ", secret=SECRET)
 
     @pytest.mark.promise("O06")
@@ -108,7 +108,9 @@ class TestEnvelope:
             read_delivery(headers(), raw, secret=None)
 
     @pytest.mark.promise("O06")
-    @pytest.mark.parametrize(("payload", "name"), [(None, "null"), ([], "an array"), ("x", "a text"), (1, "a number")])
+    @pytest.mark.parametrize(
+        ("payload", "name"), [(None, "null"), ([], "an array"), ("x", "a string"), (1, "a number")]
+    )
     def test_a_payload_that_is_no_object_is_refused_by_what_it_is(self, payload: object, name: str) -> None:
         assert name in refused(payload)
 
@@ -457,7 +459,7 @@ class TestLines:
         assert [str(error).split(",")[0] for error in checked.errors] == [
             "line 2: a secret is set",
             "line 3: a secret is set",
-            "line 4: the signature does not fit the body; check that both sides have the same secret",
+            "line 4: the signature does not match the body; check that both sides have the same secret",
         ]
 
     @pytest.mark.promise("O06")

@@ -72,9 +72,11 @@ def test_what_became_of_an_event_is_explained_here_too() -> None:
     outbox.subscribe("acme", "orders", "act", types=["order"])
     outbox.append("acme", type="order", event_id="1")
     outbox.append("acme", type="visitor", event_id="2")
-    assert outbox.explain("acme", event="1").verdict.startswith("fired: rule orders, bot act: its bot finished, at ")
+    assert outbox.explain("acme", event="1").verdict.startswith(
+        "fired: subscription orders, bot act: its bot finished, at "
+    )
     assert outbox.explain("acme", event=2).verdict == (
-        "did not fire: rule orders needs types [order], the event had 'visitor'"
+        "did not fire: subscription orders needs types [order], the event had 'visitor'"
     )
     assert outbox.explain("acme", subscription="orders").verdict == (
         "is enabled; matched 1 of the last 2 events (1 done:delivered)"
@@ -194,9 +196,9 @@ def test_one_that_makes_work_as_fast_as_it_is_done_is_left_and_told_of(
     outbox = local(act)
     with caplog.at_level(logging.ERROR):
         outbox.append("acme", type="order")
-    assert ["20 turns in one go" in record.getMessage() for record in caplog.records] == [True]
+    assert ["stopped after 20 consecutive turns" in record.getMessage() for record in caplog.records] == [True]
     assert outbox.tenant("acme").log.head().last_seq in range(5, 22)
-    with pytest.raises(OutboxError, match="as fast as it is done"):
+    with pytest.raises(OutboxError, match="new work keeps being created"):
         outbox.settle_all()
 
 
@@ -238,13 +240,13 @@ def test_boards_work_on_it_with_their_one_shots_and_projections() -> None:
     assert boards.card("c").bot == "act"
     boards.label_card("c", add=["go"])
     assert ran == ["c", "c"]
-    with pytest.raises(InvalidInputError, match="consume_labels takes a list of texts"):
+    with pytest.raises(InvalidInputError, match="consume_labels takes a list of strings"):
         outbox.subscribe("acme", "letters", "act", sources=["board"], labels=["go"], consume_labels="go")
 
 
 def test_a_session_is_refused_by_name() -> None:
     outbox = local(lambda _: None)
-    with pytest.raises(InvalidInputError, match="the in-memory store takes none"):
+    with pytest.raises(InvalidInputError, match="the in-memory store does not support sessions"):
         outbox.append("acme", session=object(), type="order")
     assert outbox.tenant("acme").log.head().last_seq == 0
 
@@ -269,7 +271,7 @@ def test_a_function_that_is_registered_keeps_its_declaration() -> None:
 def test_what_is_no_bot_is_refused_in_one_line() -> None:
     with pytest.raises(ConfigurationError, match="is not registered; decorate it with @bot"):
         Outbox.local(bots=[print])
-    with pytest.raises(ConfigurationError, match="'act': 7 is no function"):
+    with pytest.raises(ConfigurationError, match="'act': 7 is not callable"):
         Outbox.local(bots={"act": 7})
     with pytest.raises(ConfigurationError, match="bots: takes a list of bots"):
         Outbox.local(bots=print)
@@ -279,7 +281,7 @@ def test_what_is_no_bot_is_refused_in_one_line() -> None:
 def test_what_is_no_projector_is_refused_in_one_line() -> None:
     with pytest.raises(ConfigurationError, match="is not registered; decorate it with @projector"):
         Outbox.local(projectors=[print])
-    with pytest.raises(ConfigurationError, match="'page': 7 is no function"):
+    with pytest.raises(ConfigurationError, match="'page': 7 is not callable"):
         Outbox.local(projectors={"page": 7})
     with pytest.raises(ConfigurationError, match="projectors: takes a list"):
         Outbox.local(projectors=print)
@@ -314,9 +316,9 @@ def test_several_events_are_appended_by_the_keywords_of_append_in_one_block_of_n
     )
     assert (first.seq, again.seq) == (1, 1)
     assert second.seq > first.seq
-    with pytest.raises(InvalidInputError, match="events: 'colour' is no word of an event; use type, action"):
+    with pytest.raises(InvalidInputError, match="events: unknown event field 'colour'; valid fields: type, action"):
         outbox.append_many("acme", [{"type": "order"}, {"type": "order", "colour": "red"}])
-    with pytest.raises(InvalidInputError, match="events: takes dicts of what append takes, not 'type'"):
+    with pytest.raises(InvalidInputError, match="events: expected a dict of event fields, not 'type'"):
         outbox.append_many("acme", {"type": "order"})
     with pytest.raises(InvalidInputError, match="a source and a type"):
         outbox.append_many("acme", [{"type": "order"}, {"type": ""}])

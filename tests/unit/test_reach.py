@@ -20,19 +20,19 @@ def rule(**given: Any) -> Subscription:
 @pytest.mark.parametrize(
     ("never", "why"),
     [
-        (rule(sources=("github",)), "no source is called 'github'; there are board, forge, app, cloudevents"),
+        (rule(sources=("github",)), "unknown source 'github'; valid sources: board, forge, app, cloudevents"),
         (
             rule(sources=("bord",)),
-            "no source is called 'bord' (did you mean board?); there are board, forge, app, cloudevents",
+            "unknown source 'bord' (did you mean board?); valid sources: board, forge, app, cloudevents",
         ),
         (rule(sources=("board",), types=("isues",)), "no type 'isues' comes from board (did you mean issues?)"),
         (rule(sources=("board",), types=("issue_comment",)), "no type 'issue_comment' comes from board"),
         (rule(sources=("forge",), types=("push",)), "no type 'push' comes from forge"),
         (rule(sources=("board", "forge"), types=("push",)), "no type 'push' comes from board or forge"),
         (rule(sources=("board",), types=("issues",), subject_states=("done",)), "no card has the state 'done'"),
-        (rule(labels=(" ",)), "labels holds an empty text"),
-        (rule(repo="a/b", repos=("c/d",)), "repo is 'a/b' and repos does not hold it"),
-        (rule(mode="bord"), "mode 'bord' is not known here; use direct or board"),
+        (rule(labels=(" ",)), "labels contains an empty string"),
+        (rule(repo="a/b", repos=("c/d",)), "repo is 'a/b' but repos does not include it"),
+        (rule(mode="bord"), "mode 'bord' is unknown; use direct or board"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

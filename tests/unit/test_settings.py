@@ -113,7 +113,7 @@ def test_bots_are_modules_separated_by_commas(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv("OUTBOX_BOTS", "shop.bots, billing.bots,")
     assert load_settings().bots == ("shop.bots", "billing.bots")
     monkeypatch.setenv("OUTBOX_BOTS", "shop/bots.py")
-    assert refusal().startswith("OUTBOX_BOTS: 'shop/bots.py' is no name of a module")
+    assert refusal().startswith("OUTBOX_BOTS: 'shop/bots.py' is not a valid module name")
 
 
 def test_hints_are_on_or_off_and_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,10 +126,10 @@ def test_hints_are_on_or_off_and_nothing_else(monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.promise("O06")
 def test_an_unknown_variable_is_refused_with_the_name_it_resembles(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OUTBOX_DRAIN_TIC", "1s")
-    assert refusal() == "OUTBOX_DRAIN_TIC is no setting; did you mean OUTBOX_DRAIN_TICK?"
+    assert refusal() == "OUTBOX_DRAIN_TIC is not a known setting; did you mean OUTBOX_DRAIN_TICK?"
     monkeypatch.delenv("OUTBOX_DRAIN_TIC")
     monkeypatch.setenv("OUTBOX_LIMITS", "{}")
-    assert "OUTBOX_LIMITS is no setting" in refusal()
+    assert "OUTBOX_LIMITS is not a known setting" in refusal()
 
 
 def test_variables_of_tests_of_the_development_stack_and_of_kubernetes_are_left_alone(

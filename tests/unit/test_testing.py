@@ -37,7 +37,7 @@ def test_nothing_runs_but_by_the_call_and_what_ran_is_returned() -> None:
     appended = outbox.append(type="order")
     outbox.append(type="visitor")
     assert calls == []
-    with pytest.raises(AssertionError, match="0 rows wait; undrained tenants: test"):
+    with pytest.raises(AssertionError, match="0 effects are waiting; undrained tenants: test"):
         outbox.assert_quiet()
     (ran,) = outbox.drain_and_run_all()
     assert calls == [appended.event_id]
@@ -69,7 +69,7 @@ def test_time_moves_by_the_test_alone_and_only_forward() -> None:
     assert outbox.now == start
     outbox.advance(timedelta(days=1, seconds=1))
     assert outbox.now == start + timedelta(days=1, seconds=1)
-    with pytest.raises(ValueError, match="time goes forward"):
+    with pytest.raises(ValueError, match="the clock only moves forward"):
         outbox.advance(timedelta(seconds=-1))
 
 
@@ -121,7 +121,9 @@ def test_run_to_the_end_says_what_is_due_and_run_by_nobody() -> None:
     outbox.outbox.pause_tenant(outbox.tenant, by="ann", why="it floods")
     outbox.advance(timedelta(minutes=1))
     outbox.outbox.append("other", type="order", event_id="2")
-    with pytest.raises(AssertionError, match=r"nobody runs it; is its tenant paused\?\ntest\|1\|orders: .*not yet"):
+    with pytest.raises(
+        AssertionError, match=r"due but did not run; is its tenant paused\?\ntest\|1\|orders: .*not yet"
+    ):
         outbox.run_to_the_end()
     assert [row.delivered for row in outbox.effects()] == [False, True]
 
@@ -175,7 +177,7 @@ def test_one_that_makes_work_without_end_is_told_in_one_line(monkeypatch: pytest
 
     outbox = outbox_with(act)
     outbox.append(type="order")
-    with pytest.raises(OutboxError, match="no end of work: "):
+    with pytest.raises(OutboxError, match="endless loop: "):
         outbox.drain_and_run_all()
 
 
@@ -190,7 +192,7 @@ def test_an_assertion_that_fails_lists_every_row() -> None:
     outbox.append(type="order", event_id="1")
     outbox.append(type="order", event_id="2")
     outbox.drain_and_run_all()
-    both = r"\ntest\|1\|orders: act done delivered, 0 spent\ntest\|2\|orders: act failed , 1 spent, .*no address$"
+    both = r"\ntest\|1\|orders: act done delivered, attempts=0\ntest\|2\|orders: act failed , attempts=1, .*no address$"
     with pytest.raises(AssertionError, match=f"act delivered: 1 times, not 2{both}"):
         outbox.assert_delivered("act", times=2)
     with pytest.raises(AssertionError, match=f"act dead saying 'other': 0 times, not 1{both}"):

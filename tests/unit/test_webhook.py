@@ -234,7 +234,7 @@ class TestTarget:
         assert "SECRET" not in str(refused.value)
 
     def test_a_password_in_it_is_refused_and_a_path_is_never_shown(self) -> None:
-        with pytest.raises(DefinitiveError, match="no user or password"):
+        with pytest.raises(DefinitiveError, match="must not contain a user or password"):
             Target.of("https://user:SECRET@shop.example/", [])
         assert (
             Target.of("https://shop.example:8443/hooks/SECRET?token=SECRET", []).origin == "https://shop.example:8443"
@@ -260,14 +260,14 @@ class TestSettings:
         [
             ("SECRET", "must be a JSON object of names and secrets"),
             ('["SECRET"]', "must be a JSON object of names and secrets"),
-            ('{"shop": "SECRET"}', "shop: a secret is whsec_ and the Base64 of 24 to 64 random bytes"),
-            ('{"shop": "whsec_SECRET"}', "shop: a secret is whsec_"),
-            ('{"shop": "whsec_SECRET!SECRET!SECRET!SECRET!SECRET"}', "shop: a secret is whsec_"),
-            ('{"shop": "whsec_' + "SECRET" * 20 + '"}', "shop: a secret is whsec_"),
-            ('{"shop": []}', "shop: a secret is whsec_"),
-            ('{"shop": 5}', "shop: a secret is whsec_"),
-            ('{"shop": {"a": "SECRET"}}', "shop: a secret is whsec_"),
-            ('{"no name": "SECRET"}', "'no name' is no name of a secret"),
+            ('{"shop": "SECRET"}', "shop: a secret must be whsec_ followed by 24 to 64 random bytes in Base64"),
+            ('{"shop": "whsec_SECRET"}', "shop: a secret must be whsec_"),
+            ('{"shop": "whsec_SECRET!SECRET!SECRET!SECRET!SECRET"}', "shop: a secret must be whsec_"),
+            ('{"shop": "whsec_' + "SECRET" * 20 + '"}', "shop: a secret must be whsec_"),
+            ('{"shop": []}', "shop: a secret must be whsec_"),
+            ('{"shop": 5}', "shop: a secret must be whsec_"),
+            ('{"shop": {"a": "SECRET"}}', "shop: a secret must be whsec_"),
+            ('{"no name": "SECRET"}', "'no name' is not a valid secret name"),
         ],
     )
     def test_a_wrong_secret_is_refused_by_its_name_and_not_repeated(
@@ -301,5 +301,5 @@ class TestSettings:
     @pytest.mark.parametrize("value", ["http://hooks.internal", "10.0.0.0/99", "a b", "300.1.1.1", "x,*.internal"])
     def test_what_is_neither_host_nor_network_is_refused(self, monkeypatch: pytest.MonkeyPatch, value: str) -> None:
         monkeypatch.setenv("OUTBOX_WEBHOOK_ALLOW_PRIVATE", value)
-        with pytest.raises(ConfigurationError, match=r"OUTBOX_WEBHOOK_ALLOW_PRIVATE: .* is no host or network"):
+        with pytest.raises(ConfigurationError, match=r"OUTBOX_WEBHOOK_ALLOW_PRIVATE: .* is not a host or network"):
             load_settings()
