@@ -61,8 +61,8 @@ def test_a_history_is_proven_with_exit_code_0_and_counts(harness: MongoHarness) 
     result = run("--tenant", "acme")
     assert (result.exit_code, result.stderr) == (0, "")
     told = dict(line.rsplit(maxsplit=1) for line in result.stdout.splitlines() if line.strip())
-    assert (told["proven"], told["numbers void"], told["numbers poison"]) == ("yes", "1", "1")
-    assert told["rows standing"] == str(len(harness.raw("trigger_effects")))
+    assert (told["proven"], told["sequence numbers: void"], told["sequence numbers: poison"]) == ("yes", "1", "1")
+    assert told["effects standing"] == str(len(harness.raw("trigger_effects")))
     found = document("--tenant", "acme")
     (tenant,) = found["tenants"]
     assert (found["proven"], tenant["proven"], tenant["findings"], tenant["more"]) == (True, True, [], 0)
@@ -75,8 +75,8 @@ def test_a_row_deleted_by_hand_is_found_with_exit_code_1_and_what_to_do(harness:
     result = run("--tenant", "acme")
     assert result.exit_code == 1
     (line,) = [line for line in result.stdout.splitlines() if line.startswith("row_missing")]
-    assert line.startswith(f"row_missing at 4 {WAITS}: the launch of bot by waits was owed since 20")
-    assert line.endswith("`outbox audit --repair` makes the row again; a launch whose run had finished is not repeated")
+    assert line.startswith(f"row_missing at 4 {WAITS}: the launch of bot by waits is missing (expected since 20")
+    assert line.endswith("`outbox audit --repair` recreates the effect; a finished launch is not repeated")
     (tenant,) = document("--tenant", "acme", code=1)["tenants"]
     assert tenant["found"] == {"row_missing": 1}
     (finding,) = tenant["findings"]
@@ -138,7 +138,7 @@ def test_python_gives_the_same_answers(harness: MongoHarness) -> None:
         mended = opened.repair("acme", by="ann", why="by hand")
         assert (mended.repairs, mended.proven) == ({WAITS: Repair.MADE}, True)
         for by, why in (("", "x"), ("x", "two\nlines")):
-            with pytest.raises(InvalidInputError, match="it is audited"):
+            with pytest.raises(InvalidInputError, match="for the audit log"):
                 opened.repair("acme", by=by, why=why)
     finally:
         opened.close()
@@ -150,16 +150,16 @@ def test_python_gives_the_same_answers(harness: MongoHarness) -> None:
     ("words", "said"),
     [
         (["--tenant", "a b"], "is not an id"),
-        (["--from", "1"], "name it with --tenant"),
-        (["--to", "9"], "name it with --tenant"),
-        (["--tenant", "acme", "--from", "0"], "from 0 to None is no range of numbers"),
-        (["--tenant", "acme", "--from", "5", "--to", "4"], "from 5 to 4 is no range of numbers"),
+        (["--from", "1"], "--from and --to require --tenant"),
+        (["--to", "9"], "--from and --to require --tenant"),
+        (["--tenant", "acme", "--from", "0"], "invalid sequence range 0 to None"),
+        (["--tenant", "acme", "--from", "5", "--to", "4"], "invalid sequence range 5 to 4"),
         (["--tenant", "acme", "--from", "one"], "'one' is not a valid integer"),
-        (["--tenant", "acme", "--dry-run"], "--dry-run goes with --repair"),
-        (["--tenant", "acme", "--by", "ann"], "--by and --why go with --repair"),
-        (["--tenant", "acme", "--repair"], "by: say who asks"),
-        (["--tenant", "acme", "--repair", "--by", "ann"], "why: say the reason"),
-        (["--repair"], "by: say who asks"),
+        (["--tenant", "acme", "--dry-run"], "--dry-run requires --repair"),
+        (["--tenant", "acme", "--by", "ann"], "--by and --why require --repair"),
+        (["--tenant", "acme", "--repair"], "by: give the operator's name"),
+        (["--tenant", "acme", "--repair", "--by", "ann"], "why: give the reason"),
+        (["--repair"], "by: give the operator's name"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
@@ -176,7 +176,7 @@ def test_bad_input_is_one_line_and_writes_nothing(harness: MongoHarness, words: 
 def test_a_tenant_without_anything_is_said_to_be_one(harness: MongoHarness) -> None:
     result = run("--tenant", "typo")
     assert result.exit_code == 0
-    assert "tenant typo has no events, rules or rows yet" in result.stderr
+    assert "tenant typo has no events, subscriptions or effects yet" in result.stderr
     assert harness.raw("board_events", tenant_id="typo") == []
 
 

@@ -75,7 +75,7 @@ def refused(words: list[str], code: int, *said: str, given: str | None = None) -
         ('{"event": "issues", "payload": {}}', "line 3: $.delivery: Field required"),
         (
             line(payload={"action": "opened"}),
-            "line 3: this issues delivery is not as GitHub sends it: $.issue: Field required",
+            "line 3: invalid issues delivery: $.issue: Field required",
         ),
         (line(payload=issue_payload(id="7")), "$.issue.id: "),
         (line(payload=issue_payload(body="x" * 20 * 1024 * 1024)), "bytes, the limit is"),
@@ -111,8 +111,8 @@ def test_invalid_json_on_line_17_takes_nothing_and_keep_going_takes_the_good_lin
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        (signed(json.dumps(issue_payload()), "another secret"), "the signature does not fit the body"),
-        (line(), "a secret is set, and this line has no body"),
+        (signed(json.dumps(issue_payload()), "another secret"), "the signature does not match the body"),
+        (line(), "a secret is set, but this line lacks a body"),
     ],
     ids=["bad signature", "no signature"],
 )
@@ -133,12 +133,12 @@ def test_a_delivery_that_is_not_signed_with_the_secret_is_refused(
     ("words", "said"),
     [
         (["r", "--bot", "print-it", "--source", "board", "--type", "isues"], "can never fire: no type 'isues'"),
-        (["r", "--bot", "print-it", "--source", "github"], "no source is called 'github'"),
-        (["r", "--bot", "print-it", "--repo", "a/b", "--match-repo", "c/d"], "repos does not hold it"),
-        (["r", "--bot", "print-it", "--mode", "bord"], "mode 'bord' is not known here; use direct or board"),
+        (["r", "--bot", "print-it", "--source", "github"], "unknown source 'github'"),
+        (["r", "--bot", "print-it", "--repo", "a/b", "--match-repo", "c/d"], "repos does not include it"),
+        (["r", "--bot", "print-it", "--mode", "bord"], "mode 'bord' is unknown; use direct or board"),
         (["r", "--bot", "print-it", "--label", "go", "--consume-label", "go"], "consume_labels needs sources [board]"),
-        (["r", "--bot", "print-it", "--consume-label", "go"], "not among the labels that the rule matches"),
-        (["r", "--bot", "print-itt"], "no bot is called 'print-itt' here; known are call-back, file-it"),
+        (["r", "--bot", "print-it", "--consume-label", "go"], "not among the labels that the subscription matches"),
+        (["r", "--bot", "print-itt"], "unknown bot 'print-itt'; available: call-back, file-it"),
         (["r", "--bot", "print-it", "--var", "novalue"], "use NAME=VALUE"),
         (["r", "--bot", "print-it", "--var", "a=1", "--var", "a=2"], "a: given more than once"),
         (["r", "--bot", "call-back"], "takes (run, url): with these vars and args_var, missing"),
@@ -161,11 +161,15 @@ def test_a_rule_that_could_not_work_is_refused(
 
 def test_an_unknown_bot_is_taken_where_a_worker_elsewhere_knows_it(database: Database[dict[str, Any]]) -> None:
     code, out, err = run("subscriptions", "add", "--tenant", "t", "r", "--bot", "theirs", "--allow-unknown-bot")
-    assert (code, out, err) == (0, "r matches events from number 1 on\n", [])
+    assert (code, out, err) == (0, "r matches events from sequence number 1\n", [])
     assert database["trigger_subscriptions"].count_documents({"sub_id": "r"}) == 1
     same = ["subscriptions", "add", "--tenant", "t", "r", "--bot", "theirs", "--allow-unknown-bot"]
-    assert run(*same) == (0, "r unchanged: matches events from number 1 on\n", [])
-    refused([*same, "--type", "issues"], 2, "already, with other content: types are [], not ['issues']; change it")
+    assert run(*same) == (0, "r unchanged: matches events from sequence number 1\n", [])
+    refused(
+        [*same, "--type", "issues"],
+        2,
+        "already has a subscription 'r', with different content: types are [], not ['issues']; change it",
+    )
     assert database["trigger_subscriptions"].count_documents({"match.types": "issues"}) == 0
 
 
@@ -192,7 +196,11 @@ def test_what_does_not_exist_is_said_with_exit_code_1(
     [
         ("OUTBOX_MONGO_URL", "http://127.0.0.1/", "OUTBOX_MONGO_URL: must begin with mongodb://"),
         ("OUTBOX_MONGO_URL", "mongodb://127.0.0.1:port/", "OUTBOX_MONGO_URL: Port"),
-        ("OUTBOX_MONGO_URL", "mongodb://127.0.0.1/?retryWrite=true", "OUTBOX_MONGO_URL: 'retryWrite' is no option"),
+        (
+            "OUTBOX_MONGO_URL",
+            "mongodb://127.0.0.1/?retryWrite=true",
+            "OUTBOX_MONGO_URL: option 'retryWrite' is unknown",
+        ),
         ("OUTBOX_MONGO_URL", "mongodb://127.0.0.1/?w=majority&wtimeoutMS=soon", "OUTBOX_MONGO_URL: "),
         (
             "OUTBOX_MONGO_URL",
@@ -200,10 +208,10 @@ def test_what_does_not_exist_is_said_with_exit_code_1(
             "OUTBOX_MONGO_URL: [Errno 2] The tlscafile",
         ),
         ("OUTBOX_MONGO_URL", f"mongodb://127.0.0.1/?tls=true&tlsCAFile={__file__}", "OUTBOX_MONGO_URL: [X509"),
-        ("OUTBOX_BROKER_URL", "amqp://127.0.0.1/", "OUTBOX_BROKER_URL: must be a Redis address"),
+        ("OUTBOX_BROKER_URL", "amqp://127.0.0.1/", "OUTBOX_BROKER_URL: must be a Redis URL"),
         ("OUTBOX_GAP_GRACE", "5s", "OP_TIMEOUT (10s) must be shorter than GAP_GRACE (5s)"),
         ("OUTBOX_GAP_GRACE", "soon", "OUTBOX_GAP_GRACE: 'soon' is not a duration"),
-        ("OUTBOX_GAP_GRAZE", "1s", "OUTBOX_GAP_GRAZE is no setting; did you mean OUTBOX_GAP_GRACE?"),
+        ("OUTBOX_GAP_GRAZE", "1s", "OUTBOX_GAP_GRAZE is not a known setting; did you mean OUTBOX_GAP_GRACE?"),
     ],
 )
 @pytest.mark.parametrize("command", ["stats", "ingest"])
@@ -223,7 +231,7 @@ def test_no_server_at_all_is_said_within_the_operation_time_out(
 ) -> None:
     monkeypatch.setenv("OUTBOX_MONGO_URL", f"mongodb://127.0.0.1:{free_port()}/")
     monkeypatch.setenv("OUTBOX_OP_TIMEOUT", "300ms")
-    refused(words, 3, "MongoDB cannot be reached", "refused", "OUTBOX_MONGO_URL names it", given=line())
+    refused(words, 3, "MongoDB cannot be reached", "refused", "check OUTBOX_MONGO_URL", given=line())
 
 
 def test_the_variable_of_an_address_that_was_never_given_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -337,7 +345,7 @@ class TestDev:
             monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(start), str(tmp_path / "theirs")]))
         monkeypatch.chdir(start if by == "PYTHONPATH" else tmp_path / "theirs")
         name = file.removesuffix("/__init__.py").removesuffix(".py")
-        refused(["dev"], 1, f"{theirs} hides the module `{name}` of the outbox: start from another folder")
+        refused(["dev"], 1, f"{theirs} shadows the module `{name}` of the outbox: start from another folder")
         assert list(start.iterdir()) == []
 
     def test_a_folder_without_code_hides_nothing(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -360,7 +368,7 @@ class TestDev:
             monkeypatch.setenv("OUTBOX_OP_TIMEOUT", "300ms")
             monkeypatch.setenv("OUTBOX_BROKER_URL", f"redis://127.0.0.1:{there.getsockname()[1]}/0")
             monkeypatch.setenv(variable, f"{scheme}://127.0.0.1:{free_port()}/")
-            refused(["dev", "--folder", str(tmp_path / "dev")], 3, f"`unset {variable}` to get a private server")
+            refused(["dev", "--folder", str(tmp_path / "dev")], 3, f"`unset {variable}` to use an embedded server")
 
     def test_a_folder_that_cannot_be_made_is_said(self, tmp_path: Path) -> None:
         (tmp_path / "file").write_text("")

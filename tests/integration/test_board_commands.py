@@ -65,7 +65,7 @@ def test_a_board_is_added_bound_shown_and_its_columns_change(database: Database[
     renamed = document("boards", "rename-column", *T, "b", "todo", "next", "--author", "ada")
     assert (renamed["board"]["columns"], renamed["cards"]) == (["next", "doing", "done"], 1)
     out = text("boards", "remove-column", *T, "b", "next", "--into", "doing")
-    assert out == "board b has the columns doing, done; 1 card moved along\n"
+    assert out == "board b has the columns doing, done; 1 card moved\n"
     reasons = [event["reason"] for event in database["board_events"].find({}).sort("seq", 1)]
     assert reasons == ["", "state_rename", "state_delete"]
 
@@ -77,7 +77,7 @@ def test_a_card_is_added_moved_labeled_archived_deleted_and_restored(database: D
     assert document("cards", "move", *T, "c", "doing")["seqs"] == []
     labeled = document("cards", "label", *T, "c", "--add", "hot", "--add", "now", "--remove", "bug")
     assert (labeled["card"]["labels"], labeled["seqs"]) == (["hot", "now"], [3, 4])
-    assert text("cards", "move", *T, "c", "done", "--watchdog") == "card c stands in done (event 5)\n"
+    assert text("cards", "move", *T, "c", "done", "--watchdog") == "card c is in column done (event 5)\n"
     assert document("cards", "archive", *T, "c")["card"]["archived_at"] is not None
     assert document("cards", "list", *T, "--board", "b") == {"cards": [], "next_after": None}
     deleted = document("cards", "delete", *T, "c", "--run-id", "r")
@@ -85,7 +85,7 @@ def test_a_card_is_added_moved_labeled_archived_deleted_and_restored(database: D
     assert document("cards", "show", *T, "c")["card"] == deleted["card"]
     restored = document("cards", "restore", *T, "c")["card"]
     assert (restored["archived_at"], restored["deleted_at"], restored["state"]) == (None, None, "done")
-    assert text("cards", "restore", *T, "c") == "card c stands in done (nothing changed)\n"
+    assert text("cards", "restore", *T, "c") == "card c is in column done (nothing changed)\n"
     events = list(database["board_events"].find({}).sort("seq", 1))
     assert [event["reason"] for event in events[1:5]] == ["urgent", "", "", "watchdog"]
     assert [event["run_id"] for event in events if event["action"] == "deleted"] == ["r"]
@@ -119,7 +119,7 @@ def test_a_name_that_may_be_a_typo_is_said_so_where_there_is_nothing_to_show(
 ) -> None:
     code, out, err = run("cards", "list", *T, "--board", "nowhere", "--json")
     assert (code, json.loads(out)["cards"]) == (0, [])
-    assert err == "tenant t has no board 'nowhere', and no card stands on one of that name\n"
+    assert err == "tenant t has no board 'nowhere', and no card refers to it\n"
     assert run("boards", "list", "--tenant", "t2", "--json")[1:] == (
         '{"boards": []}\n',
         "tenant t2 has no boards yet\n",
@@ -135,7 +135,7 @@ def test_binding_to_a_projector_that_nobody_here_knows_is_said_so(
 ) -> None:
     code, _, err = run("boards", "bind", *T, "b", "--kind", "mirrror", "--target", "there")
     assert (code, err.count("\n")) == (0, 1)
-    assert "has a projector of kind 'mirrror'" in err
+    assert "no projector of kind 'mirrror'" in err
     monkeypatch.setenv("OUTBOX_BOTS", "no_such_module")
     before = written(database)
     assert run("boards", "bind", *T, "b", "--kind", "mirror", "--target", "there")[0] == 2
@@ -152,8 +152,8 @@ def test_a_list_of_rules_tells_their_modes_and_the_labels_that_they_take_off(
     text(*rule, "once", "--consume-label", "go")
     text(*rule, "stamp", "--mode", "board")
     rows = [line.split() for line in text("subscriptions", "list", *T).splitlines()]
-    assert rows[0] == ["subscription", "bot", "mode", "enabled", "from", "matches"]
-    assert rows[1][:3] + rows[1][-3:] == ["once", "any", "direct", "takes", "off:", "go"]
+    assert rows[0] == ["subscription", "bot", "mode", "enabled", "from", "seq", "matches"]
+    assert rows[1][:3] + rows[1][-3:] == ["once", "any", "direct", "removes", "labels:", "go"]
     assert rows[2][:3] + rows[2][-2:] == ["stamp", "any", "board", "labels:", "go"]
 
 
@@ -188,15 +188,15 @@ def test_a_card_is_shown_with_the_arguments_of_its_stamp_as_json(database: Datab
         (["boards", "bind", *T, "b", "--kind", "a b", "--target", "x"], 2, "projector kind"),
         (["boards", "unbind", *T, "nowhere"], 1, "no board 'nowhere'"),
         (["boards", "rename-column", *T, "b", "no", "x"], 1, "no column 'no'; it has todo, doing, done"),
-        (["boards", "rename-column", *T, "b", "todo", "done"], 2, "called the same"),
-        (["boards", "remove-column", *T, "b", "todo"], 2, "holds 1 cards; name the column that takes them"),
+        (["boards", "rename-column", *T, "b", "todo", "done"], 2, "column names must be unique"),
+        (["boards", "remove-column", *T, "b", "todo"], 2, "holds 1 cards; specify a column to move them into"),
         (["cards", "add", *T, "x", "--board", "nowhere", "--title", "t"], 1, "no board 'nowhere'"),
-        (["cards", "add", *T, "c", "--board", "b", "--title", "t"], 2, "a card 'c' already"),
+        (["cards", "add", *T, "c", "--board", "b", "--title", "t"], 2, "card 'c' already exists"),
         (["cards", "add", *T, "x", "--board", "b", "--title", " "], 2, "title"),
         (["cards", "show", *T, "nobody"], 1, "tenant t has no card 'nobody'"),
         (["cards", "move", *T, "nobody", "todo"], 1, "no card 'nobody'"),
         (["cards", "move", *T, "c", "no"], 1, "no column 'no'"),
-        (["cards", "move", *T, "c", "doing", "--reason", "state_rename"], 2, "machine's own"),
+        (["cards", "move", *T, "c", "doing", "--reason", "state_rename"], 2, "reserved for automated changes"),
         (["cards", "move", *T, "c", "doing", "--event-id", "a b"], 2, "event id"),
         (["cards", "label", *T, "c"], 2, "at least one label"),
         (["cards", "delete", *T, "nobody"], 1, "no card 'nobody'"),

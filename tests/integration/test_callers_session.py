@@ -203,7 +203,7 @@ def test_of_two_transactions_that_race_with_one_event_id_one_is_undone_and_its_n
 
     with caller.client.start_session() as first, first.start_transaction():
         caller.append(first, "twice")
-        with pytest.raises(ContentionError, match="was undone; run it again"):
+        with pytest.raises(ContentionError, match="was aborted; run it again"):
             caller.run(second)
     assert caller.log() == ["twice", "-"]
     assert [order["_id"] for order in caller.orders.find()] == ["shared"]
@@ -370,7 +370,7 @@ def test_a_default_write_concern_that_may_not_be_read_names_the_way_round_it(cal
 
 @pytest.mark.promise("O06")
 def test_what_is_no_session_with_an_open_transaction_is_refused(caller: Caller) -> None:
-    with pytest.raises(InvalidInputError, match="takes a pymongo ClientSession, not a MongoClient"):
+    with pytest.raises(InvalidInputError, match="expected a pymongo ClientSession, not a MongoClient"):
         caller.append(caller.client, "a")
     session = caller.client.start_session()
     for _ in ("fresh", "committed", "ended"):

@@ -156,7 +156,7 @@ def test_people_see_what_became_of_each_row_and_the_command_for_the_rest(
     rows.update_one({"_id": "t|e1|r"}, {"$set": {**told, "state": "failed"}})
     result = CliRunner().invoke(outbox, ["effects", "list", "--tenant", "t"])
     head, *lines = result.stdout.splitlines()
-    columns = ["seq", "subscription", "bot", "state", "outcome", "tries", "due", "settled", "effect", "last error"]
+    columns = ["seq", "subscription", "bot", "state", "outcome", "attempts", "due", "finished", "effect", "last error"]
     starts = [head.index(name) for name in columns]
     cells = [[line[a:b].strip() for a, b in zip(starts, [*starts[1:], None], strict=True)] for line in lines]
     due = cells[0].pop(6)
@@ -177,7 +177,7 @@ def test_people_see_what_became_of_each_row_and_the_command_for_the_rest(
 def test_a_tenant_that_has_nothing_is_said_and_is_no_error(filled: Outbox, words: list[str]) -> None:
     del filled
     result = CliRunner().invoke(outbox, [*words, "--tenant", "typo", "--json"])
-    assert (result.exit_code, result.stderr) == (0, "tenant typo has no events, rules or rows yet\n")
+    assert (result.exit_code, result.stderr) == (0, "tenant typo has no events, subscriptions or effects yet\n")
     assert json.loads(result.stdout)
     assert CliRunner().invoke(outbox, [*words, "--tenant", "t"]).stderr == ""
 

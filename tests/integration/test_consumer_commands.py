@@ -89,13 +89,16 @@ def test_a_consumer_is_registered_watched_and_retired_in_words_that_say_where_it
     again = run("consumers", "register", "cache", "--start", "latest", "--tenant", "acme")
     assert (again.exit_code, again.stderr) == (
         0,
-        "it was registered before, with start beginning: that is left as it is\n",
+        "already registered with start beginning; --start was ignored\n",
     )
     said = text("consumers", "register", "mailer", "--start", "latest")
     assert said == "mailer is registered, and begins by reconciling with the live cards\n"
     deployed.delete("c1", "c2")
     deployed.poll()
-    assert text("consumers", "lag").splitlines()[0] == "head 2, 2 events kept from 1 on: mailer has no cursor yet"
+    assert (
+        text("consumers", "lag").splitlines()[0]
+        == "latest event 2, 2 events retained starting at 1: mailer has no cursor yet"
+    )
     cache, mailer = document("consumers", "list")["consumers"]
     assert (cache["state"], cache["cursor"], cache["lag"], cache["lease_owner"]) == ("active", 2, 0, None)
     assert (mailer["state"], mailer["cursor"], mailer["lag"]) == ("to begin", None, 2)
@@ -104,13 +107,13 @@ def test_a_consumer_is_registered_watched_and_retired_in_words_that_say_where_it
     assert text("consumers", "retire", "mailer") == "nothing to do: mailer is retired already\n"
     lag = document("consumers", "lag")
     assert (lag["head"], lag["floor"], lag["acknowledged_by_all"], lag["held_by"]) == (2, 1, 2, [])
-    assert lag["why"] == "no consumer waits for it, only its age keeps it"
+    assert lag["why"] == "no consumer needs these events; they are kept for the retention period"
     assert [one["consumer_id"] for one in document("consumers", "list")["consumers"]] == ["cache"]
     assert [one["state"] for one in document("consumers", "list", "--all")["consumers"]] == ["active", "retired"]
     said = text("consumers", "register", "mailer", "--start", "latest")
     assert said == "mailer is registered, and reconciles first\n"
     said = text("consumers", "register", "cache", "--start", "beginning")
-    assert said == "cache is registered, and goes on after event 2\n"
+    assert said == "cache is registered, and continues after event 2\n"
 
 
 @pytest.mark.promise("L22")
@@ -155,11 +158,11 @@ def test_a_consumer_that_must_reconcile_and_cannot_says_so_and_is_let_go_on_by_s
     assert text("resume", "consumer", "cache") == "consumer cache of tenant acme is resumed\n"
     assert text("consumers", "reconcile", "cache", "--by", "ann") == "cache reconciles at its next poll\n"
     deployed.poll()
-    assert "must reconcile: it was told to" in text("consumers", "list")
+    assert "must reconcile: reconciliation was requested" in text("consumers", "list")
     shown = document("consumers", "show", "cache")["consumer"]
-    assert (shown["state"], shown["stopped_for"]) == ("stopped", "it was told to")
+    assert (shown["state"], shown["stopped_for"]) == ("stopped", "reconciliation was requested")
     said = text("consumers", "reconcile", "cache", "--skip", "--by", "ann", "--why", "nothing of it matters")
-    assert said == "cache goes on after event 1; what came before is skipped\n"
+    assert said == "cache continues after event 1; earlier events are skipped\n"
     assert document("consumers", "show", "cache")["consumer"]["state"] == "active"
 
 
@@ -172,7 +175,7 @@ def test_a_dead_letter_is_listed_shown_replayed_and_discarded(deployed: Deployed
     shown = text("consumers", "show", "cache")
     assert "failing.failure_class" in shown
     assert "datetime" not in shown
-    assert "ValueError, try 1: task-deleted:c1:" in text("consumers", "list")
+    assert "ValueError, attempt 1: task-deleted:c1:" in text("consumers", "list")
     deployed.poll(fails="c1", times=10)
     deployed.poll(fails="c2", times=10)
     (letter,) = document("dead", "list")["letters"]
@@ -194,7 +197,7 @@ def test_a_dead_letter_is_listed_shown_replayed_and_discarded(deployed: Deployed
     assert shown_letter()["dead"] is True
     event = shown_letter()["delivery"]["event"]
     assert (event["task_id"], event["prior_column"]) == ("c1", "todo")
-    settled = "0 dead letters replayed; 1 were settled already, or by somebody else meanwhile\n"
+    settled = "0 dead letters replayed; 1 were already replayed or discarded\n"
     assert [said("replay"), said("replay")] == ["1 dead letters replayed\n", settled]
     deployed.poll(fails="c1")
     assert document("dead", "list", "--kind", "delivery")["letters"][0]["replays"] == 1
@@ -202,6 +205,6 @@ def test_a_dead_letter_is_listed_shown_replayed_and_discarded(deployed: Deployed
     deployed.poll()
     assert document("dead", "list") == {"letters": [], "next_after": None}
     assert said("replay") == settled
-    assert said("discard") == settled.replace("replayed", "discarded")
+    assert said("discard") == settled.replace("replayed", "discarded", 1)
     now = shown_letter()
     assert (now["dead"], now["state"], now["delivery"]["settled_why"]) == (False, "resolved", "observed")

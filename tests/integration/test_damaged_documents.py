@@ -259,7 +259,7 @@ def test_a_damaged_cursor_is_named_in_one_line(mongo_harness: MongoHarness) -> N
 def test_an_append_whose_id_stands_over_another_event_ends_and_takes_one_number(mongo_harness: MongoHarness) -> None:
     store, runtime = mongo_harness.acme, mongo_harness.runtime()
     mongo_harness.put_raw("board_events", {**stored_event(mongo_harness, 1), "_id": f"{ACME}|mine"})
-    with pytest.raises(TransientError, match="has event 'mine', and cannot find it"):
+    with pytest.raises(TransientError, match="reports event 'mine' as a duplicate but cannot find it"):
         append(store, runtime, "mine")
     assert store.log.head().last_seq == 1
 

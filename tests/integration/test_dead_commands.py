@@ -108,7 +108,7 @@ def test_letters_are_listed_filtered_and_paged(harness: MongoHarness) -> None:
         6,
         "the mail server is away",
     )
-    assert run("list", "--bot", "nobody").stderr == "there are no such dead letters\n"
+    assert run("list", "--bot", "nobody").stderr == "no dead letters found\n"
 
 
 @pytest.mark.promise("O01", "O07")
@@ -167,22 +167,22 @@ def test_what_failed_is_said_with_why_and_the_exit_code_is_1(harness: MongoHarne
     harness.acme.effects.materialize([dead_event("acme|e9")], harness.now())
     result = run("replay", "--all", *SAID, code=1)
     assert result.stdout == "1 dead letters replayed; 1 failed\n"
-    assert result.stderr == "acme|#event|acme|e9: the log has no such event under the number 1\n"
+    assert result.stderr == "acme|#event|acme|e9: the log has no such event at sequence 1\n"
 
 
 @pytest.mark.promise("O01", "O06")
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("replay", "--all", "--by", "ann\nbob", "--why", "mended"), "by: say who asks in one line"),
-        (("replay", "--all", "--why", "x" * 301), "why: say the reason in one line"),
-        (("replay", "no-letter", *SAID), "'no-letter' is no id of a dead letter"),
-        (("replay", "--since", "soon", *SAID), "--since: 'soon' is no time"),
-        (("replay", "--until", "2026-13-01", *SAID), "--until: '2026-13-01' is no time"),
+        (("replay", "--all", "--by", "ann\nbob", "--why", "mended"), "by: give the operator's name in one line"),
+        (("replay", "--all", "--why", "x" * 301), "why: give the reason in one line"),
+        (("replay", "no-letter", *SAID), "'no-letter' is not a dead letter id"),
+        (("replay", "--since", "soon", *SAID), "--since: 'soon' is not a valid time"),
+        (("replay", "--until", "2026-13-01", *SAID), "--until: '2026-13-01' is not a valid time"),
         (("replay", "--tenant", "a b", *SAID), "tenant: 'a b' is not an id"),
-        (("discard", "--bot", "b", "--consumer", "c", *SAID), "consumer: a delivery has no bot"),
-        (("list", "--after", "acme@soon"), "after: 'soon' is no place"),
-        (("show", "a"), "'a' is no id of a dead letter"),
+        (("discard", "--bot", "b", "--consumer", "c", *SAID), "consumer: cannot be combined with bot"),
+        (("list", "--after", "acme@soon"), "after: 'soon' is not a valid pagination cursor"),
+        (("show", "a"), "'a' is not a dead letter id"),
     ],
 )
 def test_bad_input_is_said_in_one_line_and_nothing_is_written(
@@ -208,7 +208,7 @@ def test_who_presses_ctrl_c_is_told_how_to_go_on_and_does_so_with_the_rest(harne
         out, err = running.communicate(timeout=60)
     done = len(harness.raw("run_audit"))
     assert (running.returncode, done in {2, 4}) == (1, True), err
-    again = err.partition("to go on with the rest: ")[2].splitlines()[0]
+    again = err.partition("to continue, run: ")[2].splitlines()[0]
     assert "--until 20" in again
     assert out == f"{done} dead letters replayed\n"
     result = CliRunner().invoke(outbox, shlex.split(again)[1:])

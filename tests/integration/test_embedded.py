@@ -179,7 +179,7 @@ def test_data_held_by_a_mongod_of_somebody_else_is_one_clear_error(tmp_path: Pat
     with EmbeddedMongo(tmp_path / "theirs"):
         (tmp_path / "ours").mkdir()
         (tmp_path / "ours" / "data").symlink_to(tmp_path / "theirs" / "data")
-        with pytest.raises(EmbeddedServerError, match="ended with 100: its folder is in use"):
+        with pytest.raises(EmbeddedServerError, match="exited with code 100: its folder is in use"):
             EmbeddedMongo(tmp_path / "ours").start()
 
 
@@ -254,7 +254,7 @@ def test_an_old_mongod_is_refused_with_its_version(tmp_path: Path) -> None:
 
 
 def test_a_program_that_crashes_is_named(tmp_path: Path) -> None:
-    with pytest.raises(EmbeddedServerError, match="does not run here"):
+    with pytest.raises(EmbeddedServerError, match="cannot run"):
         programs.check_mongod(script(tmp_path / "mongod", "kill -ILL $$"))
 
 
@@ -324,14 +324,14 @@ def test_a_child_that_died_is_reported_and_can_be_forgotten(tmp_path: Path) -> N
         assert dies.poll() == -signal.SIGKILL
         supervisor.forget(dies)
         assert supervisor.processes == (stays,)
-        with pytest.raises(EmbeddedServerError, match="stays still runs"):
+        with pytest.raises(EmbeddedServerError, match="stays is still running"):
             supervisor.forget(stays)
 
 
 def test_a_child_that_ends_before_it_is_ready_shows_the_end_of_its_log(tmp_path: Path) -> None:
     with Supervisor() as supervisor:
         child = supervisor.spawn("w", [sys.executable, "-S", "-c", "raise SystemExit('bad port')"], log=tmp_path / "l")
-        with pytest.raises(EmbeddedServerError, match=r"w ended with 1 before it was ready.*bad port"):
+        with pytest.raises(EmbeddedServerError, match=r"w exited with code 1 before it was ready.*bad port"):
             child.await_ready(lambda: False, LONG)
 
 

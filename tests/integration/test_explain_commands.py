@@ -79,17 +79,17 @@ def names(form: type) -> set[str]:
 def test_the_verdict_of_an_event_comes_first_then_its_rules_and_rows(opened: Outbox) -> None:
     told = lines("event", "e3")
     assert told[0] == (
-        "did not fire: none of 2 rules matched; the nearest, receipts, needs labels [ship], the event had []"
+        "did not fire: none of 2 subscriptions matched; the closest, receipts, needs labels [ship], the event had []"
     )
-    assert told[1] == "event e3, number 3 of t: board note placed of c1 in open"
+    assert told[1] == "event e3, seq 3 of t: board note placed of c1 in open"
     assert told[4:] == [
-        "rules (2):",
+        "subscriptions (2):",
         "  every -> counter: needs types [order], the event had 'note'",
         "  receipts -> mailer: needs labels [ship], the event had []",
     ]
     assert lines("event", "3") == told, "by its number as well"
     told = lines("event", "e1")
-    assert told[0].startswith("fired: rule every, bot counter: due since ")
+    assert told[0].startswith("fired: subscription every, bot counter: due since ")
     assert told[5] == "  every -> counter: matched"
     assert told[-1].startswith("  t|e1|every  pending: due since ")
     assert 'data: {"n": 1}' in lines("event", "e1", "--data")
@@ -112,13 +112,13 @@ def test_a_rule_and_a_run(opened: Outbox) -> None:
     told = lines("subscription", "receipts")
     assert told[0] == (
         "subscription receipts is enabled; matched 0 of the last 3 events; "
-        "most often: the rule needs labels [ship], the event had []"
+        "most common reason: the subscription needs labels [ship], the event had []"
     )
-    assert told[-1] == "  3 labels: the rule needs labels [ship], the event had [] (number 3, e3)"
+    assert told[-1] == "  3 labels: the subscription needs labels [ship], the event had [] (sequence number 3, e3)"
     told = lines("run", "t|e1|every")
     assert told[0].startswith("pending: due since ")
-    assert "rule every -> counter: matched" in told
-    assert told[-3].startswith("event e1, number 1: board order placed of c1 in open; drained at ")
+    assert "subscription every -> counter: matched" in told
+    assert told[-3].startswith("event e1, seq 1: board order placed of c1 in open; drained at ")
     assert told[-1] == "card c1 is in open"
     del opened
 
@@ -129,12 +129,12 @@ def test_a_pause_is_told_with_who_asked_for_it_and_why(opened: Outbox) -> None:
     opened.append("t", event_id="e4", type="order")
     opened.drain_tenant("t")
     told = lines("event", "e4")
-    assert told[0].startswith("fired: rule every, bot counter: paused; the bot counter is paused since ")
-    assert told[0].partition("; rule receipts did not match")[0].endswith(" by ann: a look at it")
-    assert lines("subscription", "every")[0].startswith("subscription every is enabled, but the bot counter is paused")
+    assert told[0].startswith("fired: subscription every, bot counter: paused; bot counter was paused at ")
+    assert told[0].partition("; subscription receipts did not match")[0].endswith(" by ann: a look at it")
+    assert lines("subscription", "every")[0].startswith("subscription every is enabled, but bot counter was paused")
     assert opened.store.pauses.pause(Scope(Paused.TENANT, "t"), said)
     opened.append("t", event_id="e5", type="order")
-    assert lines("event", "e5")[0].startswith("has not fired: waits for a drain: the tenant t is paused since ")
+    assert lines("event", "e5")[0].startswith("has not fired: waiting for a drain: tenant t was paused at ")
 
 
 def test_documents_keep_their_shape(opened: Outbox) -> None:
@@ -171,16 +171,20 @@ def test_documents_keep_their_shape(opened: Outbox) -> None:
     ("words", "code", "said"),
     [
         (("event", "none"), 1, "outbox: tenant t has no event 'none' in its log\n"),
-        (("event", "99"), 1, "outbox: tenant t has no event number 99: its log gave out the numbers 1 to 3\n"),
-        (("event", "9" * 400), 1, "outbox: tenant t has no event number 9999999999999999999: its log gave out"),
-        (("card", "none"), 1, "outbox: tenant t has no card 'none', and no event of one\n"),
+        (("event", "99"), 1, "outbox: tenant t has no event at sequence 99: its log has sequence numbers 1 to 3\n"),
+        (
+            ("event", "9" * 400),
+            1,
+            "outbox: tenant t has no event at sequence 9999999999999999999: its log has sequence numbers",
+        ),
+        (("card", "none"), 1, "outbox: tenant t has no card 'none' and no events for it\n"),
         (("subscription", "none"), 1, "outbox: tenant t has no subscription 'none'\n"),
-        (("run", "t|e1|none"), 1, "outbox: tenant t has neither an effect 't|e1|none' nor a run of one; `outbox eff"),
+        (("run", "t|e1|none"), 1, "outbox: tenant t has no effect or run 't|e1|none'; find the id with `outbox eff"),
         (("thing", "e1"), 2, "'thing' is not one of 'event', 'card', 'subscription', 'run'"),
         (("card", "c1", "--before", "0"), 2, "Invalid value for '--before'"),
         (("card", "c1", "--limit", "0"), 2, "Invalid value for '--limit'"),
-        (("event", "e1", "--before", "3"), 2, "--before goes with a card, whose events it pages through"),
-        (("subscription", "every", "--data"), 2, "--data goes with an event, a card or a run"),
+        (("event", "e1", "--before", "3"), 2, "--before applies only to a card"),
+        (("subscription", "every", "--data"), 2, "--data applies only to an event, a card or a run"),
     ],
 )
 def test_what_is_not_there_is_one_line(opened: Outbox, words: tuple[str, ...], code: int, said: str) -> None:

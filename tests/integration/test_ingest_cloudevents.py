@@ -55,10 +55,10 @@ def events(outbox: Outbox) -> list[Event]:
 @pytest.mark.promise("O06")
 def test_a_file_of_the_other_form_is_refused_in_a_line_that_says_so(outbox: Outbox) -> None:
     code, _, err = ingest(json.dumps(ce()), "--format", "github")
-    assert (code, err[0]) == (2, "outbox: line 1: this is a CloudEvent; --format cloudevents takes those")
+    assert (code, err[0]) == (2, "outbox: line 1: this is a CloudEvent; use --format cloudevents")
     code, _, err = ingest(json.dumps({"event": "issues", "delivery": "d", "payload": {}}))
     assert (code, err[0].startswith("outbox: line 1: ")) == (2, True)
-    assert "a CloudEvent has" in err[0]
+    assert "a CloudEvent requires" in err[0]
     assert events(outbox) == []
 
 
@@ -104,13 +104,13 @@ def test_it_is_matched_by_its_type_and_its_extensions_and_owes_its_effect(outbox
 BAD = [
     (json.dumps({"id": "1"}), "source, type, specversion missing"),
     (json.dumps(ce(specversion="0.3")), "'specversion' must be '1.0'"),
-    (json.dumps(ce(7)), "id is no text"),
-    (json.dumps(ce(time="now")), "time is no RFC 3339 time"),
-    (json.dumps(ce(Upper="x")), "'Upper' is no name of an attribute"),
-    (json.dumps(ce(list=[1])), "list is neither text, integer nor boolean"),
+    (json.dumps(ce(7)), "id must be a string"),
+    (json.dumps(ce(time="now")), "time is not an RFC 3339 time"),
+    (json.dumps(ce(Upper="x")), "'Upper' is not a valid attribute name"),
+    (json.dumps(ce(list=[1])), "list is not a string, integer or boolean"),
     (json.dumps(ce(data=1, data_base64="AA==")), "both data and data_base64"),
     (json.dumps(ce(data="x" * 300_000)), "the limit is 262144"),
-    ("[]", "a CloudEvent is one JSON object"),
+    ("[]", "a CloudEvent must be one JSON object"),
     ("{", "not JSON"),
     ('{"a": NaN}', "not JSON"),
     ("x" * 11_000_000, "11,000,001 bytes, the limit is 10,485,760"),
@@ -125,7 +125,7 @@ def test_a_file_with_one_bad_event_is_refused_whole_by_its_line(outbox: Outbox, 
     assert (code, out) == (2, "")
     assert err[0].startswith("outbox: line 3: ")
     assert said in err[0]
-    assert err[1:] == ["outbox: nothing was taken; mend the file, or give --keep-going to take its good lines"]
+    assert err[1:] == ["outbox: nothing was imported; fix the file, or use --keep-going to import its valid lines"]
     assert events(outbox) == []
     code, out, err = ingest(text, "--keep-going", "--json")
     assert (code, json.loads(out)["taken"], json.loads(out)["refused"], len(err)) == (1, 2, 1, 1)
@@ -211,8 +211,8 @@ def test_a_long_file_shows_its_progress_on_a_terminal_and_nowhere_else(
     file.write_text("\n".join(json.dumps(one(form, number)) for number in range(200)))
     code, shown, out = on_a_terminal(file, "--format", form, *words)
     assert code == 0, shown
-    assert (b"taking" in shown, b"100%" in shown) == (not words, not words)
-    assert b"taking" not in out
+    assert (b"importing" in shown, b"100%" in shown) == (not words, not words)
+    assert b"importing" not in out
     assert b"checking" not in shown
     assert len(events(outbox)) == 200
 
@@ -224,7 +224,7 @@ def test_a_file_that_is_long_to_check_shows_that_too(outbox: Outbox, tmp_path: P
     file.write_text("\n".join(json.dumps(ce(f"o-{number}", data="x" * 200_000)) for number in range(90)))
     code, shown, _ = on_a_terminal(file, "--format", "cloudevents")
     assert code == 0, shown
-    assert (b"checking" in shown, b"100%" in shown, b"taking" in shown) == (True, True, False)
+    assert (b"checking" in shown, b"100%" in shown, b"importing" in shown) == (True, True, False)
     assert len(events(outbox)) == 90
 
 

@@ -85,7 +85,7 @@ def alarms() -> Iterator[list[int]]:
 @pytest.mark.parametrize("busy", [spin, sleep, wait_on_a_socket, wait_on_a_lock, swallow_every_exception])
 def test_code_that_overstays_is_interrupted_whatever_it_does(busy: Callable[[], None]) -> None:
     began = time.monotonic()
-    overstayed = pytest.raises(BotOverstayedError, match=r"^overstayed its limit of 0\.3s$")
+    overstayed = pytest.raises(BotOverstayedError, match=r"^timed out after 0\.3s$")
     with awake() as seconds:
         with overstayed, SignalInterrupt().limit(LIMIT):
             busy()
@@ -215,13 +215,13 @@ def test_a_bot_that_never_returns_spends_its_attempts_and_parks_while_others_run
         run_slice(deployment.tenant, runtime)
         overstaying, other = deployment.rows()
         assert (overstaying["attempts"], overstaying["state"]) == (attempt, "failed" if attempt == 5 else "pending")
-        assert overstaying["last_error"] == "overstayed its limit of 0.3s"
+        assert overstaying["last_error"] == "timed out after 0.3s"
         assert (other["state"], other["attempts"]) == ("done", 0)
         deployment.make_due()
     run_slice(deployment.tenant, runtime)
     assert sorted(ran) == ["a"] * 5 + ["b"]
     record = deployment.tenant.effects.get(deployment.rows()[0]["_id"])["run"]
-    assert record["error"] == "overstayed its limit of 0.3s"
+    assert record["error"] == "timed out after 0.3s"
 
 
 @pytest.mark.long
@@ -251,7 +251,7 @@ def test_a_transactional_bot_that_overstays_leaves_nothing_and_no_broken_connect
     deployment.owe(runtime, "bot", "a", "b")
     run_slice(deployment.tenant, runtime)
     assert [(row["state"], row["attempts"]) for row in deployment.rows()] == [("pending", 1)] * 2
-    assert {row["last_error"] for row in deployment.rows()} == {"overstayed its limit of 0.3s"}
+    assert {row["last_error"] for row in deployment.rows()} == {"timed out after 0.3s"}
     assert deployment.database["written"].count_documents({"effect": {"$exists": True}}) == 0
     overstay[0] = False
     deployment.make_due()

@@ -94,7 +94,7 @@ def test_a_resumption_says_how_many_rows_go_on(deployed: Outbox) -> None:
         deployed.append(ACME, type="thing")
     assert drain_tenant(deployed.tenant(ACME), deployed.runtime) is not None
     assert deployed.tenant(ACME).effects.counts() == {"paused": 3}
-    assert "3 rows go on" in run("resume", *KINDS["subscription"])
+    assert "3 effects resumed" in run("resume", *KINDS["subscription"])
     assert deployed.tenant(ACME).effects.counts() == {"pending": 3}
 
 
@@ -113,8 +113,8 @@ def test_the_line_that_tells_how_far_a_resumption_is_has_an_end(
     assert drain_tenant(deployed.tenant(ACME), deployed.runtime) is not None
     monkeypatch.setattr(pausing, "_on_a_terminal", lambda: True)
     result = CliRunner().invoke(outbox, ["resume", *KINDS["subscription"]])
-    assert result.stderr == "\r1 rows go on\n"
-    assert result.stdout == f"subscription sub of tenant {ACME} is resumed; 1 rows go on\n"
+    assert result.stderr == "\r1 effects resumed\n"
+    assert result.stdout == f"subscription sub of tenant {ACME} is resumed; 1 effects resumed\n"
 
 
 @pytest.mark.parametrize(

@@ -161,7 +161,7 @@ print("made", len(made))
 """
     done = python(SPAN + counting, OUTBOX_TRACES="env", OTEL_TRACES_EXPORTER="console", **{variable: text})
     assert done.stdout == "made 1\n"
-    (told,) = (line for line in done.stderr.splitlines() if "no spans are made" in line)
+    (told,) = (line for line in done.stderr.splitlines() if "tracing is disabled" in line)
     assert said in told
 
 

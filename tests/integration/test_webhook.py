@@ -258,10 +258,10 @@ def test_a_receiver_that_is_away_costs_the_budget_of_attempts(harness: Harness) 
         ({"url": "http://127.0.0.1/", "secret": "shop", "retries": 3}, "and nothing else"),
         (
             {"url": "http://127.0.0.1/", "secret": "PASSWORD"},
-            "no name in OUTBOX_WEBHOOK_SECRETS; that has shop, turning",
+            "must name an entry in OUTBOX_WEBHOOK_SECRETS; available: shop, turning",
         ),
-        ({"url": "http://user:PASSWORD@127.0.0.1/", "secret": "shop"}, "url must hold no user or password"),
-        ({"url": "gopher://127.0.0.1/PASSWORD", "secret": "shop"}, "url must be an http or https address"),
+        ({"url": "http://user:PASSWORD@127.0.0.1/", "secret": "shop"}, "url must not contain a user or password"),
+        ({"url": "gopher://127.0.0.1/PASSWORD", "secret": "shop"}, "url must be an http or https URL"),
         ({"url": "http://10.1.2.3/PASSWORD", "secret": "shop"}, "10.1.2.3 is at 10.1.2.3, which is not public"),
         ({"url": "http://169.254.169.254/PASSWORD", "secret": "shop"}, "which is not public"),
         ({"url": "http://[::1]/PASSWORD", "secret": "shop"}, "which is not public"),
