@@ -145,6 +145,7 @@ def bot(
     bots run at least once, with the same `run.effect_id` each time. `time_limit` defaults to EFFECT_TIME_LIMIT. Raises
     ConfigurationError if the id is taken or the function is unsuitable, and InvalidInputError for an invalid id.
     """
+    _require_name(bot_id, "bot")
 
     def register(function: _Function) -> _Function:
         handler = Bot(bot_id=bot_id, function=function, transactional=transactional, time_limit=time_limit)
@@ -164,6 +165,7 @@ def projector(kind: str) -> Callable[[_Function], _Function]:
     Exceptions are handled as for bots. Raises ConfigurationError if the kind is taken or the function is unsuitable,
     and InvalidInputError for an invalid kind.
     """
+    _require_name(kind, "projector")
 
     def register(function: _Function) -> _Function:
         handler = Projector(kind=kind, function=function)
@@ -247,6 +249,11 @@ def require_arguments(handler: Bot, fixed: Mapping[str, Any], args_var: str = ""
         raise InvalidInputError(
             f"bot {handler.bot_id!r} takes ({accepted}): with these vars and args_var, {error}"
         ) from None
+
+
+def _require_name(name: object, decorator: str) -> None:
+    if callable(name):
+        raise ConfigurationError(f'@{decorator} needs a name: write @{decorator}("my-name")')
 
 
 def _require_callable(handler: Bot | Projector | Observer) -> None:

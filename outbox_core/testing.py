@@ -66,9 +66,8 @@ class Ran:
 
     def __str__(self) -> str:
         error = f", {self.error}" if self.error else ""
-        return (
-            f"{self.effect_id}: {self.bot_id or self.kind} {self.state} {self.outcome}, attempts={self.attempts}{error}"
-        )
+        status = f"{self.state} {self.outcome}".strip()
+        return f"{self.effect_id}: {self.bot_id or self.kind} {status}, attempts={self.attempts}{error}"
 
 
 class OutboxTest:

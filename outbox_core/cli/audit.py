@@ -13,7 +13,7 @@ from outbox_core.audit.tenant import ROWS
 from outbox_core.cli.consumers import audit_options
 from outbox_core.cli.group import Exit
 from outbox_core.cli.opening import opened, warn_if_unknown_tenant
-from outbox_core.cli.output import echo, json_option, print_json, print_table, say
+from outbox_core.cli.output import counted, echo, json_option, print_json, print_table, say
 from outbox_core.domain.audit_report import UNPROVEN, Fault
 from outbox_core.domain.errors import InvalidInputError, InvariantError
 
@@ -139,7 +139,7 @@ def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:
 def _print_repair_summary(reports: Sequence[AuditReport], *, dry_run: bool) -> None:
     if dry_run:
         missing = sum(report.found.get(Fault.ROW_MISSING, 0) for report in reports)
-        say(f"nothing was written; a repair would recreate and run {missing} effects")
+        say(f"nothing was written; a repair would recreate and run {counted(missing, 'effect')}")
     elif mended := sum(report.mended for report in reports):
         say(f"{mended} effects were recreated and will run")
 

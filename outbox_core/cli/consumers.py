@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import echo, json_option, print_json, print_table, say, tenant_option
+from outbox_core.cli.output import counted, echo, json_option, print_json, print_table, say, tenant_option
 from outbox_core.domain.consumer import Consumer, Start
 
 if TYPE_CHECKING:
@@ -161,9 +161,12 @@ def lag(*, tenant: str, as_json: bool) -> None:
     if not state.head:
         echo(f"tenant {tenant} has no lifecycle events yet")
     elif not kept:
-        echo(f"latest event {state.head}, no events retained")
+        echo(f"latest lifecycle event {state.head}, no events retained")
     else:
-        echo(f"latest event {state.head}, {kept} events retained starting at {state.floor}: {prunable.why}")
+        echo(
+            f"latest lifecycle event {state.head}, {counted(kept, 'event')} retained "
+            f"starting at {state.floor}: {prunable.why}"
+        )
     print_table(
         ("consumer", "lag", "waiting since"),
         ((consumer, behind, state.waiting_since.get(consumer)) for consumer, behind in sorted(state.lags.items())),

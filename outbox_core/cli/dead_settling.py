@@ -14,7 +14,7 @@ import click
 from outbox_core.cli.dead_filter import FilterOptions, filter_options
 from outbox_core.cli.group import Exit
 from outbox_core.cli.opening import login, opened
-from outbox_core.cli.output import echo, json_option, print_json, print_table, say
+from outbox_core.cli.output import counted, echo, json_option, print_json, print_table, say
 from outbox_core.domain.consumer import LetterState
 from outbox_core.domain.errors import InvalidInputError, TransientError
 from outbox_core.domain.settling import DEFAULT_RATE, MAX_RATE, SettleReport, Settling
@@ -122,7 +122,7 @@ def _settle_by_id(
         with _ctrl_c() as stopping:
             report = settle(*letter_ids, **options, stopping=stopping)
         if not report.ended:
-            say(f"stopped after {report.seen} dead letters; run the same command to continue")
+            say(f"stopped after {counted(report.seen, 'dead letter')}; run the same command to continue")
         return report, None
     details = [outbox.dead_letter(letter_id) for letter_id in dict.fromkeys(letter_ids)]
     # A delivery that is waiting for its replay can still be discarded.
@@ -167,7 +167,7 @@ def _settle_by_filter(
             say(f"stopped after at least {reports[-1].seen} dead letters; to continue, run: {resume_command}")
             raise
     if not report.ended:
-        say(f"stopped after {report.seen} dead letters; to continue, run: {resume_command}")
+        say(f"stopped after {counted(report.seen, 'dead letter')}; to continue, run: {resume_command}")
     return report, None
 
 
@@ -198,10 +198,10 @@ def _print(settling: Settling, report: SettleReport, found: _Found | None, *, as
         return
     if found is not None:
         print_table(("tenant", "kind", "bot or consumer", "error class", "count"), (tuple(o.values()) for o in found))
-        echo(f"{report.settled} dead letters would be {_DONE[settling]}")
+        echo(f"{counted(report.settled, 'dead letter')} would be {_DONE[settling]}")
         return
-    parts = [f"{report.settled} dead letters {_DONE[settling]}"]
-    parts += [f"{report.rows} effects created for replayed events"] * bool(report.rows)
+    parts = [f"{counted(report.settled, 'dead letter')} {_DONE[settling]}"]
+    parts += [f"{counted(report.rows, 'effect')} created for replayed events"] * bool(report.rows)
     parts += [f"{report.taken} were already replayed or discarded"] * bool(report.taken)
     parts += [f"{report.failed} failed"] * bool(report.failed)
     echo("; ".join(parts))

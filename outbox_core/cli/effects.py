@@ -88,7 +88,7 @@ def list_effects(*, tenant: str, state: str | None, sub_id: str | None, after: s
         print_json({"effects": [_listed(effect) for effect in rows], "next_after": next_after})
         return
     print_table(
-        ("seq", "subscription", "bot", "state", "outcome", "attempts", "due", "finished", "effect", "last error"),
+        ("seq", "subscription", "bot", "state", "outcome", "failures", "due", "finished", "effect", "last error"),
         (_table_row(effect) for effect in rows),
         folds=("subscription", "bot", "effect", "last error"),
     )

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import echo, json_option, print_json, say, tenant_option
+from outbox_core.cli.output import counted, echo, json_option, print_json, say, tenant_option
 from outbox_core.domain.errors import EventNotFoundError
 from outbox_core.domain.explanation import (
     CardExplanation,
@@ -158,9 +158,8 @@ def _event_summary(found: EventExplanation) -> str:
     if attributes is None:
         return "unreadable event"
     snapshot = attributes.snapshot
-    summary = f"{attributes.source} {attributes.type}" + (f" {attributes.action}" if attributes.action else "")
-    summary += f" of {attributes.subject}" if attributes.subject else ""
-    summary += f" in {snapshot.state}" if snapshot.state else ""
+    fields = {name: getattr(attributes, name) for name in ("source", "type", "action", "subject")}
+    summary = ", ".join(f"{name} {value}" for name, value in {**fields, "state": snapshot.state}.items() if value)
     return summary + (f", labels [{', '.join(snapshot.labels)}]" if snapshot.labels else "")
 
 
@@ -182,13 +181,14 @@ def _history_lines(row: RowStory) -> Iterator[str]:
     for number, item in enumerate(row.tries, 1):
         until = "" if item.ended_at is None else f" to {moment(item.ended_at)}"
         error = f": {item.error}" if item.error else ""
-        yield f"    {number}. {item.worker or 'a worker'}, {moment(item.claimed_at)}{until}: {item.text}{error}"
-    for line in row.traceback.splitlines():
-        yield f"       {line}"
+        yield f"    {number}. worker {item.worker or 'unknown'}, {moment(item.claimed_at)}{until}: {item.text}{error}"
     for request in row.asked:
         yield f"    {_format_request(request)}"
     if row.run is not None:
         yield f"    {_format_run(row.run)}"
+    if row.traceback:
+        yield "    last failed attempt:"
+        yield from (f"      {line}" for line in row.traceback.splitlines())
 
 
 def _format_request(request: Asked) -> str:
@@ -209,12 +209,12 @@ def _subscription_lines(found: SubscriptionExplanation) -> Iterator[str]:
     yield f"subscription {found.sub_id} {found.verdict}"
     if found.rule is not None:
         yield f"runs {found.rule.bot_id}, created at {moment(found.rule.created_at)}; {_terms(found.rule)}"
-        yield f"applies to events after sequence number {found.rule.horizon.highest}, and earlier ones stored late"
+        yield f"applies to events stored since the log was at sequence number {found.rule.horizon.highest}"
     if found.looked_at:
         yield f"events {found.first_seq} to {found.last_seq}: {found.matched} matched"
     for reason in found.reasons:
         example = f"sequence number {reason.seq}" + (f", {reason.event_id}" if reason.event_id else "")
-        yield f"  {reason.count} {reason.name}: {reason.text} ({example})"
+        yield f"  {counted(reason.count, 'event')} ({reason.name}), for example: {reason.text} ({example})"
 
 
 def _terms(sub: Subscription) -> str:

@@ -38,6 +38,11 @@ def say(text: str) -> None:
     click.echo(printable(text), err=True)
 
 
+def counted(count: int, noun: str) -> str:
+    """Return a count with its noun in the singular or plural."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
 def print_traceback(traceback: object) -> None:
     """Print a stored traceback, if there is one, with its line breaks."""
     if traceback:

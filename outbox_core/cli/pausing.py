@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from outbox_core.cli.opening import login, opened
-from outbox_core.cli.output import echo, json_option, print_json, print_table, say, tenant_option
+from outbox_core.cli.output import counted, echo, json_option, print_json, print_table, say, tenant_option
 from outbox_core.domain.errors import ConsumerNotFoundError, InvalidInputError
 from outbox_core.domain.pause import Paused, Scope, scope_of_bot
 
@@ -216,7 +216,7 @@ def _resume(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
         print_json({"resumed": reported})
         return
     for scope, item in results.items():
-        rows = f"; {item.rows} effects resumed" if item.rows else ""
+        rows = f"; {counted(item.rows, 'effect')} resumed" if item.rows else ""
         echo(
             f"{scope} is resumed{rows}"
             if item.changed
@@ -235,7 +235,7 @@ def _progress(*, shown: bool) -> Iterator[Callable[[int], None] | None]:
 
     def on_progress(rows: int) -> None:
         reported.append(rows)
-        click.echo(f"\r{rows} effects resumed", nl=False, err=True)
+        click.echo(f"\r{counted(rows, 'effect')} resumed", nl=False, err=True)
 
     try:
         yield on_progress if shown else None

@@ -50,7 +50,7 @@ def _subscription_options(command: _Command) -> _Command:
         _terms("--author", "authors", "Match events by this author."),
         _terms("--label", "labels", "Require this label. If repeated, all are required."),
         _terms("--match-repo", "repos", "Match this repository. Repeatable."),
-        click.option("--repo", default="", help="Limit the subscription to this repository."),
+        click.option("--repo", default="", help="The one repository it belongs to; matches like --match-repo."),
         click.option(
             "--var",
             "pairs",

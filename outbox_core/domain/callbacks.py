@@ -25,11 +25,18 @@ def require_callbacks(**optional: object) -> None:
             require_synchronous(function, name)
 
 
+def is_lazy_view(value: object) -> bool:
+    """Return whether `value` computes its items on demand. Files and cursors are iterators too, but defer no work."""
+    if inspect.isgenerator(value):
+        return value.__name__ == "<genexpr>"
+    return isinstance(value, map | filter | zip | enumerate) or type(value).__module__ == "itertools"
+
+
 def require_finished(result: object, what: str, error: type[DefinitiveError] = DefinitiveError) -> None:
-    """Raise `error` if a function returned work that has not run: an awaitable, a generator or a lazy `map`."""
+    """Raise `error` if a function returned work that has not run: an awaitable, a generator or a lazy view."""
     if result is None or (inspect.isgenerator(result) and inspect.getgeneratorstate(result) == inspect.GEN_CLOSED):
         return
     if inspect.iscoroutine(result):
         result.close()  # The error below replaces Python's "never awaited" warning.
-    if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result) or type(result) is map:
+    if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result) or is_lazy_view(result):
         raise error(f"{what} returned a {type(result).__name__} that never ran; {_REMEDY}")

@@ -182,7 +182,7 @@ def _append_in_session(store: TenantStore, events: Sequence[NewEvent], session: 
 def check_event(event: NewEvent, limits: Limits) -> None:
     """Raise InvalidInputError if the event cannot be stored or exceeds a limit."""
     label = f"event {event.event_id}"
-    event.attributes.require_storable(f"{label}: the attributes that subscriptions match")
+    event.attributes.require_storable(f"{label}: the set of attributes that subscriptions match")
     if event.trace:
         require_json(dict(event.trace), f"{label}: trace", MAX_RULE_ATTRIBUTES_BYTES)
     if event.data:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from inspect import isgenerator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from outbox_core.domain.callbacks import require_finished, require_synchronous
+from outbox_core.domain.callbacks import is_lazy_view, require_finished, require_synchronous
 from outbox_core.domain.errors import ContentionError, EventConflictError, InvalidInputError
 from outbox_core.events.append import (
     Appended,
@@ -147,7 +146,7 @@ def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Out
                 outbox_transaction = OutboxTransaction(store, runtime, transaction, unused_seqs)
                 result = body(outbox_transaction)
                 # The caller consumes a lazy view of results, but an unstarted function body has written nothing.
-                if not isinstance(result, map) and not (isgenerator(result) and result.__name__ == "<genexpr>"):
+                if not is_lazy_view(result):
                     require_finished(result, "body", InvalidInputError)
                 outbox_transaction.commit()
                 return result

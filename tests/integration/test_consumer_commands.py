@@ -97,7 +97,7 @@ def test_a_consumer_is_registered_watched_and_retired_in_words_that_say_where_it
     deployed.poll()
     assert (
         text("consumers", "lag").splitlines()[0]
-        == "latest event 2, 2 events retained starting at 1: mailer has no cursor yet"
+        == "latest lifecycle event 2, 2 events retained starting at 1: mailer has no cursor yet"
     )
     cache, mailer = document("consumers", "list")["consumers"]
     assert (cache["state"], cache["cursor"], cache["lag"], cache["lease_owner"]) == ("active", 2, 0, None)
@@ -198,10 +198,10 @@ def test_a_dead_letter_is_listed_shown_replayed_and_discarded(deployed: Deployed
     event = shown_letter()["delivery"]["event"]
     assert (event["task_id"], event["prior_column"]) == ("c1", "todo")
     settled = "0 dead letters replayed; 1 were already replayed or discarded\n"
-    assert [said("replay"), said("replay")] == ["1 dead letters replayed\n", settled]
+    assert [said("replay"), said("replay")] == ["1 dead letter replayed\n", settled]
     deployed.poll(fails="c1")
     assert document("dead", "list", "--kind", "delivery")["letters"][0]["replays"] == 1
-    assert said("replay") == "1 dead letters replayed\n"
+    assert said("replay") == "1 dead letter replayed\n"
     deployed.poll()
     assert document("dead", "list") == {"letters": [], "next_after": None}
     assert said("replay") == settled

@@ -142,7 +142,7 @@ def test_a_dry_run_tells_by_tenant_bot_and_error_and_writes_nothing(harness: Mon
         {"tenant_id": "other", "kind": "effect", "name": "bot", "error_class": "TimeoutError", "letters": 2},
     ]
     told = run("discard", "acme|e1|sub", "--dry-run").stdout
-    assert told.splitlines()[-1] == "1 dead letters would be discarded"
+    assert told.splitlines()[-1] == "1 dead letter would be discarded"
     assert (harness.raw("trigger_effects"), harness.raw("run_audit")) == (before, [])
 
 
@@ -152,7 +152,7 @@ def test_letters_are_replayed_by_filter_and_discarded_by_id_and_audited(harness:
     failed(harness, 1, tenant="other")
     done = document("replay", "--tenant", "acme", *SAID, "--rate", "500/s")
     assert (done["settled"], done["taken"], done["failed"], done["ended"]) == (3, 0, 0, True)
-    assert run("discard", "other|e1|sub", *SAID).stdout == "1 dead letters discarded\n"
+    assert run("discard", "other|e1|sub", *SAID).stdout == "1 dead letter discarded\n"
     audited = Counter((row["code"], row["tenant_id"], row["by"], row["why"]) for row in harness.raw("run_audit"))
     assert audited == {
         ("dead-letter:replayed", "acme", "ann", "mended"): 3,
@@ -166,7 +166,7 @@ def test_what_failed_is_said_with_why_and_the_exit_code_is_1(harness: MongoHarne
     failed(harness, 1)
     harness.acme.effects.materialize([dead_event("acme|e9")], harness.now())
     result = run("replay", "--all", *SAID, code=1)
-    assert result.stdout == "1 dead letters replayed; 1 failed\n"
+    assert result.stdout == "1 dead letter replayed; 1 failed\n"
     assert result.stderr == "acme|#event|acme|e9: the log has no such event at sequence 1\n"
 
 

@@ -81,7 +81,7 @@ def test_the_verdict_of_an_event_comes_first_then_its_rules_and_rows(opened: Out
     assert told[0] == (
         "did not fire: none of 2 subscriptions matched; the closest, receipts, needs labels [ship], the event had []"
     )
-    assert told[1] == "event e3, seq 3 of t: board note placed of c1 in open"
+    assert told[1] == "event e3, seq 3 of t: source board, type note, action placed, subject c1, state open"
     assert told[4:] == [
         "subscriptions (2):",
         "  every -> counter: needs types [order], the event had 'note'",
@@ -114,11 +114,16 @@ def test_a_rule_and_a_run(opened: Outbox) -> None:
         "subscription receipts is enabled; matched 0 of the last 3 events; "
         "most common reason: the subscription needs labels [ship], the event had []"
     )
-    assert told[-1] == "  3 labels: the subscription needs labels [ship], the event had [] (sequence number 3, e3)"
+    assert (
+        told[-1] == "  3 events (labels), for example: the subscription needs labels [ship], "
+        "the event had [] (sequence number 3, e3)"
+    )
     told = lines("run", "t|e1|every")
     assert told[0].startswith("pending: due since ")
     assert "subscription every -> counter: matched" in told
-    assert told[-3].startswith("event e1, seq 1: board order placed of c1 in open; drained at ")
+    assert told[-3].startswith(
+        "event e1, seq 1: source board, type order, action placed, subject c1, state open; drained at "
+    )
     assert told[-1] == "card c1 is in open"
     del opened
 

@@ -202,7 +202,7 @@ def test_a_bot_that_returns_any_value_is_done(harness, kind, make, stored):
 
 
 @KINDS
-@pytest.mark.parametrize("lazy", [coroutine, generator, async_generator])
+@pytest.mark.parametrize("lazy", [coroutine, generator, async_generator, lambda run: enumerate(generator(run))])
 def test_returning_work_that_never_ran_is_not_done(twin, kind, lazy):
     row = run_once(twin, lazy, kind)
     assert row["state"] == "failed"

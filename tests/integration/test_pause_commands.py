@@ -113,8 +113,8 @@ def test_the_line_that_tells_how_far_a_resumption_is_has_an_end(
     assert drain_tenant(deployed.tenant(ACME), deployed.runtime) is not None
     monkeypatch.setattr(pausing, "_on_a_terminal", lambda: True)
     result = CliRunner().invoke(outbox, ["resume", *KINDS["subscription"]])
-    assert result.stderr == "\r1 effects resumed\n"
-    assert result.stdout == f"subscription sub of tenant {ACME} is resumed; 1 effects resumed\n"
+    assert result.stderr == "\r1 effect resumed\n"
+    assert result.stdout == f"subscription sub of tenant {ACME} is resumed; 1 effect resumed\n"
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 from standardwebhooks import Webhook
@@ -271,7 +272,9 @@ def test_a_receiver_that_is_away_costs_the_budget_of_attempts(harness: Harness) 
 def test_a_rule_that_cannot_work_or_an_address_that_is_not_public_parks_at_once(
     twin: Harness, wrong: dict[str, Any], said: str
 ) -> None:
-    row = played(twin, owed(twin, **wrong))
+    with mock.patch("socket.socket.connect", side_effect=OSError) as connect:
+        row = played(twin, owed(twin, **wrong))
+    connect.assert_not_called()
     assert (row["state"], row["attempts"]) == ("failed", 1)
     assert said in row["last_error"]
     assert "PASSWORD" not in row["last_error"]

@@ -190,3 +190,9 @@ def test_what_cannot_be_a_projector_is_refused() -> None:
     with pytest.raises(InvalidInputError, match="projector kind"):
         projector("no kind")(reflect)
     assert projectors.get("wall") is None
+
+
+@pytest.mark.parametrize("decorator", [bot, projector])
+def test_a_decorator_without_a_name_is_refused(decorator):
+    with pytest.raises(ConfigurationError, match="needs a name"):
+        decorator(reflect)

@@ -200,7 +200,7 @@ def test_what_breaks_the_specification_is_refused_in_one_line(wrong: object, sai
 def test_what_is_over_a_limit_of_the_log_is_refused_before_anything_is_taken() -> None:
     with pytest.raises(EventTooLargeError, match=r"data is .* the limit is 262144"):
         read(data="x" * 262_144)
-    with pytest.raises(EventTooLargeError, match="the attributes that subscriptions match"):
+    with pytest.raises(EventTooLargeError, match="the set of attributes that subscriptions match"):
         read(subject="x" * 9_000)
     deep: object = 1
     for _ in range(70):

@@ -192,7 +192,7 @@ def test_an_assertion_that_fails_lists_every_row() -> None:
     outbox.append(type="order", event_id="1")
     outbox.append(type="order", event_id="2")
     outbox.drain_and_run_all()
-    both = r"\ntest\|1\|orders: act done delivered, attempts=0\ntest\|2\|orders: act failed , attempts=1, .*no address$"
+    both = r"\ntest\|1\|orders: act done delivered, attempts=0\ntest\|2\|orders: act failed, attempts=1, .*no address$"
     with pytest.raises(AssertionError, match=f"act delivered: 1 times, not 2{both}"):
         outbox.assert_delivered("act", times=2)
     with pytest.raises(AssertionError, match=f"act dead saying 'other': 0 times, not 1{both}"):

@@ -35,7 +35,7 @@ class MemoryTransactions:
     def adopt(self, session: object) -> AbstractContextManager[Transaction]:
         """Raise InvalidInputError: this store has no sessions."""
         raise InvalidInputError(
-            f"session: the in-memory store does not support sessions, got a {type(session).__name__}; "
+            f"session: the in-memory store does not support sessions, got {type(session).__name__}; "
             "append with run_in_transaction, or in a bot with run.transaction.append"
         )
 

@@ -39,7 +39,7 @@ def new_document(effect: NewEffect, now: datetime) -> Document:
     """Build the document for a new effect. Raises UnstorableRowError if it cannot be stored."""
     try:
         if effect.attributes is not None:
-            effect.attributes.require_storable("the event attributes")
+            effect.attributes.require_storable("the set of event attributes")
         attributes = None if effect.attributes is None else effect.attributes.document()
         row = storable_document(
             {

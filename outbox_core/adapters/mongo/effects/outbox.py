@@ -36,7 +36,7 @@ class MongoEffectOutbox(ClaimingRows, SettlingRows, ReadingRows, AuditedRows, Pa
         require_own(self._tenant, effect.tenant_id, "an effect")
         try:
             if effect.attributes is not None:
-                effect.attributes.require_storable("the event attributes")
+                effect.attributes.require_storable("the set of event attributes")
             if effect.trace:
                 json_bytes(dict(effect.trace), "the trace")
         except InvalidInputError as error:
