@@ -283,3 +283,14 @@ def test_a_damaged_document_harms_at_most_itself_and_its_repair_mends_all(
                 assert world.observes(ACME, "repaired"), f"its consumer still waits; it said {world.complaints}"
 
     judge()
+
+
+@pytest.mark.parametrize("field", ["kind", "tenant_id", "name", "by", "why"])
+def test_invalid_utf8_in_a_pause_does_not_stop_other_tenants(field, harness_databases):
+    world = World(MongoHarness(harness_databases.empty()))
+    pauses = list(world.harness.database["pauses"].find())
+    assert len(pauses) == 2
+    for pause in pauses:
+        assert put(world.harness, "pauses", {**pause, field: NOT_UTF8})
+    world.look_at_all()
+    assert world.flows(OTHER, "theirs.too")

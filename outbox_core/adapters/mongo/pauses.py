@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from pymongo import ReturnDocument
 
 from outbox_core.adapters.mongo.audit import audited, write_audit
+from outbox_core.adapters.mongo.client import TOLERANT
 from outbox_core.adapters.mongo.documents import StoredDocument, Text
 from outbox_core.adapters.mongo.effects.rows import BY_ID
 from outbox_core.adapters.mongo.effects.transitions import NOW
@@ -91,8 +92,8 @@ class MongoPauses:
         entropy: Entropy,
         transactions: MongoTransactions,
     ) -> None:
-        self._database = database
-        self._pauses = database[PAUSES]
+        self._database = database.with_options(codec_options=TOLERANT)
+        self._pauses = self._database[PAUSES]
         self._limits = limits
         self._clock = clock
         self._entropy = entropy
