@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
 import shutil
@@ -68,6 +69,25 @@ def pytest_collection_modifyitems(items):
         on_mongo = hasattr(item, "callspec") and item.callspec.params.get("harness") == "mongo"
         if on_mongo and (item.path.parent.name == "simulation" or item.get_closest_marker("long_on_mongo")):
             item.add_marker(pytest.mark.long)
+    items.sort(key=lambda item: not item.get_closest_marker("alone"))
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item):
+    """Pause the other pytest-xdist workers during a test marked `alone`. The wait is not part of a test's timeout."""
+    if not hasattr(item.config, "workerinput"):
+        return (yield)
+    shared = Path(item.config.option.basetemp).parent
+    with (shared / "running.lock").open("w") as running:
+        # A waiting `alone` test holds this lock, so that no further test starts before it.
+        with (shared / "starting.lock").open("w") as starting:
+            fcntl.flock(starting, fcntl.LOCK_EX)
+            fcntl.flock(running, fcntl.LOCK_EX if item.get_closest_marker("alone") else fcntl.LOCK_SH)
+        try:
+            return (yield)
+        finally:
+            # Closing is not enough: a forked process may have inherited the file.
+            fcntl.flock(running, fcntl.LOCK_UN)
 
 
 def pytest_collection_finish():

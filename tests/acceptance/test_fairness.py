@@ -150,6 +150,7 @@ def play(stack: Stack, database: Database[dict[str, Any]], *, rows: int, tenants
     assert database["trigger_effects"].count_documents({"attempts": {"$ne": 0}}) == 0
 
 
+@pytest.mark.alone
 @pytest.mark.promise("E42")
 def test_a_tenant_with_many_due_rows_delays_others_by_no_more_than_its_slots_and_a_tick(
     stack: Stack, database: Database[dict[str, Any]]
@@ -158,6 +159,7 @@ def test_a_tenant_with_many_due_rows_delays_others_by_no_more_than_its_slots_and
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.alone
 @pytest.mark.promise("E42")
 def test_a_tenant_with_a_hundred_thousand_due_rows_delays_ninety_nine_others_by_no_more_than_its_slots_and_a_tick(
     stack: Stack, database: Database[dict[str, Any]]

@@ -272,9 +272,18 @@ def test_a_receiver_that_is_away_costs_the_budget_of_attempts(harness: Harness) 
 def test_a_rule_that_cannot_work_or_an_address_that_is_not_public_parks_at_once(
     twin: Harness, wrong: dict[str, Any], said: str
 ) -> None:
-    with mock.patch("socket.socket.connect", side_effect=OSError) as connect:
+    attempts, real_connect = [], socket.socket.connect
+
+    def connect(sock, address):
+        # The patch is process-wide, and MongoDB clients of other tests reconnect in the background.
+        if threading.current_thread().name.startswith("pymongo_"):
+            return real_connect(sock, address)
+        attempts.append(address)
+        raise OSError
+
+    with mock.patch("socket.socket.connect", connect):
         row = played(twin, owed(twin, **wrong))
-    connect.assert_not_called()
+    assert attempts == []
     assert (row["state"], row["attempts"]) == ("failed", 1)
     assert said in row["last_error"]
     assert "PASSWORD" not in row["last_error"]

@@ -191,9 +191,14 @@ class TestAddresses:
 
     def test_of_several_addresses_only_the_permitted_are_left(self, monkeypatch: pytest.MonkeyPatch) -> None:
         answers = [(socket.AF_INET, 1, 6, "", (number, 443)) for number in ("10.0.0.1", "8.8.8.8", "8.8.8.8")]
-        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: answers)
+        real = socket.getaddrinfo
+
+        def getaddrinfo(host, *args, **kwargs):
+            return answers if host == "host" else real(host, *args, **kwargs)
+
+        monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
         assert addresses_of("host", 443, Allowed.of([])) == ["8.8.8.8"]
-        monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: answers[:1])
+        del answers[1:]
         with pytest.raises(DefinitiveError, match=r"host is at 10\.0\.0\.1, which is not public; .*ALLOW_PRIVATE"):
             addresses_of("host", 443, Allowed.of([]))
 
