@@ -89,10 +89,13 @@ def test_a_worker_that_is_told_to_stop_as_a_task_begins_does_not_wait_for_what_n
     """Its parent has handed the task over, and forgets it before the child says that it began."""
     worker = stack.worker(processes=1)
     (child,) = children(worker)
+    wait_until(lambda: told(worker, " succeeded"), 20, "the start-up task has run")
+    wait_until(lambda: psutil.Process(child).status() == psutil.STATUS_SLEEPING, 20, "the child is idle")
     os.kill(child, signal.SIGSTOP)
     stack.beat()
     wait_until(lambda: told(worker, " received") > told(worker, " succeeded"), 20, "a task is handed over")
     parent = psutil.Process(worker.pid)
+    wait_until(lambda: parent.status() == psutil.STATUS_SLEEPING, 20, "the task is written to the child's pipe")
     threads = {thread.id for thread in parent.threads()}
     worker.signal(signal.SIGTERM)
     wait_until(lambda: {thread.id for thread in parent.threads()} - threads, 20, "it waits for its pool, with a thread")

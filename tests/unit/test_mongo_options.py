@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from pymongo.errors import AutoReconnect, OperationFailure
+from pymongo.errors import AutoReconnect, NetworkTimeout, OperationFailure, PyMongoError
 from pymongo.read_preferences import Primary
 
 from outbox_core.adapters.mongo.client import connect
@@ -48,6 +48,12 @@ def test_what_correctness_hangs_on_is_not_taken_from_the_url(weaker: Database[di
 def test_only_what_the_server_refuses_for_good_is_definitive(code: int | None, definitive: bool) -> None:  # noqa: FBT001 - a case
     error = as_outbox_error(OperationFailure("placed by a test", code))
     assert isinstance(error, UnstorableRowError if definitive else TransientError)
+
+
+@pytest.mark.promise("E15")
+@pytest.mark.parametrize("kind", [AutoReconnect, NetworkTimeout, PyMongoError])
+def test_a_driver_error_without_a_server_code_is_transient(kind):
+    assert isinstance(as_outbox_error(kind("placed by a test")), TransientError)
 
 
 class Unanswered:
