@@ -5,9 +5,11 @@ What is measured is read from the rows and from tenant_slots, by the server's cl
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import threading
+from collections import Counter
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Self
 
@@ -92,7 +94,7 @@ class Watch:
         self._broker.close()
 
     def __str__(self) -> str:
-        most = f"slots {self.slots}, processes {self.workers}, queued {self.queued}, ticks {self.ticks}"
+        most = f"slots {self.slots}, processes {self.workers}, queued {self.queued}, ticks of one kind {self.ticks}"
         return f"at most {most}, in {self.looks} looks"
 
     def _look(self) -> None:
@@ -106,7 +108,8 @@ class Watch:
             holders = self._database["trigger_effects"].distinct("claimed_by", claimed)
             self.workers = max(self.workers, sum(at_work(int(holder.split(":")[1])) for holder in holders))
             self.queued = max(self.queued, int(self._broker.llen("effects")))
-            self.ticks = max(self.ticks, int(self._broker.llen("maintenance")))
+            kinds = Counter(json.loads(one)["headers"]["task"] for one in self._broker.lrange("maintenance", 0, -1))
+            self.ticks = max([self.ticks, *kinds.values()])
             self.looks += 1
 
 
@@ -202,4 +205,4 @@ def test_a_tenants_cap_holds_under_hints_and_the_ticks_of_two_beats_and_after_a_
     assert watch.looks > 50
     assert (watch.slots, watch.workers) == (2, 2)
     assert watch.queued <= 2
-    assert watch.ticks <= 2 * 2, "two beats, of each kind of tick"
+    assert watch.ticks <= 2, "at most one tick of each kind per beat"
