@@ -35,7 +35,8 @@ def test_of_two_beats_that_read_one_tick_at_once_one_takes_it(
             found = self._ticks.find_one(*asked)
             with monkeypatch.context() as other:
                 other.setattr(maintenance, "_tolerant", real)
-                others.append(maintenance.tick_due("sweep", INTERVAL))
+                # With equal intervals, a second write in the same millisecond would change nothing and go unnoticed.
+                others.append(maintenance.tick_due("sweep", 100 * INTERVAL))
             return found
 
     monkeypatch.setattr(maintenance, "_tolerant", lambda name: Stale(real(name)))
