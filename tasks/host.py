@@ -37,7 +37,7 @@ class Host:
         self._find_app()
         # Celery installs its Django hooks neither in a spawned process nor if the settings were named after our import.
         if fixup := next(filter(None, self._worker_app._fixups), None) or django.fixup(self._worker_app):  # noqa: SLF001
-            self._django = fixup.worker_fixup.install()
+            self._django = fixup.worker_fixup.install()  # Kept, because signals hold its hooks weakly.
 
     @contextmanager
     def scope(self, name: str, run_id: str) -> Iterator[None]:
