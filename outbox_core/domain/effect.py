@@ -271,6 +271,22 @@ Outcome = Delivered | Dropped | Failed | Postponed | Refused | Hung | PassedOver
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class TransitionValues:
+    """The parameters of a transition. `by`, `why` and `operation` come from an operator's request."""
+
+    claim_id: str = ""
+    worker: str = ""
+    duration: timedelta = timedelta(0)
+    outcome: str = ""
+    error: str = ""
+    error_class: str = ""
+    traceback: str = ""
+    by: str = ""
+    why: str = ""
+    operation: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Settlement:
     """The edge and values to write for one outcome."""
 
@@ -281,6 +297,16 @@ class Settlement:
     traceback: str = ""
     delay: timedelta = timedelta(0)
     run: RunRecord | None = None
+
+    def transition_values(self) -> TransitionValues:
+        """Return the values to write to the effect."""
+        return TransitionValues(
+            duration=self.delay,
+            outcome=self.outcome,
+            error=self.error,
+            error_class=self.error_class,
+            traceback=self.traceback,
+        )
 
 
 def settlement(  # noqa: PLR0911 - one return per outcome

@@ -6,7 +6,8 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from outbox_core.adapters.mongo.effects.transitions import Values, edge_filter, edge_update
+from outbox_core.adapters.mongo.effects.transitions import edge_filter, edge_update
+from outbox_core.domain.effect import TransitionValues
 from outbox_core.domain.effect_lifecycle import EDGES, Edge, Fence
 from outbox_core.domain.errors import InvariantError
 
@@ -24,14 +25,14 @@ def test_no_fenced_write_is_made_without_a_claim_id(edge: Edge) -> None:
 @pytest.mark.parametrize("edge", [edge for edge in EDGES if edge.fence is Fence.MINT], ids=lambda edge: edge.name)
 def test_no_claim_is_made_without_a_fresh_claim_id(edge: Edge) -> None:
     with pytest.raises(InvariantError, match=edge.name):
-        edge_update(edge, Values())
+        edge_update(edge, TransitionValues())
 
 
 @pytest.mark.promise("E31")
 @pytest.mark.parametrize("edge", EDGES, ids=lambda edge: edge.name)
 def test_every_time_that_an_edge_writes_is_the_servers(edge: Edge) -> None:
     """A time of this process's own would let a worker whose clock is an hour off steal leases, or lose its own."""
-    update = edge_update(edge, Values(claim_id="mine", worker="w", duration=timedelta(seconds=60), error="e"))
+    update = edge_update(edge, TransitionValues(claim_id="mine", worker="w", duration=timedelta(seconds=60), error="e"))
     assert "$$NOW" in str(update)
     assert not [value for value in leaves(update) if isinstance(value, datetime)]
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.adapters.memory.audit import MemoryAuditLog
 from outbox_core.adapters.memory.documents import document_id
-from outbox_core.adapters.memory.effects.rows import Values, apply_edge, may_take
+from outbox_core.adapters.memory.effects.rows import apply_edge, may_take
 from outbox_core.adapters.memory.transactions import inside
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.dead_letter import (
@@ -22,7 +22,7 @@ from outbox_core.domain.dead_letter import (
     order_of,
     settled_detail,
 )
-from outbox_core.domain.effect import DISCARDED, REMATCHED
+from outbox_core.domain.effect import DISCARDED, REMATCHED, TransitionValues
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.identity import join_key
 
@@ -107,7 +107,7 @@ class DeadRows:
         upto: datetime | None = None,
     ) -> frozenset[str]:
         opened, audit = inside(transaction), MemoryAuditLog(self._database, self._tenant_id)
-        values = Values(outcome=outcome, by=said.by, why=said.why, operation=said.operation)
+        values = TransitionValues(outcome=outcome, by=said.by, why=said.why, operation=said.operation)
         settled: set[str] = set()
         with self._database.lock:
             now = self._database.clock.now()

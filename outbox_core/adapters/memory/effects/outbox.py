@@ -11,11 +11,11 @@ from outbox_core.adapters.memory.effects.audit import AuditedRows
 from outbox_core.adapters.memory.effects.dead_letters import DeadRows
 from outbox_core.adapters.memory.effects.pausing import PausedRows
 from outbox_core.adapters.memory.effects.queries import PagingRows
-from outbox_core.adapters.memory.effects.rows import Values, apply_edge, due_time, effect_of, may_take, new_document
+from outbox_core.adapters.memory.effects.rows import apply_edge, due_time, effect_of, may_take, new_document
 from outbox_core.adapters.memory.transactions import inside
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.claim_order import candidate_limit, select_candidates
-from outbox_core.domain.effect import MALFORMED_ROW, Claim, bounded
+from outbox_core.domain.effect import MALFORMED_ROW, Claim, TransitionValues, bounded
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import (
     ClaimLostError,
@@ -65,7 +65,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
 
     def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False) -> Claim:
         """See the port."""
-        values = Values(claim_id=self._entropy.token(), worker=worker, duration=lease)
+        values = TransitionValues(claim_id=self._entropy.token(), worker=worker, duration=lease)
         lease_ends = self._clock.monotonic() + lease.total_seconds()
         with self._database.lock:
             now = self._database.clock.now()
@@ -88,11 +88,11 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
         """See the port."""
-        return len(self._move(claim, effect_ids, lifecycle.RENEW, Values(duration=lease)))
+        return len(self._move(claim, effect_ids, lifecycle.RENEW, TransitionValues(duration=lease)))
 
     def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
         """See the port."""
-        return len(self._move(claim, effect_ids, lifecycle.RELEASE, Values()))
+        return len(self._move(claim, effect_ids, lifecycle.RELEASE, TransitionValues()))
 
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
         """See the port."""
@@ -113,7 +113,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
             owned = {
                 effect_id
                 for effect_id, settlement in settlements.items()
-                if self._move(claim, [effect_id], settlement.edge, _values(settlement))
+                if self._move(claim, [effect_id], settlement.edge, settlement.transition_values())
                 or self._state_under(claim, effect_id) == settlement.edge.target.value
             }
         return Settled(frozenset(owned), frozenset(settlements) - owned)
@@ -121,7 +121,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
         """See the port."""
         opened = inside(transaction)
-        if not self._move(claim, [effect_id], lifecycle.MARK_CONSUMED, Values(), opened):
+        if not self._move(claim, [effect_id], lifecycle.MARK_CONSUMED, TransitionValues(), opened):
             raise ClaimLostError(f"effect {effect_id} is not held by claim {claim.claim_id} any more")
 
     def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> None:
@@ -130,7 +130,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         effects = {effect.effect_id: effect for effect in claim.effects}
         with self._database.lock:
             self._record_run(claim, effects.get(effect_id), settlement, opened)
-            if not self._move(claim, [effect_id], settlement.edge, _values(settlement), opened):
+            if not self._move(claim, [effect_id], settlement.edge, settlement.transition_values(), opened):
                 raise ClaimLostError(f"effect {effect_id} is not held by claim {claim.claim_id} any more")
 
     def is_due(self) -> bool:
@@ -204,7 +204,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         chosen = select_candidates(shared, limit, claim_id, crowded=crowded and len(candidates) == window)
         return chosen, len(chosen) < len(candidates)
 
-    def _claim(self, row: Document, now: datetime, values: Values) -> Effect | None:
+    def _claim(self, row: Document, now: datetime, values: TransitionValues) -> Effect | None:
         """Claim an effect. If it is malformed, dead-letter it under the claim and return None."""
         edge = lifecycle.CLAIM if row["state"] == State.PENDING else lifecycle.RECLAIM
         claimed = apply_edge(row, edge, now, values)
@@ -223,7 +223,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         return len(broken[: self._limits.claim_batch])
 
     def _park(self, row: Document, now: datetime, error: str) -> None:
-        values = Values(error=bounded(f"malformed: {error}"), error_class=MALFORMED_ROW)
+        values = TransitionValues(error=bounded(f"malformed: {error}"), error_class=MALFORMED_ROW)
         self._database.put(_EFFECTS, apply_edge(row, lifecycle.PARK_MALFORMED, now, values))
 
     def _state_under(self, claim: Claim, effect_id: str) -> str | None:
@@ -237,7 +237,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         claim: Claim,
         effect_ids: Iterable[str],
         edge: Edge,
-        values: Values,
+        values: TransitionValues,
         opened: MemoryTransaction | None = None,
     ) -> Sequence[str]:
         """Apply a transition to the effects that the claim holds and return their ids."""
@@ -287,13 +287,3 @@ def _choose(candidates: Sequence[Document]) -> Sequence[Document]:
     if oldest["state"] == State.CLAIMED or oldest.get("runs_alone"):
         return [oldest]
     return [row for row in candidates if row["state"] == State.PENDING and not row.get("runs_alone")]
-
-
-def _values(settlement: Settlement) -> Values:
-    return Values(
-        duration=settlement.delay,
-        outcome=settlement.outcome,
-        error=settlement.error,
-        error_class=settlement.error_class,
-        traceback=settlement.traceback,
-    )

@@ -5,8 +5,9 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from outbox_core.adapters.memory.effects.rows import Values, apply_edge, due_time
+from outbox_core.adapters.memory.effects.rows import apply_edge, due_time
 from outbox_core.domain import effect_lifecycle as lifecycle
+from outbox_core.domain.effect import TransitionValues
 from outbox_core.domain.effect_lifecycle import State
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ class PausedRows:
 
     def _take(self, edge: Edge, rows: Sequence[Document], now: datetime) -> int:
         for row in rows:
-            self._database.put(_EFFECTS, apply_edge(row, edge, now, Values()))
+            self._database.put(_EFFECTS, apply_edge(row, edge, now, TransitionValues()))
         return len(rows)
 
     def _in(self, state: State) -> list[Document]:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
+from dataclasses import replace
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 from outbox_core.adapters.memory.clock import truncated
 from outbox_core.adapters.memory.documents import Fields, attributes_of, storable_document
-from outbox_core.domain.effect import LAUNCH, Effect, key_of
+from outbox_core.domain.effect import LAUNCH, Effect, TransitionValues, key_of
 from outbox_core.domain.effect_lifecycle import LIVE, Attempts, Edge, Fence, Flag, Guard, NotBefore
 from outbox_core.domain.errors import InvalidInputError, InvariantError, UnstorableRowError
 from outbox_core.domain.identity import split_key
@@ -17,22 +17,6 @@ from outbox_core.domain.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
 if TYPE_CHECKING:
     from outbox_core.adapters.memory.database import Document
     from outbox_core.domain.effect import NewEffect
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Values:
-    """The parameters of a transition. `by`, `why` and `operation` come from an operator's request."""
-
-    claim_id: str = ""
-    worker: str = ""
-    duration: timedelta = timedelta(0)
-    outcome: str = ""
-    error: str = ""
-    error_class: str = ""
-    traceback: str = ""
-    by: str = ""
-    why: str = ""
-    operation: str = ""
 
 
 def new_document(effect: NewEffect, now: datetime) -> Document:
@@ -62,7 +46,11 @@ def new_document(effect: NewEffect, now: datetime) -> Document:
     except (ValueError, InvalidInputError) as error:
         raise UnstorableRowError(f"an effect of event {effect.event_id} cannot be stored: {error}") from error
     hold = effect.hold
-    held = Values() if hold is None else Values(claim_id=hold.claim_id, worker=hold.worker, duration=hold.lease)
+    held = (
+        TransitionValues()
+        if hold is None
+        else TransitionValues(claim_id=hold.claim_id, worker=hold.worker, duration=hold.lease)
+    )
     return apply_edge(
         row, effect.birth, truncated(now), replace(held, error=effect.error, error_class=effect.error_class)
     )
@@ -86,7 +74,7 @@ def may_take(row: Document, edge: Edge, now: datetime, claim_id: str = "") -> bo
             return bool(claim_id) or due_time(row) is None
 
 
-def apply_edge(row: Document, edge: Edge, now: datetime, values: Values) -> Document:  # noqa: C901, PLR0912 - one branch per field
+def apply_edge(row: Document, edge: Edge, now: datetime, values: TransitionValues) -> Document:  # noqa: C901, PLR0912 - one branch per field
     """Return the effect after a transition, preserving unrelated fields."""
     moved = {**row, "state": edge.target.value, "updated_at": now}
     match edge.attempts:
@@ -146,7 +134,7 @@ def apply_edge(row: Document, edge: Edge, now: datetime, values: Values) -> Docu
     return moved
 
 
-def _history(row: Document, edge: Edge, now: datetime, values: Values) -> list[Document]:
+def _history(row: Document, edge: Edge, now: datetime, values: TransitionValues) -> list[Document]:
     """Return the history with the current claim and its outcome appended, limited to MAX_HISTORY entries."""
     said = {"error": values.error[:MAX_HISTORY_ERROR_CHARS], "error_class": values.error_class}
     asked = {"by": values.by, "why": values.why, "operation": values.operation}

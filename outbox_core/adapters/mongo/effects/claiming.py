@@ -14,14 +14,13 @@ from outbox_core.adapters.mongo.effects.transitions import (
     DUE,
     MALFORMED,
     NOW,
-    Values,
     edge_filter,
     edge_update,
 )
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.claim_order import candidate_limit, select_candidates
-from outbox_core.domain.effect import MALFORMED_ROW, Claim, Effect, bounded
+from outbox_core.domain.effect import MALFORMED_ROW, Claim, Effect, TransitionValues, bounded
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import (
     TransientError,
@@ -63,7 +62,7 @@ class ClaimingRows(EffectRows):
         chosen = select_candidates(shared, limit, claim_id, crowded=crowded and len(candidates) == window)
         now = candidates[0]["now"]
         sent_at, unclear = self._clock.monotonic(), False
-        update = edge_update(edge, Values(claim_id=claim_id, worker=worker, duration=lease))
+        update = edge_update(edge, TransitionValues(claim_id=claim_id, worker=worker, duration=lease))
         try:
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
                 self._rows.update_many(self._claim_filter(edge, chosen, now), update, hint=BY_ID)
@@ -152,7 +151,7 @@ class ClaimingRows(EffectRows):
         with translated():
             dead_lettered = self._rows.update_many(
                 edge_filter(edge, self._tenant, ids, claim_id),
-                edge_update(edge, Values(error=bounded(f"malformed: {reason}"), error_class=MALFORMED_ROW)),
+                edge_update(edge, TransitionValues(error=bounded(f"malformed: {reason}"), error_class=MALFORMED_ROW)),
                 hint=BY_ID,
             )
         return dead_lettered.modified_count
@@ -163,11 +162,11 @@ class ClaimingRows(EffectRows):
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
         """See the port."""
-        return self._move(lifecycle.RENEW, claim, effect_ids, Values(duration=lease))
+        return self._move(lifecycle.RENEW, claim, effect_ids, TransitionValues(duration=lease))
 
     def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
         """See the port."""
-        return self._move(lifecycle.RELEASE, claim, effect_ids, Values())
+        return self._move(lifecycle.RELEASE, claim, effect_ids, TransitionValues())
 
 
 def _choose(candidates: Sequence[Mapping[str, Any]]) -> tuple[Edge, list[Any]]:

@@ -9,7 +9,7 @@ from outbox_core.adapters.mongo.audit import audit_document, audited, write_audi
 from outbox_core.adapters.mongo.dead_pages import dead_groups, dead_page, group_of
 from outbox_core.adapters.mongo.documents import document_id, raw, readable
 from outbox_core.adapters.mongo.effects.rows import BY_ID, EffectRows
-from outbox_core.adapters.mongo.effects.transitions import NOW, Values, edge_filter, edge_update
+from outbox_core.adapters.mongo.effects.transitions import NOW, edge_filter, edge_update
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.mongo.transactions import session_of
 from outbox_core.domain import effect_lifecycle as lifecycle
@@ -20,7 +20,7 @@ from outbox_core.domain.dead_letter import (
     LetterKind,
     settled_detail,
 )
-from outbox_core.domain.effect import DEAD_EVENT, DISCARDED, REMATCHED
+from outbox_core.domain.effect import DEAD_EVENT, DISCARDED, REMATCHED, TransitionValues
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import ContentionError
 from outbox_core.domain.identity import join_key
@@ -135,7 +135,7 @@ class DeadRows(EffectRows):
         if not failed:
             return frozenset(already_settled)
         update_filter = edge_filter(edge, self._tenant, [row["_id"] for row in failed])
-        values = Values(outcome=outcome, by=request.by, why=request.why, operation=request.operation)
+        values = TransitionValues(outcome=outcome, by=request.by, why=request.why, operation=request.operation)
         with translated():
             result = rows.update_many(
                 {**update_filter, **(only or {})}, edge_update(edge, values), hint=BY_ID, session=session

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.adapters.mongo.effects.rows import BY_ID, EffectRows
-from outbox_core.adapters.mongo.effects.transitions import DUE, Values, edge_filter, edge_update
+from outbox_core.adapters.mongo.effects.transitions import DUE, edge_filter, edge_update
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.domain import effect_lifecycle as lifecycle
+from outbox_core.domain.effect import TransitionValues
 from outbox_core.domain.effect_lifecycle import State
 
 if TYPE_CHECKING:
@@ -43,4 +44,4 @@ class PausedRows(EffectRows):
 
     def _take(self, edge: Edge, ids: list[Any]) -> int:
         query = edge_filter(edge, self._tenant, ids)
-        return self._rows.update_many(query, edge_update(edge, Values()), hint=BY_ID).matched_count
+        return self._rows.update_many(query, edge_update(edge, TransitionValues()), hint=BY_ID).matched_count

@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.adapters.mongo.effects.transitions import (
-    Values,
     edge_filter,
     edge_update,
 )
@@ -18,7 +17,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.domain.effect import Claim
+    from outbox_core.domain.effect import Claim, TransitionValues
     from outbox_core.domain.effect_lifecycle import Edge
     from outbox_core.domain.limits import Limits
     from outbox_core.ports.runtime import Clock, Entropy
@@ -46,7 +45,7 @@ class EffectRows:
         self._rows = database["trigger_effects"]
         self._runs = database["runs"]
 
-    def _move(self, edge: Edge, claim: Claim, effect_ids: Iterable[str], values: Values) -> int:
+    def _move(self, edge: Edge, claim: Claim, effect_ids: Iterable[str], values: TransitionValues) -> int:
         ids = list(effect_ids)
         if not ids:
             return 0

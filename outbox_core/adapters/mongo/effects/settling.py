@@ -11,7 +11,6 @@ from pymongo.errors import BulkWriteError
 from outbox_core.adapters.mongo.effects.documents import run_document, run_update
 from outbox_core.adapters.mongo.effects.rows import BY_ID, EffectRows
 from outbox_core.adapters.mongo.effects.transitions import (
-    Values,
     edge_filter,
     edge_update,
 )
@@ -19,6 +18,7 @@ from outbox_core.adapters.mongo.errors import DRIVER_ERRORS, DUPLICATE_KEY, as_o
 from outbox_core.adapters.mongo.inserts import insert_all
 from outbox_core.adapters.mongo.transactions import session_of
 from outbox_core.domain import effect_lifecycle as lifecycle
+from outbox_core.domain.effect import TransitionValues
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import (
     ClaimLostError,
@@ -55,9 +55,9 @@ class SettlingRows(EffectRows):
         if not settlements:
             return Settled(frozenset(), frozenset())
         self._write_runs(claim, settlements)
-        groups: dict[tuple[Edge, Values], list[str]] = defaultdict(list)
+        groups: dict[tuple[Edge, TransitionValues], list[str]] = defaultdict(list)
         for effect_id, settlement in settlements.items():
-            groups[settlement.edge, _values(settlement)].append(effect_id)
+            groups[settlement.edge, settlement.transition_values()].append(effect_id)
         writes = [
             UpdateMany(edge_filter(edge, self._tenant, ids, claim.claim_id), edge_update(edge, values), hint={"_id": 1})
             for (edge, values), ids in groups.items()
@@ -112,7 +112,7 @@ class SettlingRows(EffectRows):
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
         """See the port."""
         with translated():
-            self._transition_in(transaction, lifecycle.MARK_CONSUMED, claim, effect_id, Values())
+            self._transition_in(transaction, lifecycle.MARK_CONSUMED, claim, effect_id, TransitionValues())
 
     def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> None:
         """See the port."""
@@ -122,7 +122,7 @@ class SettlingRows(EffectRows):
             if settlement.run is not None:
                 self._runs.bulk_write([run_update(self._tenant, effect, claim, settlement.run)], session=session)
             # The state change comes last. If it matches no effect, the transaction must not commit.
-            self._transition_in(transaction, settlement.edge, claim, effect_id, _values(settlement))
+            self._transition_in(transaction, settlement.edge, claim, effect_id, settlement.transition_values())
         except BulkWriteError as error:
             if is_contention(error) or not _only_duplicates(error):
                 raise as_outbox_error(error) from error
@@ -131,7 +131,7 @@ class SettlingRows(EffectRows):
             raise as_outbox_error(error) from error
 
     def _transition_in(
-        self, transaction: Transaction, edge: Edge, claim: Claim, effect_id: str, values: Values
+        self, transaction: Transaction, edge: Edge, claim: Claim, effect_id: str, values: TransitionValues
     ) -> None:
         """Apply a transition to one effect in a transaction. Raises ClaimLostError if the claim was lost."""
         written = self._rows.update_one(
@@ -147,13 +147,3 @@ class SettlingRows(EffectRows):
 def _only_duplicates(error: BulkWriteError) -> bool:
     codes = {item.get("code") for item in error.details.get("writeErrors", [])}
     return codes == {DUPLICATE_KEY} and not error.details.get("writeConcernErrors")
-
-
-def _values(settlement: Settlement) -> Values:
-    return Values(
-        outcome=settlement.outcome,
-        error=settlement.error,
-        error_class=settlement.error_class,
-        traceback=settlement.traceback,
-        duration=settlement.delay,
-    )

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.domain.effect_lifecycle import Attempts, Edge, Fence, Flag, Guard, NotBefore
@@ -12,6 +11,8 @@ from outbox_core.domain.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+    from outbox_core.domain.effect import TransitionValues
 
 NOW = "$$NOW"
 FIRST_DATE = datetime(1, 1, 1, tzinfo=UTC)
@@ -26,22 +27,6 @@ MALFORMED = {
         {"$expr": {"$gt": ["$not_before", LAST_DATE]}},
     ]
 }
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Values:
-    """The parameters of a transition. `by`, `why` and `operation` come from an operator's request."""
-
-    claim_id: str = ""
-    worker: str = ""
-    duration: timedelta = timedelta(0)
-    outcome: str = ""
-    error: str = ""
-    error_class: str = ""
-    traceback: str = ""
-    by: str = ""
-    why: str = ""
-    operation: str = ""
 
 
 def edge_filter(edge: Edge, tenant_id: str, effect_ids: Iterable[Any], claim_id: str = "") -> dict[str, Any]:
@@ -60,7 +45,7 @@ def edge_filter(edge: Edge, tenant_id: str, effect_ids: Iterable[Any], claim_id:
     }
 
 
-def edge_update(edge: Edge, values: Values) -> list[dict[str, Any]]:
+def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
     """Return an edge's update pipeline. Strings use $literal, so a leading $ is not read as a field path."""
     # Always a pipeline: plain operators save only about 5 µs per effect and would need a second form of each edge.
     fields: dict[str, Any] = {"state": edge.target.value, "updated_at": NOW}
@@ -102,7 +87,7 @@ def _flags(edge: Edge) -> dict[str, Any]:
     return {name: to if flag is Flag.SET else off for flag, name, to, off in columns if flag is not Flag.KEEP}
 
 
-def _history(edge: Edge, values: Values) -> dict[str, Any]:
+def _history(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     """Return the history with the current claim and its outcome appended, limited to MAX_HISTORY entries."""
     failure = {"error": values.error[:MAX_HISTORY_ERROR_CHARS], "error_class": values.error_class}
     request = {"by": values.by, "why": values.why, "operation": values.operation}
@@ -116,7 +101,7 @@ def _history(edge: Edge, values: Values) -> dict[str, Any]:
     return {"$slice": [{"$concatArrays": [previous, [entry]]}, -MAX_HISTORY]}
 
 
-def _not_before(edge: Edge, values: Values) -> Any:  # noqa: ANN401 - an aggregation expression
+def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401 - an aggregation expression
     deadline = {"$add": [NOW, int(values.duration.total_seconds() * 1000)]}
     match edge.not_before:
         case NotBefore.KEEP:
