@@ -66,6 +66,8 @@ def main() -> None:
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
     print(f"\n{table(results['targets']).text()}\n\nresults in {out}")
+    if failed := [name for name, case in results["cases"].items() if "failed" in case]:
+        sys.exit(f"failed: {', '.join(failed)}")
 
 
 def _measured(bench: Bench, case: Any) -> dict[str, Any]:  # noqa: ANN401 - a Case

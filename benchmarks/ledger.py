@@ -1,7 +1,7 @@
-"""What a job of the benchmark does: it adds one to a counter, by noting its number in the ledger of its process.
+"""Record each run of a benchmark job in a per-process file.
 
-Only the standard library: the peers' workers import this from environments of their own. The counter that a job moves
-is a list in memory; a thread writes it down every 50 ms, the same for every contestant (see contestant.Ledger).
+Uses only the standard library, because peers import it in their own environments. Records are buffered for 50 ms, so a
+killed process loses its last ones unless UNBUFFERED is set.
 """
 
 from __future__ import annotations
@@ -15,6 +15,9 @@ from pathlib import Path
 FOLDER = "BENCH_LEDGER"
 """The environment variable that names the folder."""
 
+UNBUFFERED = "BENCH_LEDGER_UNBUFFERED"
+"""If this environment variable is set, each record is written before its job returns."""
+
 FLUSH_S = 0.05
 
 
@@ -26,11 +29,15 @@ class Page:
         self.pid = os.getpid()
         self._noted: deque[tuple[int, float]] = deque()
         self._file = os.open(folder / str(self.pid), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-        threading.Thread(target=self._write, name="ledger", daemon=True).start()
+        self._unbuffered = UNBUFFERED in os.environ
+        if not self._unbuffered:
+            threading.Thread(target=self._write, name="ledger", daemon=True).start()
 
     def note(self, number: int) -> None:
         """Count one run of this job, and when it began."""
         self._noted.append((number, time.time()))
+        if self._unbuffered:
+            self.flush()
 
     def flush(self) -> None:
         """Write down what is noted."""

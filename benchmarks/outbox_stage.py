@@ -22,6 +22,7 @@ from outbox_core.bots import load_bots
 from outbox_core.cli import programs
 from outbox_core.domain.effect_lifecycle import LIVE, State
 from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, Supervisor
+from outbox_core.ports.hints import NoHints
 from outbox_core.settings import load_settings
 
 if TYPE_CHECKING:
@@ -235,7 +236,7 @@ def outbox_stage(folder: Path, **limits: str) -> Iterator[OutboxStage]:
         with environ(environment):
             settings = load_settings()
         load_bots([BOTS])
-        outbox = Outbox.from_settings(settings)
+        outbox = Outbox.from_settings(settings, hints=NoHints())
         outbox.ensure_schema()
         database = connect(mongo.url, DATABASE, settings.limits)
         # The embedded server is made for development; a server of its own has more memory than a quarter of a gigabyte.

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Self
 from benchmarks.contestant import Ledger, Unavailable
 from benchmarks.ledger import FOLDER
 from benchmarks.measuring import MongoObserver, cpu_seconds
+from benchmarks.outbox_contestant import OutboxContestant
 from benchmarks.outbox_stage import environ
 
 if TYPE_CHECKING:
@@ -154,7 +155,7 @@ class Running:
 
 
 class Field:
-    """The contestants of a case, deployed side by side. One that fails is left out from there on, with its reason."""
+    """The contestants of a case, deployed side by side. A failing peer is dropped; a failing outbox fails the case."""
 
     def __init__(self, bench: Bench, contestants: Sequence[Contestant], processes: int) -> None:
         self._bench = bench
@@ -244,6 +245,9 @@ class Field:
         self._bench.tell(f"  {name} is out: {reason}")
         self.running.pop(name, None)
         self._end(name)
+        if any(isinstance(one, OutboxContestant) and one.name == name for one in self._contestants):
+            self.__exit__()
+            raise RuntimeError(f"{name}: {reason}") from error
 
     def _end(self, name: str) -> None:
         try:

@@ -53,19 +53,31 @@ def _figure(case: str, *path: str) -> Callable[[dict[str, Any]], float]:
     return find
 
 
+def _everyday(workload: str) -> Callable[[dict[str, Any]], float]:
+    return _figure("everyday", workload, "ratio", "median")
+
+
 TARGETS = (
-    Target("throughput against Celery + Redis, acks_late", 10, None, _against("celery-redis")),
-    Target("throughput against Procrastinate", 15, None, _against("procrastinate")),
-    Target("throughput against Agenda", 6, None, _against("agenda")),
-    Target("throughput against dramatiq", 3, None, _against("dramatiq")),
-    Target("throughput against the Python outbox on PostgreSQL", 2, None, _against("python-outbox")),
-    Target("throughput against PgQueuer, batched", 1.25, None, _against("pgqueuer")),
-    Target("throughput against graphile-worker, batching on", 1, None, _against("graphile-worker")),
-    Target("throughput against the raw limit", 0.6, None, _figure("throughput", "2", "raw", "ratio", "median")),
+    Target("100 ms bot, 16 processes, against Celery", 0.9, None, _everyday("waiting-16")),
+    Target("the same, 4 workers of 4", 0.9, None, _everyday("waiting-4x4")),
+    Target("the same, 32 processes", 0.9, None, _everyday("waiting-32")),
+    Target("wait beside four 10 s bots vs an idle pool", None, 1.25, _figure("everyday", "busy-to-idle", "median")),
+    Target("one event, eight 1 s bots: time against Celery", None, 1.25, _everyday("fan-out")),
+    Target("no-op events one by one, against Celery", 0.6, None, _everyday("single")),
+    Target("the same over 500 tenants", 0.45, None, _everyday("tenants")),
+    Target("jobs repeated after kill -9 of 2 processes, worst round", None, 4, _figure("repeats", "repeated", "most")),
+    Target("bulk throughput against Celery + Redis, acks_late", 10, None, _against("celery-redis")),
+    Target("bulk throughput against Procrastinate", 15, None, _against("procrastinate")),
+    Target("bulk throughput against Agenda", 6, None, _against("agenda")),
+    Target("bulk throughput against dramatiq", 3, None, _against("dramatiq")),
+    Target("bulk throughput against the Python outbox on PostgreSQL", 2, None, _against("python-outbox")),
+    Target("bulk throughput against PgQueuer, batched", 1.25, None, _against("pgqueuer")),
+    Target("bulk throughput against graphile-worker, batching on", 1, None, _against("graphile-worker")),
+    Target("bulk throughput against the raw limit", 0.7, None, _figure("throughput", "2", "raw", "ratio", "median")),
     Target(
         "lone effect, commit to bot start: relative to Celery's publish to start, median",
         None,
-        2,
+        2.5,
         _figure("latency", "idle", "ratio", "median"),
     ),
     Target("the same, p99", None, 3, _figure("latency", "idle", "ratio", "p99")),

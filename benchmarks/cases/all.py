@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from benchmarks.cases import appends, commands, drains, fairness, history, latency, throughput, ticks, upkeep
+from benchmarks.cases import appends, commands, drains, everyday, fairness, history, latency, throughput, ticks, upkeep
 
 CASES = (
+    *everyday.CASES,
     *commands.CASES,
     *throughput.CASES,
     *latency.CASES,

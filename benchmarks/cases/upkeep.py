@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from dataclasses import dataclass
 from functools import partial
@@ -12,9 +13,10 @@ import psutil
 from benchmarks.bench import Case, Outcome, Table, interleaved
 from benchmarks.contestant import Ledger
 from benchmarks.figures import Spread, number, ratios
+from benchmarks.ledger import UNBUFFERED
 from benchmarks.measuring import cpu_seconds
 from benchmarks.outbox_contestant import OutboxContestant, OutboxDeployment
-from benchmarks.outbox_stage import outbox_stage
+from benchmarks.outbox_stage import environ, outbox_stage
 from benchmarks.rounds import Field, Running, Tally
 from outbox_core.cli import programs
 
@@ -130,7 +132,11 @@ def recovery(bench: Bench) -> Outcome:
 def _killed(bench: Bench, jobs: int) -> dict[str, float]:
     limits = QUICK_LIMITS if bench.quick else {}
     contestant = OutboxContestant(name="outbox", limits=limits)
-    with bench.folder("recovery") as folder, contestant.deploy(folder, bench.cache, PROCESSES) as deployment:
+    with (
+        environ({**os.environ, UNBUFFERED: "1"}),
+        bench.folder("recovery") as folder,
+        contestant.deploy(folder, bench.cache, PROCESSES) as deployment,
+    ):
         one = Running("outbox", deployment, folder, Tally(folder / "ledger"))
         one.measure(200, ())
         one.enqueue(jobs)

@@ -20,6 +20,7 @@ from outbox_core.api import Outbox
 from outbox_core.domain.effect import DELIVERED
 from outbox_core.domain.subscription import Match, Subscription
 from outbox_core.embedded import Process, Supervisor
+from outbox_core.ports.hints import NoHints
 from outbox_core.subscriptions import add_subscription
 from tests.acceptance.nursery import nursery
 from tests.waiting import patiently
@@ -57,7 +58,7 @@ class Stack:
         """The module that processes run from now on, with its first arguments; see shifted_clock."""
         self.fresh = False
         """Whether each program is executed as a shell does it; else it is forked from one that has its imports."""
-        self.outbox = Outbox.from_settings()
+        self.outbox = Outbox.from_settings(hints=NoHints())
         self._born: list[Process] = []
 
     @property

@@ -1,0 +1,146 @@
+"""Everyday workloads: events sent one by one, and bots that wait. Each runs beside plain Celery."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from benchmarks.bench import Case, Outcome, Table, interleaved
+from benchmarks.everyday_pool import FAN_OUT, pool
+from benchmarks.figures import Spread, number, ratios
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from benchmarks.bench import Bench
+    from benchmarks.everyday_pool import Pool
+
+SAMPLES = 9
+LEASE_S = 23
+"""The shortest valid lease. It shortens the wait after a kill and does not affect what is repeated."""
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """One row of the table. `seconds` is the duration of its jobs, also during the warm-up."""
+
+    name: str
+    title: str
+    workers: tuple[int, ...]
+    measure: Callable[[Pool, Workload], float]
+    seconds: float = 0
+    jobs: int = 0
+    tenants: int = 1
+
+
+def _rate(system: Pool, workload: Workload) -> float:
+    began = system.send(workload.jobs, workload.seconds, tenants=workload.tenants)
+    return workload.jobs / (system.wait() - began)
+
+
+def _start_delay_ms(system: Pool, workload: Workload) -> float:
+    system.wait()
+    for _ in range(workload.jobs):
+        system.send(1, 10)
+        system.wait("started")
+    delays: list[float] = []
+    # Stop after a long wait, when the slow jobs may have finished.
+    while len(delays) < SAMPLES and sum(delays) < 1:
+        began = system.send(1, 0)
+        delays.append(system.wait("started") - began)
+    return 1_000 * statistics.median(delays)
+
+
+def _fan_out_seconds(system: Pool, workload: Workload) -> float:
+    began = system.send(1, workload.seconds, copies=FAN_OUT)
+    return system.wait() - began
+
+
+WORKLOADS = (
+    Workload("waiting-16", "100 ms bot, 16 processes: jobs/s", (16,), _rate, 0.1, 640),
+    Workload("waiting-4x4", "100 ms bot, 4 workers of 4: jobs/s", (4, 4, 4, 4), _rate, 0.1, 640),
+    Workload("waiting-32", "100 ms bot, 32 processes: jobs/s", (32,), _rate, 0.1, 640),
+    Workload("idle", "quick job, 8 idle processes: ms to start", (8,), _start_delay_ms),
+    Workload("busy", "quick job beside four 10 s jobs, 8 processes: ms to start", (8,), _start_delay_ms, jobs=4),
+    Workload("fan-out", "one event, eight 1 s bots, 8 processes: seconds", (8,), _fan_out_seconds, 1),
+    Workload("single", "no-op events, one tenant, 2 processes: jobs/s", (2,), _rate, jobs=1_000),
+    Workload("tenants", "no-op events, 500 tenants, 2 processes: jobs/s", (2,), _rate, jobs=1_000, tenants=500),
+)
+
+
+def everyday(bench: Bench) -> Outcome:
+    figures: dict[str, Any] = {}
+    rows, cpu_rows = [], []
+    for workload in bench.size(WORKLOADS, WORKLOADS[-2:-1]):
+        bench.tell(f"  {workload.title}")
+        found, cpu = _compare(bench, workload)
+        spreads = {name: Spread.of(values) for name, values in found.items()}
+        spreads["ratio"] = ratios(found["outbox"], found["celery"])
+        figures[workload.name] = {name: spread.document() for name, spread in spreads.items()}
+        rows.append([workload.title, *(spread.text() for spread in spreads.values())])
+        if workload.measure is _rate:
+            per_job = (number(1_000 * seconds / bench.rounds / workload.jobs, 2) for seconds in cpu)
+            cpu_rows.append([workload.title.partition(":")[0], *per_job])
+    if "busy" in figures:
+        figures["busy-to-idle"] = ratios(*(figures[name]["outbox"]["values"] for name in ("busy", "idle"))).document()
+    cpu_columns = ("workload", "outbox: sender", "workers", "servers", "Celery: sender", "workers", "broker")
+    tables = [
+        Table("Events sent one by one", ("workload", "outbox", "Celery", "ratio"), rows),
+        Table("CPU milliseconds per job", cpu_columns, cpu_rows),
+    ]
+    return Outcome(figures, tables)
+
+
+def _compare(bench: Bench, workload: Workload) -> tuple[dict[str, list[float]], list[float]]:
+    """Return each system's measurements, and the CPU seconds that they took."""
+    with (
+        bench.folder("outbox") as outbox_folder,
+        bench.folder("celery") as celery_folder,
+        pool("outbox", outbox_folder, workload.workers, workload.tenants) as outbox,
+        pool("celery", celery_folder, workload.workers) as celery,
+    ):
+        systems = {"outbox": outbox, "celery": celery}
+        for system in systems.values():
+            system.send(max(4 * sum(workload.workers), workload.tenants), workload.seconds, tenants=workload.tenants)
+            system.wait()
+        before = outbox.cpu() + celery.cpu()
+        steps = [(name, partial(workload.measure, system, workload)) for name, system in systems.items()]
+        found = interleaved(bench, steps)
+        cpu = [now - then for now, then in zip(outbox.cpu() + celery.cpu(), before, strict=True)]
+        for name, system in systems.items():
+            system.wait()
+            if len(system.records("finished")) != system.sent:
+                raise RuntimeError(f"{name} repeated a job without a crash")
+        return found, cpu
+
+
+def repeats(bench: Bench) -> Outcome:
+    """Count the finished 20 ms jobs that run again after kill -9. Each round kills at another point of a slice."""
+    counts = []
+    limits = {"effect_lease": f"{LEASE_S}s", "slot_hold": "10s", "sweep_tick": "1s"}
+    for delay in bench.size((0.0, 0.33, 0.67), (0.33,)):
+        with bench.folder("repeats") as folder, pool("outbox", folder, (2,), 1, **limits) as outbox:
+            outbox.send(600, 0.02)
+            outbox.wait(count=150)
+            time.sleep(delay)
+            outbox.workers[0].kill()
+            expired = time.time() + LEASE_S
+            if len(outbox.records("finished")) == outbox.sent:
+                raise RuntimeError("all jobs finished before the kill")
+            outbox.add_worker(2)
+            # Repeats start when the leases expire. Wait for three sweep ticks without any.
+            while time.time() < max(expired, outbox.wait()) + 3:
+                time.sleep(0.5)
+            counts.append(len(outbox.records("finished")) - outbox.sent)
+    spread = Spread.of(counts)
+    table = Table("20 ms jobs, kill -9 of 2 processes", ("finished jobs that ran again",), [[spread.text(1)]])
+    return Outcome({"repeated": spread.document()}, [table])
+
+
+CASES = (
+    Case("everyday", "Everyday workloads", everyday),
+    Case("repeats", "Repeated work after a crash", repeats),
+)

@@ -1,0 +1,107 @@
+"""Workers and a sender for `everyday_app`, on the outbox or on plain Celery, behind one interface."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from contextlib import ExitStack, contextmanager
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from benchmarks.everyday_app import BOT, Job
+from benchmarks.ledger import FOLDER
+from benchmarks.measuring import cpu_seconds
+from benchmarks.outbox_stage import outbox_stage, tenant_names
+from benchmarks.peers.redis_server import AppendOnlyRedis
+from outbox_core.embedded import Process, Supervisor
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from pathlib import Path
+
+FAN_OUT = 8
+_APP = "benchmarks.everyday_app"
+_TIMEOUT = timedelta(minutes=3)
+
+
+class Pool:
+    """One system under test. `stack` stops its processes."""
+
+    def __init__(self, system: str, environment: Mapping[str, str], folder: Path, stack: ExitStack) -> None:
+        self.workers: list[Process] = []
+        self.servers: list[int] = []
+        self.sent = 0
+        self._app = "tasks" if system == "outbox" else _APP
+        self._environment = environment
+        self._folder = folder
+        self._supervisor = stack.enter_context(Supervisor())
+        argv = [sys.executable, "-m", _APP, system]
+        self._sender = stack.enter_context(
+            subprocess.Popen(argv, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        )
+
+    def add_worker(self, processes: int) -> None:
+        """Start a worker and wait until it is ready."""
+        name = f"worker-{len(self.workers)}"
+        log = self._folder / f"{name}.log"
+        argv = [sys.executable, "-m", "celery", "-A", self._app, "worker", "-lINFO", f"-c{processes}", "-n", name]
+        self.workers.append(self._supervisor.spawn(name, argv, log=log, env=self._environment))
+        self.workers[-1].await_ready(lambda: b" ready." in log.read_bytes(), _TIMEOUT)
+
+    def send(self, count: int, seconds: float, *, tenants: int = 1, copies: int = 1) -> float:
+        """Send `count` events one by one, rotating over the tenants. Return the time of the first call."""
+        names = tenant_names(tenants)
+        jobs = [Job(self.sent + index * copies, seconds, names[index % tenants], copies) for index in range(count)]
+        self.sent += count * copies
+        print(json.dumps(jobs), file=self._sender.stdin, flush=True)
+        if self._sender.stdout is None or not (began := self._sender.stdout.readline()):
+            raise RuntimeError("the sender exited")
+        return float(began)
+
+    def cpu(self) -> list[float]:
+        """Return the CPU seconds used so far by the sender, the workers and the servers."""
+        return [cpu_seconds(pids) for pids in ([self._sender.pid], [one.pid for one in self.workers], self.servers)]
+
+    def records(self, name: str) -> list[tuple[int, float]]:
+        """Return the number and time of each run that has `started` or `finished`."""
+        path = self._folder / "ledger" / name
+        lines = path.read_text("ascii").split("\n")[:-1] if path.exists() else []
+        return [(int(number), float(at)) for number, at in map(str.split, lines)]
+
+    def wait(self, name: str = "finished", count: int | None = None) -> float:
+        """Wait until `count` different jobs, by default all, have this record. Return the time of the last."""
+        deadline = time.monotonic() + _TIMEOUT.total_seconds()
+        while len(times := dict(self.records(name))) < (count or self.sent):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"only {len(times)} of {self.sent} jobs {name}")
+            time.sleep(0.1)
+        return max(times.values())
+
+
+@contextmanager
+def pool(system: str, folder: Path, workers: tuple[int, ...], tenants: int = 1, **limits: str) -> Iterator[Pool]:
+    """Start `outbox` or `celery` with default settings. `workers` holds the process count of each worker."""
+    with ExitStack() as stack:
+        if system == "outbox":
+            stage = stack.enter_context(outbox_stage(folder, bots=_APP, **limits))
+            names = tenant_names(tenants)
+            for tenant in names:
+                stage.outbox.subscribe(tenant, "single", BOT, types=["job-1"], vars={"offset": 0})
+            for offset in range(FAN_OUT):
+                stage.outbox.subscribe(names[0], offset, BOT, types=[f"job-{FAN_OUT}"], vars={"offset": offset})
+            stage.start_beat()
+            environment, servers = stage.environment, stage.servers
+        else:
+            (folder / "ledger").mkdir()
+            broker = stack.enter_context(AppendOnlyRedis(folder / "broker", fsync="always"))
+            environment = {name: value for name, value in os.environ.items() if not name.startswith("CELERY_")}
+            environment |= {"BENCH_BROKER_URL": broker.url, FOLDER: str(folder / "ledger")}
+            servers = [broker.pid]
+        started = Pool(system, environment, folder, stack)
+        started.servers = servers
+        for processes in workers:
+            started.add_worker(processes)
+        yield started
