@@ -287,6 +287,7 @@ def letter_calls(draw: st.DrawFn) -> Callable[[Outbox], object]:
                 lambda outbox: outbox.dead_letters(tenant, **terms).page(**page),
                 lambda outbox: outbox.dead_letters(tenant, **terms).count(),
                 lambda outbox: outbox.dead_letters(tenant, **terms).replay(**order),
+                lambda outbox: outbox.dead_letters(tenant).count(),
                 lambda outbox: outbox.dead_letters(tenant).discard(**order),
                 lambda outbox: outbox.dead_letter(letter),
                 lambda outbox: outbox.replay_letters(letter, by="ann", why="mended"),

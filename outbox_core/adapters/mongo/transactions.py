@@ -40,7 +40,8 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 _RETRY_DELAY = 0.02
-_MAX_RETRY_DELAY = 0.5
+_MAX_RETRY_DELAY = 0.05
+"""Short, because a busy document stays busy: only the number of attempts improves the odds."""
 
 
 class MongoTransaction:

@@ -151,7 +151,7 @@ class LetterRows(ConsumerRows):
     def replayed(self, lease: Lease, event_id: str, *, why: str) -> bool:
         """See the port."""
         with self._database.lock:
-            if self._held(lease, delivery.RENEW) is None:
+            if not self._change(lease, delivery.RENEW, heartbeat_at=self._now()):
                 return False
             self._settle_replayed(lease, event_id, why, None)
             return True
@@ -160,15 +160,16 @@ class LetterRows(ConsumerRows):
         """See the port."""
         opened = inside(transaction)
         with self._database.lock:
-            held = self._held(lease, delivery.RENEW, opened) is not None
+            held = self._held(lease, delivery.RENEW, opened)
             # If the dead letter is already settled, the observer's writes must not commit.
             if not (held and self._settle_replayed(lease, event_id, why, opened)):
                 raise self._lost(lease, opened)
+            self._database.put(CURSORS, {**held, "heartbeat_at": self._now()}, opened)
 
     def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
         """See the port."""
         with self._database.lock:
-            if self._held(lease, delivery.RENEW) is None:
+            if not self._change(lease, delivery.RENEW, heartbeat_at=self._now()):
                 return False
             letter = self._database.get(LETTERS, self._letter_key(lease.consumer.consumer_id, event_id))
             if letter is not None and letter["state"] == LetterState.REPLAYING:
