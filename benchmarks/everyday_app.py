@@ -1,6 +1,6 @@
 """One job that sleeps, as a bot and as a plain Celery task, and a process that sends it one call at a time.
 
-`python -m benchmarks.everyday_app outbox|celery` reads one JSON list of `Job` fields per line, sends those jobs, and
+`python -m benchmarks.everyday_app outbox|celery` reads one JSON list of batches of `Job` per line, sends them, and
 prints the time at which it began.
 """
 
@@ -59,18 +59,22 @@ def sleep(run: Run, offset: int) -> None:
     work(run.event.data["number"] + offset, run.event.data["seconds"])
 
 
-def _sender(system: str) -> Callable[[Job], object]:
+def _sender(system: str) -> Callable[[list[Job]], object]:
     if system == "celery":
-        return lambda job: [task.delay(job.number + offset, job.seconds) for offset in range(job.copies)]
+        return lambda jobs: [
+            task.delay(job.number + offset, job.seconds) for job in jobs for offset in range(job.copies)
+        ]
     from tasks import outbox  # noqa: PLC0415 - it reads the outbox's settings on import
 
-    return lambda job: outbox.append(job.tenant, type=f"job-{job.copies}", data=job._asdict())
+    return lambda jobs: outbox.append_many(
+        jobs[0].tenant, [{"type": f"job-{job.copies}", "data": job._asdict()} for job in jobs]
+    )
 
 
 if __name__ == "__main__":
     send = _sender(sys.argv[1])
     for line in sys.stdin:
         began = time.time()
-        for fields in json.loads(line):
-            send(Job(*fields))
+        for batch in json.loads(line):
+            send([Job(*fields) for fields in batch])
         print(began, flush=True)

@@ -51,12 +51,12 @@ class Pool:
         self.workers.append(self._supervisor.spawn(name, argv, log=log, env=self._environment))
         self.workers[-1].await_ready(lambda: b" ready." in log.read_bytes(), _TIMEOUT)
 
-    def send(self, count: int, seconds: float, *, tenants: int = 1, copies: int = 1) -> float:
-        """Send `count` events one by one, rotating over the tenants. Return the time of the first call."""
+    def send(self, count: int, seconds: float, *, tenants: int = 1, copies: int = 1, bulk: bool = False) -> float:
+        """Send `count` events one by one or in `bulk`, rotating over the tenants. Return the time of the first call."""
         names = tenant_names(tenants)
         jobs = [Job(self.sent + index * copies, seconds, names[index % tenants], copies) for index in range(count)]
         self.sent += count * copies
-        print(json.dumps(jobs), file=self._sender.stdin, flush=True)
+        print(json.dumps([jobs] if bulk else [[job] for job in jobs]), file=self._sender.stdin, flush=True)
         if self._sender.stdout is None or not (began := self._sender.stdout.readline()):
             raise RuntimeError("the sender exited")
         return float(began)

@@ -83,20 +83,21 @@ class Outbox(WorkerEntryPoints, Pausing):
     ) -> Self:
         """Create an outbox from `settings`, or from the environment. Raises ConfigurationError for invalid settings.
 
-        `hints` notifies workers of new work, which otherwise waits for a tick. `offers` dispatches the work that ticks
-        find, and defaults to `hints`. `stopping` returns whether the process is shutting down. `scope(name, run_id)`
-        returns a context manager that wraps each call of a bot, projector or observer.
+        `hints` notifies workers of new work, which otherwise waits for a tick. By default they go to OUTBOX_BROKER_URL,
+        if that is set and OUTBOX_HINTS is on. `offers` dispatches the work that ticks find, and defaults to the `hints`
+        argument. `stopping` returns whether the process is shutting down. `scope(name, run_id)` returns a context
+        manager that wraps each call of a bot, projector or observer.
 
         `notice` is called at most once for each deletion and restore that this process commits, and `sink` with the
         report of each consumer poll. Both are best effort, and are awaited for at most AUDIT_BOUND (L16).
         """
-        hint_sender, resolved = hints or NoHints(), settings or load_settings()
+        resolved = settings or load_settings()
         listeners = ProcessListeners(resolved.limits.audit_bound, notice=notice, sink=sink)
         is_stopping = stopping or (lambda: False)
         return cls(
             resolved,
-            hints=hint_sender,
-            offers=offers or hint_sender,
+            hints=hints or _default_hints(resolved),
+            offers=offers or hints or NoHints(),
             stopping=is_stopping,
             outlets=listeners,
             scope=scope,
@@ -399,6 +400,14 @@ class Outbox(WorkerEntryPoints, Pausing):
         """Ingest an HTTP request in any CloudEvents JSON mode, including batch. One invalid event rejects them all."""
         store = self.tenant(tenant)
         return append_events(store, self.runtime, read_bodies(headers, body, self._settings.limits))
+
+
+def _default_hints(settings: Settings) -> Hints:
+    if not settings.hints or "broker_url" not in settings.model_fields_set:
+        return NoHints()
+    from outbox_core.integrations.celery.hints import hints_to  # noqa: PLC0415 - imports kombu, which is slow
+
+    return hints_to(settings.broker_url.get_secret_value(), settings.limits.tick_expiry.total_seconds())
 
 
 def _as_tuple(values: Any) -> Any:  # noqa: ANN401 - validated by Subscription

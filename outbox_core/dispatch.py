@@ -9,10 +9,15 @@ from outbox_core.domain.errors import TransientError
 from outbox_core.ports.slots import Lane
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from datetime import timedelta
+
     from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.ports.store import Store, TenantStore
 
 _log = logging.getLogger("outbox.slots")
+
+_DELAY_PER_EVENT_S = 0.005
 
 ENOUGH = 1_000
 """The number of queued messages that keeps the workers busy until the next tick."""
@@ -24,18 +29,45 @@ def dispatch_slice(store: TenantStore, runtime: Runtime) -> bool:
     If no slot is free, the tenant's slices are already queued or running. Each message carries a slot, so messages
     cannot outnumber slots. A lost hint blocks its slot for SLOT_HOLD.
     """
-    try:
-        token = store.slots.take(Lane.SLICE, runtime.limits.slot_hold)
-    except TransientError as error:
-        # Raising would disrupt the effects that the caller has just claimed or created.
-        _log.info("tenant %s: could not dispatch a slice; the sweep tick will retry: %s", store.tenant_id, error)
-        return False
+    token = take_slice_slot(store, runtime)
     if token is None:
         return False
     if runtime.hints.slice(store.tenant_id, token):
         return True
     release_slot(store, Lane.SLICE, token)
     return False
+
+
+def take_slice_slot(store: TenantStore, runtime: Runtime) -> str | None:
+    """Take a slice slot. Returns None if all are taken or the store is unavailable."""
+    try:
+        return store.slots.take(Lane.SLICE, runtime.limits.slot_hold)
+    except TransientError as error:
+        # Raising would disrupt the effects that the caller has just claimed or created.
+        _log.info("tenant %s: could not take a slice slot; the sweep tick will retry: %s", store.tenant_id, error)
+        return None
+
+
+def dispatch_each(
+    store: Store, lane: Lane, tenant_ids: Sequence[str], hold: timedelta, send: Callable[[str, str], bool]
+) -> int:
+    """Take a slot of each tenant that has a free one, `send` its token, and return how many were sent."""
+    dispatched = 0
+    for tenant_id, token in store.maintenance.take_slots(lane, tenant_ids, hold).items():
+        if send(tenant_id, token):
+            dispatched += 1
+        else:
+            release_slot(store.tenant(tenant_id), lane, token)
+    return dispatched
+
+
+def hint_later(runtime: Runtime, tenant_id: str, drained: int) -> bool:
+    """Request a delayed turn for a tenant that is still appending. Returns False if the hint was not accepted.
+
+    The delay grows with the events just `drained`, so a short burst is hardly delayed and a stream is batched.
+    """
+    turn_later = getattr(runtime.hints, "turn_later", None)  # Optional, because applications may implement the port.
+    return turn_later is not None and bool(turn_later(tenant_id, drained * _DELAY_PER_EVENT_S))
 
 
 def release_slot(store: TenantStore, lane: Lane, token: str) -> bool:

@@ -6,6 +6,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from threading import Condition, get_ident
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -15,6 +16,7 @@ from outbox_core.adapters.meters import StoredMeters
 from outbox_core.adapters.system import SystemEntropy
 from outbox_core.api import Outbox
 from outbox_core.bots import BotRegistry, ProjectorRegistry, observers, projectors, registry
+from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.callbacks import require_synchronous
 from outbox_core.domain.errors import ConfigurationError, InvariantError, OutboxError
@@ -123,7 +125,9 @@ class LocalOutbox(Outbox):
             projectors=self._projectors,
             observers=observers,
             outlets=self._listeners,
-            limits=limits,
+            # Nothing is shared or survives a crash, and large claims keep effects in event order.
+            limits=replace(limits, claim_ahead=limits.slice_time, settle_interval=limits.max_time_limit),
+            pace=BatchSizer(unknown_s=0.0),
             worker="local",
             writer=self._entropy.token(),
             meters=meters,

@@ -15,6 +15,7 @@ from kombu.entity import Queue
 
 from beat_schedule import TICKS
 from outbox_core.api import Outbox
+from outbox_core.integrations.celery.hints import QUEUES
 from outbox_core.ports.hints import NoHints
 from outbox_core.settings import load_settings
 from tasks import transport
@@ -32,11 +33,7 @@ LIFECYCLE = "lifecycle"
 MAINTENANCE = "maintenance"
 
 _ROUTES = {
-    "outbox.drain_tenant": {"queue": DRAIN},
-    "outbox.run_turn": {"queue": EFFECTS},
-    "outbox.run_slice": {"queue": EFFECTS},
-    "outbox.poll_consumer": {"queue": LIFECYCLE},
-    "outbox.wake_consumers": {"queue": LIFECYCLE},
+    **{task: {"queue": queue} for task, queue in QUEUES.items()},
     **{tick.task: {"queue": tick.queue} for tick in TICKS},
 }
 

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from celery.beat import Scheduler as UpstreamScheduler
 
+from outbox_core.integrations.celery.broker import waiting_in
 from tasks import clock
-from tasks.queues import waiting_in
 
 if TYPE_CHECKING:
     from celery.beat import ScheduleEntry

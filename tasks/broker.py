@@ -1,24 +1,19 @@
-"""Choose the broker URL and translate its options into Celery settings."""
+"""Choose the broker URL of the worker app."""
 
 from __future__ import annotations
 
 import logging
 import os
-import ssl
 from typing import TYPE_CHECKING, Any
-from urllib.parse import parse_qsl, urlencode, urlsplit
 
 import click
 from celery.app.utils import Settings as CelerySettings
 
-from outbox_core.domain.errors import ConfigurationError
+from outbox_core.integrations.celery.broker import connection_settings
 
 if TYPE_CHECKING:
     from outbox_core.settings import Settings
 
-_TIMEOUTS = {"socket_timeout": 5, "socket_connect_timeout": 5}  # Otherwise a publish to a hung broker never returns.
-_SENTINEL_OPTIONS = ("master_name", "sentinel_username", "sentinel_password")
-_CERT_REQS = ("required", "optional", "none")
 _logger = logging.getLogger(__name__)
 
 
@@ -34,21 +29,7 @@ class IsolatedSettings(CelerySettings):
 def broker_settings(settings: Settings) -> dict[str, Any]:
     """Return Celery's connection settings. Raises ConfigurationError for an invalid option in the URL."""
     url = _command_line("broker") or _configured_url(settings)
-    options: dict[str, Any] = {
-        **_TIMEOUTS,
-        "socket_keepalive": True,
-        "visibility_timeout": 120,
-        "unacked_restore_interval": 5,
-        "unacked_restore_throttle": 1,
-    }
-    conf: dict[str, Any] = {"broker_transport_options": options, "result_backend": _command_line("result_backend")}
-    if url.startswith("sentinel://"):
-        url, sentinel_options = _sentinel(url)
-        options |= sentinel_options
-    elif url.startswith("rediss://"):
-        conf["broker_use_ssl"] = {"ssl_cert_reqs": ssl.CERT_REQUIRED, "ssl_check_hostname": True}
-        url = ";".join(map(_with_tls_defaults, url.split(";")))
-    return {**conf, "broker_url": url}
+    return {**connection_settings(url), "result_backend": _command_line("result_backend")}
 
 
 def _command_line(option: str) -> str | None:
@@ -65,31 +46,3 @@ def _configured_url(settings: Settings) -> str:
         _logger.warning("OUTBOX_BROKER_URL is not set; using CELERY_BROKER_URL")
         return url
     return settings.broker_url.get_secret_value()
-
-
-def _sentinel(url: str) -> tuple[str, dict[str, Any]]:
-    """Return the URL for kombu and its transport options. Master options on any node apply to all."""
-    nodes = [urlsplit(node if "://" in node else f"sentinel://{node}") for node in url.split(";") if node]
-    query = {name: value for node in nodes for name, value in parse_qsl(node.query)}
-    master, username, password = (query.pop(name, None) for name in _SENTINEL_OPTIONS)
-    login = next((node.netloc.rpartition("@")[0] + "@" for node in nodes if "@" in node.netloc), "")
-    database = next((node.path for node in nodes if node.path.strip("/")), "/0")
-    rest = database + (f"?{urlencode(query)}" if query else "")
-    return ";".join(f"sentinel://{login}{node.netloc.rpartition('@')[2]}{rest}" for node in nodes), {
-        "master_name": master or "mymaster",
-        "sentinel_kwargs": {**_TIMEOUTS, "username": username, "password": password},
-    }
-
-
-def _with_tls_defaults(url: str) -> str:
-    """Complete the TLS options of a URL that has some: kombu then ignores `broker_use_ssl`."""
-    address, _, options = url.partition("?")
-    query = dict(parse_qsl(options))
-    if not any(name.startswith("ssl_") for name in query):
-        return url
-    given = query.get("ssl_cert_reqs", "required")
-    query["ssl_cert_reqs"] = level = given.lower().removeprefix("cert_")
-    if level not in _CERT_REQS:
-        raise ConfigurationError(f"OUTBOX_BROKER_URL: ssl_cert_reqs is {given!r}; use one of {', '.join(_CERT_REQS)}")
-    query.setdefault("ssl_check_hostname", "false" if level == "none" else "true")
-    return f"{address}?{urlencode(query)}"

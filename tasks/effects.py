@@ -15,9 +15,12 @@ def drain_tenant(*, tenant: object = None, token: object = None, **_newer: objec
 
 
 @app.task(name="outbox.run_turn", throws=(OutboxError,))
-def run_turn(*, tenant: object = None, token: object = None, **_newer: object) -> None:
-    """Create the effects for one tenant's next events and run them immediately."""
-    outbox.run_turn(tenant, token)
+def run_turn(*, tenant: object = None, token: object = None, others: object = None, **_newer: object) -> None:
+    """Create the effects for the next events of `tenant`, and of any `others`, and run them immediately."""
+    if token is None:
+        outbox.run_shared_turn([tenant, *(others if isinstance(others, list) else ())])
+    else:
+        outbox.run_turn(tenant, token)
 
 
 @app.task(name="outbox.run_slice", throws=(OutboxError,))

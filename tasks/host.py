@@ -64,6 +64,8 @@ class Host:
 
     def _find_app(self) -> Celery | None:
         """Prefer the current app, which is the one created last, as `shared_task` does in any other process."""
+        if len(_state._get_active_apps()) == 1:  # noqa: SLF001 - no public form
+            return None
         apps = (_state.get_current_app(), _state.default_app, *_state._get_active_apps())  # noqa: SLF001 - no public form
         # Celery creates the app named "default" itself when there is no other.
         own = (app for app in apps if app is not self._worker_app and (app.set_as_current or app.main != "default"))

@@ -14,7 +14,10 @@ from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
+from pymongo import MongoClient
+from pymongo.monitoring import CommandListener
 
+from outbox_core.adapters.mongo.client import database_of
 from outbox_core.domain import redaction as secrecy
 from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, EmbeddedServerError
 from outbox_core.embedded.download import cached_package
@@ -178,6 +181,17 @@ def mongo_harness(request, harness_databases: MongoDatabases) -> MongoHarness:
     if not request.node.get_closest_marker("long"):
         harness.local_clock.freeze()
     return harness
+
+
+@pytest.fixture
+def counting_harness(mongo_harness, mongo_server):
+    """A harness that counts its own commands in `sent`. The server's counters include its background work."""
+    listener = mock.Mock(CommandListener)
+    with MongoClient(mongo_server.url, event_listeners=[listener]) as client:
+        harness = MongoHarness(database_of(client, mongo_harness.database.name))
+        harness.local_clock.freeze()
+        harness.sent = lambda: listener.started.call_count
+        yield harness
 
 
 @pytest.fixture(params=["memory", "mongo"])

@@ -34,10 +34,11 @@ class Workload:
     seconds: float = 0
     jobs: int = 0
     tenants: int = 1
+    bulk: bool = False
 
 
 def _rate(system: Pool, workload: Workload) -> float:
-    began = system.send(workload.jobs, workload.seconds, tenants=workload.tenants)
+    began = system.send(workload.jobs, workload.seconds, tenants=workload.tenants, bulk=workload.bulk)
     return workload.jobs / (system.wait() - began)
 
 
@@ -60,9 +61,10 @@ def _fan_out_seconds(system: Pool, workload: Workload) -> float:
 
 
 WORKLOADS = (
-    Workload("waiting-16", "100 ms bot, 16 processes: jobs/s", (16,), _rate, 0.1, 640),
-    Workload("waiting-4x4", "100 ms bot, 4 workers of 4: jobs/s", (4, 4, 4, 4), _rate, 0.1, 640),
-    Workload("waiting-32", "100 ms bot, 32 processes: jobs/s", (32,), _rate, 0.1, 640),
+    Workload("waiting-16", "100 ms bot, 16 processes: jobs/s", (16,), _rate, 0.1, 1_000),
+    Workload("waiting-4x4", "100 ms bot, 4 workers of 4: jobs/s", (4, 4, 4, 4), _rate, 0.1, 1_000),
+    Workload("waiting-32", "100 ms bot, 32 processes: jobs/s", (32,), _rate, 0.1, 1_000),
+    Workload("backlog-32", "the same, sent with append_many: jobs/s", (32,), _rate, 0.1, 1_000, bulk=True),
     Workload("idle", "quick job, 8 idle processes: ms to start", (8,), _start_delay_ms),
     Workload("busy", "quick job beside four 10 s jobs, 8 processes: ms to start", (8,), _start_delay_ms, jobs=4),
     Workload("fan-out", "one event, eight 1 s bots, 8 processes: seconds", (8,), _fan_out_seconds, 1),

@@ -92,8 +92,6 @@ def memory(bench: Bench) -> Outcome:
             figures[str(done)] = {"rss": rss, "own": own}
             rows.append([f"{done:,}", number(rss), number(own)])
         deployed.check()
-        if deployed.failed:
-            raise RuntimeError(deployed.failed["outbox"])
     figures["growth_of_last_half"] = figures[str(2 * half)]["own"] / figures[str(half)]["own"]
     columns = ("effects done", "resident, MB", "private, MB")
     return Outcome(figures, [Table(f"Memory of a worker of {PROCESSES} processes and its parent", columns, rows)])

@@ -1,7 +1,8 @@
-"""Track effect durations so that a claim takes about as many effects as its slice can run."""
+"""Track effect durations so that a claim takes only the effects that will start soon."""
 
 from __future__ import annotations
 
+import math
 from threading import Lock
 from typing import TYPE_CHECKING
 
@@ -19,10 +20,12 @@ _NO_SAMPLES = (0.0, 0)
 class BatchSizer:
     """Per-process moving averages of seconds per effect, by bot and by tenant. Thread-safe.
 
-    Bots and tenants without samples count as fast. Ids are external input, so the oldest are evicted to bound memory.
+    Ids are external input, so the oldest are evicted to bound memory.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, unknown_s: float = math.inf) -> None:
+        """`unknown_s` is the duration assumed before the first sample."""
+        self._unknown = (unknown_s, 0)
         self._bots: dict[str, tuple[float, int]] = {}
         self._tenants: dict[str, tuple[float, int]] = {}
         self._lock = Lock()
@@ -33,19 +36,23 @@ class BatchSizer:
             _average(self._bots, bot_id, seconds)
             _average(self._tenants, tenant_id, seconds)
 
+    def expected(self, bot_id: str) -> float:
+        """Return how many seconds the bot's next effect is expected to take."""
+        return self._bots.get(bot_id, self._unknown)[0]
+
     def rows(self, tenant_id: str, limit: int, time: timedelta) -> int:
-        """Return how many effects to claim to fill `time`, from 1 to `limit`."""
-        seconds, _ = self._tenants.get(tenant_id, _NO_SAMPLES)
-        return limit if seconds * limit <= time.total_seconds() else max(1, int(time.total_seconds() / seconds))
+        """Return how many of a tenant's effects would start within `time`, from 1 to `limit`."""
+        seconds, _ = self._tenants.get(tenant_id, self._unknown)
+        return limit if seconds * limit <= time.total_seconds() else max(1, math.ceil(time.total_seconds() / seconds))
 
     def fitting(self, bot_ids: Iterable[str], time: timedelta) -> int:
-        """Return how many effects of these bots, in order, fit into `time`. The first always fits."""
+        """Return how many effects of these bots, in order, would start within `time`."""
         count, remaining = 0, time.total_seconds()
         for bot_id in bot_ids:
-            remaining -= self._bots.get(bot_id, _NO_SAMPLES)[0]
-            if count and remaining < 0:
-                break
             count += 1
+            remaining -= self.expected(bot_id)
+            if remaining <= 0:
+                break
         return count
 
 

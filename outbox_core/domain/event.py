@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
@@ -169,8 +169,17 @@ class Event:
     recorded_at: datetime
 
     def copy(self) -> Event:
-        """Return a copy that user code may modify without affecting other runs."""
-        return replace(self, data=copy_json(self.data), trace=dict(self.trace))
+        """Return a copy that user code may modify without affecting other runs. Faster than `replace`."""
+        return Event(
+            tenant_id=self.tenant_id,
+            seq=self.seq,
+            event_id=self.event_id,
+            attributes=self.attributes,
+            data=copy_json(self.data),
+            trace=dict(self.trace),
+            occurred_at=self.occurred_at,
+            recorded_at=self.recorded_at,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,12 @@ ALARM_TTL = timedelta(days=7)
 TICK_SHARE = 0.8
 """A tick is due again after this fraction of its interval, so a slightly early one is not lost."""
 
+QUEUED_SLICES = 4
+"""How many slice messages a tenant may have queued, unless TENANT_SLOTS is set."""
+
+MAX_SHARED_TENANTS = 32
+"""How many tenants one hint may name."""
+
 MAX_MARKS = 8
 MARKS_PER_GRACE = 6
 MAX_ID_CHARS = 64
@@ -92,13 +98,15 @@ class Limits:
     batch_rows: int = 5_000
     command_rows: int = 1_000
     claim_batch: int = 200
+    claim_ahead: timedelta = timedelta(milliseconds=50)
+    settle_interval: timedelta = timedelta(milliseconds=10)
     slice_time: timedelta = timedelta(seconds=1)
     effect_lease: timedelta = timedelta(seconds=60)
     effect_time_limit: timedelta = timedelta(seconds=60)
     max_time_limit: timedelta = timedelta(hours=1)
     kill_grace: timedelta = timedelta(seconds=30)
     transactional_time_limit: timedelta = timedelta(seconds=45)
-    tenant_slots: int = 4
+    tenant_slots: int = 0
     slot_hold: timedelta = timedelta(seconds=30)
     max_effect_attempts: int = 5
     backoff_base: timedelta = timedelta(seconds=15)
@@ -125,10 +133,12 @@ class Limits:
         zero = timedelta(0)
         durations = {name: v for name in self.__slots__ if isinstance(v := getattr(self, name), timedelta)}
         counts = {name: v for name in self.__slots__ if isinstance(v := getattr(self, name), int)}
+        del counts["tenant_slots"]
         shown = {name: duration_text(value) for name, value in durations.items()}
         return [
             *((f"{name.upper()} must be above 0", value > zero) for name, value in durations.items()),
             *((f"{name.upper()} must be at least 1", value >= 1) for name, value in counts.items()),
+            ("TENANT_SLOTS must be at least 1, or 0 for no limit", self.tenant_slots >= 0),
             (
                 f"OP_TIMEOUT ({shown['op_timeout']}) must be shorter than GAP_GRACE ({shown['gap_grace']})",
                 self.op_timeout < self.gap_grace,
@@ -217,6 +227,16 @@ class Limits:
         expired is ignored, so a shorter hold would starve the end of a long queue.
         """
         return max(self.slot_hold, min(2 * others * self.slice_time, self.tick_expiry))
+
+    @property
+    def slice_slots(self) -> int:
+        """A tenant's number of slice slots. Running slices occupy one only if TENANT_SLOTS is set."""
+        return self.tenant_slots or QUEUED_SLICES
+
+    @property
+    def lookahead(self) -> timedelta:
+        """How soon an effect must be expected to start for a claim to take it."""
+        return min(self.claim_ahead, self.slice_time)
 
     @property
     def longest_hold(self) -> timedelta:

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from datetime import date, time
 from decimal import Decimal
 from enum import Enum
+from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.domain.callbacks import require_finished
@@ -33,7 +34,7 @@ def to_json(value: object, what: str) -> Any:  # noqa: ANN401 - any JSON value
     Dates and times become ISO 8601 strings; Decimal, UUID and ObjectId become strings; an Enum becomes its value;
     dataclasses and pydantic models become objects. Raises InvalidInputError with the path of any other value.
     """
-    return _convert(value, what, 0, _refuse)
+    return copy_json(value) if _is_plain(value, 0) else _convert(value, what, 0, _refuse)
 
 
 def result_as_json(result: object) -> Any:  # noqa: ANN401 - any JSON value
@@ -42,7 +43,7 @@ def result_as_json(result: object) -> Any:  # noqa: ANN401 - any JSON value
     Raises DefinitiveError if the result contains a coroutine or generator that never ran.
     """
     try:
-        return _convert(result, "result", 0, _describe)
+        return None if result is None else _convert(result, "result", 0, _describe)
     except Exception as error:  # Conversion runs the result's own code, such as a serializer or __repr__.
         if type(error) is DefinitiveError:
             raise
@@ -58,7 +59,7 @@ def copy_json(value: Any) -> Any:  # noqa: ANN401 - any JSON value
 
 def json_bytes(value: object, what: str) -> int:
     """Return the UTF-8 size of `value` as JSON. Raises InvalidInputError as `to_json` does."""
-    return len(_as_text(to_json(value, what)).encode())
+    return len(_as_text(value if _is_plain(value, 0) else to_json(value, what)).encode())
 
 
 def require_json(value: object, what: str, max_bytes: int) -> None:
@@ -66,6 +67,20 @@ def require_json(value: object, what: str, max_bytes: int) -> None:
     size = json_bytes(value, what)
     if size > max_bytes:
         raise EventTooLargeError(f"{what} is {size} bytes as JSON; the limit is {max_bytes}")
+
+
+def _is_plain(value: Any, depth: int) -> bool:  # noqa: ANN401 - any value
+    """Return whether `value` needs no conversion. Faster than `_convert`, which builds a path for every item."""
+    kind = type(value)
+    if kind is str:
+        return bool(value.isascii()) or is_text(value)
+    if kind is dict:
+        if not all(type(key) is str and key.isascii() and "\0" not in key for key in value):
+            return False
+        value = value.values()
+    elif kind is not list:
+        return value is None or (kind in (int, float, bool) and not _scalar_problem(value))
+    return depth < MAX_JSON_DEPTH and all(map(_is_plain, value, repeat(depth + 1)))
 
 
 def _convert(value: object, path: str, depth: int, unsupported: Callable[[object, str], str]) -> object:

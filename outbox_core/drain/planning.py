@@ -13,6 +13,7 @@ from outbox_core.domain.errors import TransientError
 from outbox_core.domain.event import Event, Tombstone, Undecodable
 from outbox_core.domain.identity import join_key
 from outbox_core.drain.matching import effects_for_event, index_of
+from outbox_core.ports.drain_progress import JournalEntry
 from outbox_core.ports.telemetry import Alarm
 
 if TYPE_CHECKING:
@@ -52,9 +53,27 @@ class Batch:
     rules: Sequence[Subscription]
     bindings: Mapping[str, Binding | str]
 
+    def journal_entry(self, entry_id: str, cursor: Cursor, subscription_set_id: str) -> JournalEntry:
+        """Return the record of this batch, which starts right after `cursor`."""
+        return JournalEntry(
+            entry_id=entry_id,
+            follows=cursor.entry_id,
+            first_seq=cursor.seq + 1,
+            last_seq=cursor.seq + self.length,
+            rows=len(self.rows),
+            skips=self.skips,
+            rules=subscription_set_id,
+            boards=tuple(sorted(self.bindings)),
+        )
+
 
 def plan_batch(
-    store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry], refused: Mapping[int, str]
+    store: TenantStore,
+    runtime: Runtime,
+    cursor: Cursor,
+    entries: Sequence[LogEntry],
+    refused: Mapping[int, str],
+    enabled: Sequence[Subscription] | None = None,
 ) -> Batch:
     """Match and validate entries, ending the batch before the first failure or once it has BATCH_ROWS effects.
 
@@ -62,7 +81,7 @@ def plan_batch(
     per POISON_INTERVAL, and the event is dead-lettered at POISON_TICKS. An undecodable entry is dead-lettered
     immediately. Raises TransientError, with nothing planned, if the store is unavailable (E10).
     """
-    context = read_match_context(store, runtime, entries)
+    context = read_match_context(store, runtime, entries, enabled)
     with runtime.spans.drain(store.tenant_id, [entry for entry in entries if isinstance(entry, Event)]):
         verdicts = _match_until_full(store, runtime, entries, refused, context)
     failing = {entry.seq: verdict.failure for entry, verdict in verdicts if verdict.failure}
@@ -192,13 +211,16 @@ class MatchContext:
     bindings: Mapping[str, Binding | str]
 
 
-def read_match_context(store: TenantStore, runtime: Runtime, entries: Sequence[LogEntry]) -> MatchContext:
+def read_match_context(
+    store: TenantStore, runtime: Runtime, entries: Sequence[LogEntry], enabled: Sequence[Subscription] | None = None
+) -> MatchContext:
     """Read the match context for these entries. Raises TransientError if the store is unavailable.
 
-    An unreadable subscription matches nothing and raises an alarm.
+    Subscriptions are read unless `enabled` is given. An unreadable one matches nothing and raises an alarm.
     """
     # Read after the events, so that every subscription created before an append is included.
-    enabled = store.subscriptions.enabled(lambda error: _raise_alarm(store, runtime, error))
+    if enabled is None:
+        enabled = store.subscriptions.enabled(lambda error: _raise_alarm(store, runtime, error))
     all_attributes = [entry.attributes for entry in entries if isinstance(entry, Event)]
     cards = {
         attributes.subject

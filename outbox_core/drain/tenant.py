@@ -9,13 +9,13 @@ from enum import Enum
 from itertools import islice
 from typing import TYPE_CHECKING, Protocol
 
-from outbox_core.dispatch import dispatch_slice, release_slot
+from outbox_core.dispatch import dispatch_slice, hint_later, release_slot
 from outbox_core.domain.effect import DEAD_EVENT
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import RowsRefusedError, TransientError
 from outbox_core.domain.sequence import Mark, contiguous_length, missing_between, over_age, with_mark
 from outbox_core.drain.planning import plan_batch
-from outbox_core.ports.drain_progress import JournalEntry, Kept
+from outbox_core.ports.drain_progress import Kept
 from outbox_core.ports.log_context import bound
 from outbox_core.ports.slots import Lane
 from outbox_core.ports.telemetry import Alarm, Count
@@ -67,8 +67,8 @@ class Preclaimer(Protocol):
     def before_cursor_read(self) -> None:
         """Note that the drain is about to read the cursor again."""
 
-    def preclaim(self, batch: Batch, entries: Sequence[LogEntry], now: datetime) -> Sequence[NewEffect]:
-        """Return the batch's effects, with a lease on those that this worker will run."""
+    def preclaim(self, batches: Sequence[tuple[Batch, Sequence[LogEntry]]], now: datetime) -> Sequence[NewEffect]:
+        """Return the batches' effects, with a lease on those that this worker will run."""
 
     def record_inserted(self, new_ids: Collection[str]) -> bool:
         """Record which effects were new, and return whether this worker holds all of them."""
@@ -110,7 +110,7 @@ def _drain(
             has_claim or report.step is Step.BLOCKED or runtime.clock.monotonic() >= deadline or runtime.stopping()
         )
         if report.step is Step.CAUGHT_UP:
-            entered = _clear_undrained(store, runtime, report.reached_seq, must_stop=must_stop)
+            entered = _clear_undrained(store, runtime, cursor, report.reached_seq, must_stop=must_stop)
         elif must_stop:
             _requeue(store, runtime, slot, report.step, advanced=advanced)
             entered = None
@@ -128,16 +128,17 @@ def _reload_cursor(store: TenantStore, runtime: Runtime, slot: str, backoff: flo
 
 
 def _clear_undrained(
-    store: TenantStore, runtime: Runtime, reached_seq: int, *, must_stop: bool
+    store: TenantStore, runtime: Runtime, read: Cursor, reached_seq: int, *, must_stop: bool
 ) -> tuple[Cursor, str] | None:
-    """Clear the undrained flag, or take the slot again if more sequence numbers were allocated meanwhile.
+    """Clear the undrained flag, or continue, now or in a later turn, if more sequence numbers were allocated meanwhile.
 
     The slot must already be free, because the next append after the flag is cleared starts a drain that needs it.
     """
     if store.log.clear_undrained(reached_seq):
         return None
     if not must_stop:
-        return store.progress.enter(None, runtime.limits.slot_hold)
+        handed_on = reached_seq > read.seq and hint_later(runtime, store.tenant_id, reached_seq - read.seq)
+        return None if handed_on else store.progress.enter(None, runtime.limits.slot_hold)
     # Appends send no hint while the flag is set, so one in progress would otherwise wait for a tick.
     runtime.hints.turn(store.tenant_id)
     return None
@@ -254,16 +255,7 @@ def _materialize(
             store.progress.commit(cursor, seq=cursor.seq, marks=cursor.marks, poison=batch.poison, entry=None)
         return DrainReport(Step.BLOCKED, cursor.seq)
     reached_seq = entries[batch.length - 1].seq
-    entry = JournalEntry(
-        entry_id=runtime.entropy.token(),
-        follows=cursor.entry_id,
-        first_seq=cursor.seq + 1,
-        last_seq=reached_seq,
-        rows=len(batch.rows),
-        skips=batch.skips,
-        rules=subscription_set_id,
-        boards=tuple(sorted(batch.bindings)),
-    )
+    entry = batch.journal_entry(runtime.entropy.token(), cursor, subscription_set_id)
     marks = tuple(mark for mark in cursor.marks if mark.last_seq > reached_seq)
     caught_up = at_log_end and batch.length == len(entries)
     advanced = store.progress.commit(
@@ -297,7 +289,7 @@ def _insert_effects(
     while True:
         batch = plan_batch(store, runtime, cursor, entries, refused)
         subscription_set_id = store.subscriptions.remember(batch.rules) if batch.length else ""
-        effects = batch.rows if preclaimer is None else preclaimer.preclaim(batch, entries, cursor.now)
+        effects = batch.rows if preclaimer is None else preclaimer.preclaim([(batch, entries)], cursor.now)
         try:
             new_ids |= store.effects.materialize(effects, cursor.now) if effects else frozenset()
         except RowsRefusedError as error:

@@ -16,13 +16,14 @@ from outbox_core.domain.subscription import Subscription
 from outbox_core.heartbeat import MAX_WAIT_S, Heartbeat
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
+    from collections.abc import Callable, Collection, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.domain.board import Binding
     from outbox_core.domain.effect import Claim, Effect, Settlement
     from outbox_core.domain.event import Undecodable
     from outbox_core.domain.pause import Scope
+    from outbox_core.ports.group import EffectWriter
     from outbox_core.ports.runtime import Clock, Runtime
     from outbox_core.ports.store import TenantStore
 
@@ -48,7 +49,6 @@ class ClaimState:
         self._running_lease_ends = 0.0
         self._unrenewed: set[str] = set()
         self._releasing: list[str] = []
-        self._released_any = False
         self._settlements: dict[str, Settlement] = {}
 
     @property
@@ -66,9 +66,9 @@ class ClaimState:
             return self._clock.monotonic() >= self._running_lease_ends
 
     @property
-    def released_any(self) -> bool:
-        """Whether any effects were taken for release, and so are still due."""
-        return self._released_any
+    def has_settlements(self) -> bool:
+        """Whether any settlement is waiting to be written."""
+        return bool(self._settlements)
 
     def server_now(self) -> datetime:
         """Estimate the server time from the claim's timestamp and the local time elapsed since."""
@@ -105,7 +105,6 @@ class ClaimState:
         with self._lock:
             self._releasing += self._waiting
             self._waiting.clear()
-            self._released_any = self._released_any or bool(self._releasing)
             return list(self._releasing)
 
     def mark_released(self) -> None:
@@ -142,32 +141,33 @@ class ClaimState:
 class ClaimHeartbeat(Heartbeat):
     """Renews a claim's leases and extends its slot, at least three times per lease.
 
-    At `slice_ends` it releases unstarted effects and writes pending settlements, so that a slow bot delays neither.
+    After `overrun_after` it calls `on_overrun` until that succeeds.
     """
 
     def __init__(
         self,
-        store: TenantStore,
+        effects: EffectWriter,
         runtime: Runtime,
         state: ClaimState,
         *,
-        slice_ends: float,
-        write_settlements: Callable[[], None],
+        overrun_after: timedelta,
+        on_overrun: Callable[[], None],
         extend_slot: Callable[[], None],
     ) -> None:
-        self._store = store
+        self._effects = effects
         self._runtime = runtime
         self._state = state
-        self._slice_ends = slice_ends
-        self._write_settlements = write_settlements
+        self._started_at = runtime.clock.monotonic()
+        self._overrun_at = self._started_at + overrun_after.total_seconds()
+        self._on_overrun = on_overrun
         self._extend_slot = extend_slot
         super().__init__("outbox-heart")
 
     def _beat(self) -> None:
         clock, limits = self._runtime.clock, self._runtime.limits
         period = min(limits.renew_interval, limits.slot_hold / 3).total_seconds()
-        renew_at = clock.monotonic() + period
-        end_at, ended = self._slice_ends, False
+        renew_at = self._started_at + period
+        end_at, ended = self._overrun_at, False
         while True:
             next_at = renew_at if ended else min(renew_at, end_at)
             if self._stopped_within(next_at - clock.monotonic()):
@@ -180,23 +180,16 @@ class ClaimHeartbeat(Heartbeat):
                 if not ended and now >= end_at:
                     # Retry shortly if the store is unavailable, for example during a failover.
                     end_at = now + MAX_WAIT_S
-                    self._end_slice()
+                    self._on_overrun()
                     ended = True
             except Exception:  # noqa: BLE001 - the heartbeat must survive any error
                 # Lease expiry recovers anything left unfinished.
-                _log.exception("tenant %s: claim heartbeat failed", self._store.tenant_id)
-
-    def _end_slice(self) -> None:
-        unstarted = self._state.take_waiting()
-        if unstarted:
-            self._store.effects.release(self._state.claim, unstarted)
-            self._state.mark_released()
-        self._write_settlements()
+                _log.exception("claim %s: heartbeat failed", self._state.claim.claim_id)
 
     def _renew(self, now: float) -> None:
         effect_ids = self._state.to_renew()
         lease = self._runtime.limits.effect_lease
-        if effect_ids and self._store.effects.renew(self._state.claim, effect_ids, lease) == len(effect_ids):
+        if effect_ids and self._effects.renew(self._state.claim, effect_ids, lease) == len(effect_ids):
             self._state.mark_renewed(effect_ids, now + lease.total_seconds())
         self._extend_slot()
 
@@ -224,14 +217,14 @@ class ExecutionContext:
         return isinstance(subscription, Subscription) and subscription.enabled and subscription.paused
 
 
-def read_context(store: TenantStore, claim: Claim) -> ExecutionContext:
-    """Read the data for a claim, with at most one query per kind. Raises TransientError.
+def read_context(store: TenantStore, effects: Sequence[Effect]) -> ExecutionContext:
+    """Read the data for claimed effects, with at most one query per kind. Raises TransientError.
 
     Subscriptions and bindings are read in their current state (E34).
     """
-    launches = [effect for effect in claim.effects if effect.kind != PROJECTION]
-    boards = {effect.attributes.snapshot.board for effect in claim.effects if effect.kind == PROJECTION}
-    events = store.log.get({effect.event_id for effect in claim.effects})
+    launches = [effect for effect in effects if effect.kind != PROJECTION]
+    boards = {effect.attributes.snapshot.board for effect in effects if effect.kind == PROJECTION}
+    events = store.log.get({effect.event_id for effect in effects})
     maybe_run_ids = [effect.effect_id for effect in launches if _may_have_run(effect, events.get(effect.event_id))]
     subscriptions = store.subscriptions.get({effect.sub_id for effect in launches}) if launches else {}
     return ExecutionContext(

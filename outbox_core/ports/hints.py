@@ -12,6 +12,7 @@ class Hints(Protocol):
     """Best-effort notifications. No call raises: an unsendable hint is dropped, and a tick finds the work.
 
     Only `waiting` blocks. The others return whether the hint was accepted; if not, the caller releases its slot.
+    An optional `turn_later(tenant_id, seconds)` is like `turn`, but may delay the hint that long.
     """
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:

@@ -160,7 +160,7 @@ class Runtime:
     """The process-level dependencies of a use case.
 
     `worker` identifies this process in effects, and `writer` in lifecycle events. `stopping` returns True during
-    shutdown. `said` throttles repeated alarms, `pace` sizes claims to fit a slice, and `meters` and `spans` record
+    shutdown. `said` throttles repeated alarms, `pace` sizes claims, and `meters` and `spans` record
     telemetry.
     """
 

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 class Lane(StrEnum):
-    """What a slot is for. A tenant has TENANT_SLOTS for slices and one for its drain.
+    """What a slot is for. A tenant has `Limits.slice_slots` for slices and one for its drain.
 
     The drain slot is stored on the cursor, so taking it also reads the cursor and a commit can release it.
     """
@@ -24,11 +24,11 @@ class Slots(Protocol):
 
     The dispatcher takes a slot and sends its token in the message. The worker rotates the token or exits, so ticks and
     hints do not multiply messages and a duplicate runs once. A paused tenant's slots cannot be taken, and rotating or
-    extending one frees it. Every call may raise TransientError.
+    extending one frees it. So does rotating it with a zero hold. Every call may raise TransientError.
     """
 
     def take(self, lane: Lane, hold: timedelta) -> str | None:
-        """Take a free slot for `hold` and return its token, or None if all are taken."""
+        """Take a free slot for `hold` and return its token, or None if all are taken. A zero hold needs none."""
         ...
 
     def rotate(self, lane: Lane, token: str, hold: timedelta) -> str | None:

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.ports.audit import AuditLog
     from outbox_core.ports.boards import Boards
     from outbox_core.ports.cards import Cards
@@ -13,6 +15,7 @@ if TYPE_CHECKING:
     from outbox_core.ports.drain_progress import DrainProgress
     from outbox_core.ports.effect_outbox import EffectOutbox
     from outbox_core.ports.event_log import EventLog
+    from outbox_core.ports.group import TenantGroup
     from outbox_core.ports.lifecycle_stream import LifecycleStream
     from outbox_core.ports.maintenance import Maintenance
     from outbox_core.ports.metrics import MetricsStore
@@ -60,4 +63,8 @@ class Store(Protocol):
 
     def tenant(self, tenant_id: str) -> TenantStore:
         """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""
+        ...
+
+    def group(self, tenant_ids: Sequence[str]) -> TenantGroup:
+        """Return a handle for several tenants. Raises InvalidInputError for an invalid id. No I/O."""
         ...

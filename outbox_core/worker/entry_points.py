@@ -9,18 +9,21 @@ from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.bots import observers
 from outbox_core.domain.errors import InvalidInputError, OutboxError
-from outbox_core.domain.identity import require_id
+from outbox_core.domain.identity import is_id, require_id
+from outbox_core.domain.limits import MAX_SHARED_TENANTS
 from outbox_core.drain.tenant import drain_tenant
 from outbox_core.execution.slice import run_slice
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import dispatch_polls, prune_lifecycle, wake_consumers
+from outbox_core.ports.hints import NoHints
 from outbox_core.ports.log_context import bound
 from outbox_core.wiring import Wiring
+from outbox_core.worker.shared_turn import run_shared_turn
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from outbox_core.worker.turn import run_turn
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.domain.consumer import PollReport
     from outbox_core.drain.tenant import DrainReport
@@ -58,6 +61,18 @@ class WorkerEntryPoints(Wiring):
     def run_turn(self, tenant: object, token: object = None) -> TurnReport | None:
         """Drain one tenant until there are new effects, and run them. Returns None as `drain_tenant` does."""
         return self._run_tenant_task("run_turn", "a turn", run_turn, tenant, token)
+
+    def run_shared_turn(self, tenants: Sequence[object]) -> None:
+        """Drain up to MAX_SHARED_TENANTS tenants together, and run their new effects."""
+        tenant_ids = list(dict.fromkeys(str(tenant) for tenant in tenants[:MAX_SHARED_TENANTS] if is_id(tenant)))
+        for invalid in [tenant for tenant in tenants[:MAX_SHARED_TENANTS] if not is_id(tenant)][:1]:
+            self._parse_message("run_turn", invalid, None)  # Logs the refusal.
+        if tenant_ids:
+            with (
+                bound(tenant=tenant_ids[0] if len(tenant_ids) == 1 else "", worker=self.runtime.worker),
+                self._task_scope(f"a turn of tenant {', '.join(tenant_ids)}"),
+            ):
+                run_shared_turn(self.store, self._worker_runtime, tenant_ids)
 
     def run_slice(self, tenant: object, token: object = None) -> SliceReport | None:
         """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
@@ -114,7 +129,7 @@ class WorkerEntryPoints(Wiring):
             bound(tenant=store.tenant_id, worker=self.runtime.worker),
             self._task_scope(f"{description} of tenant {store.tenant_id}"),
         ):
-            return work(store, self.runtime, slot)
+            return work(store, self._worker_runtime, slot)
 
     @contextmanager
     def _task_scope(self, description: str) -> Iterator[None]:
@@ -136,3 +151,8 @@ class WorkerEntryPoints(Wiring):
     @property
     def _dispatch_runtime(self) -> Runtime:
         return replace(self.runtime, hints=self._offers)
+
+    @property
+    def _worker_runtime(self) -> Runtime:
+        """Without `offers`, the caller drives the work itself, so none of it may be passed on to workers."""
+        return self._dispatch_runtime if isinstance(self._offers, NoHints) else self.runtime

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import queue_is_backlogged, release_slot
+from outbox_core.dispatch import dispatch_each, queue_is_backlogged
 from outbox_core.domain.limits import TICK_SHARE
 from outbox_core.pausing.release import free_rules, release_paused, sweep_lifted
 from outbox_core.ports.slots import Lane
@@ -33,11 +33,7 @@ def dispatch_drains(store: Store, runtime: Runtime) -> int:
         if not after and queue_is_backlogged(runtime, Lane.DRAIN, len(page)):
             return 0
         hold = limits.queue_hold(len(page) - 1)
-        for tenant_id, token in store.maintenance.take_slots(Lane.DRAIN, page, hold).items():
-            if runtime.hints.drain(tenant_id, token):
-                dispatched += 1
-            else:
-                release_slot(store.tenant(tenant_id), Lane.DRAIN, token)
+        dispatched += dispatch_each(store, Lane.DRAIN, page, hold, runtime.hints.drain)
         after = page[-1]
     return dispatched
 
@@ -58,17 +54,10 @@ def dispatch_slices(store: Store, runtime: Runtime) -> int:
 def _dispatch_due(store: Store, runtime: Runtime) -> int:
     limits = runtime.limits
     due_tenants = store.maintenance.due_tenants()
-    if due_tenants and queue_is_backlogged(runtime, Lane.SLICE, len(due_tenants) * limits.tenant_slots):
+    if due_tenants and queue_is_backlogged(runtime, Lane.SLICE, len(due_tenants) * limits.slice_slots):
         return 0
-    hold = limits.queue_hold((len(due_tenants) - 1) * limits.tenant_slots)
-    tokens = store.maintenance.take_slots(Lane.SLICE, due_tenants, hold)
-    dispatched = 0
-    for tenant_id, token in tokens.items():
-        if runtime.hints.slice(tenant_id, token):
-            dispatched += 1
-        else:
-            release_slot(store.tenant(tenant_id), Lane.SLICE, token)
-    return dispatched
+    hold = limits.queue_hold((len(due_tenants) - 1) * limits.slice_slots)
+    return dispatch_each(store, Lane.SLICE, due_tenants, hold, runtime.hints.slice)
 
 
 def repair_undrained(store: Store, runtime: Runtime) -> int:

@@ -145,11 +145,11 @@ def play(stack: Stack, database: Database[dict[str, Any]], *, rows: int, tenants
         f"{tenants} small tenants beside one of {rows} rows ({left} left): waited {beside[tenants // 2]} in the middle,"
         f" {beside[-1]} at most; alone {alone[tenants // 2]}, {alone[-1]}; {watch}"
     )
-    assert beside[-1] <= alone[-1] + limits.tenant_slots * SLICE + limits.sweep_tick
+    assert beside[-1] <= alone[-1] + limits.slice_slots * SLICE + limits.sweep_tick
     assert watch.looks > 10
-    assert watch.slots <= limits.tenant_slots
+    assert watch.slots <= limits.slice_slots
     assert watch.workers <= 2
-    assert watch.queued <= (tenants + 1) * limits.tenant_slots
+    assert watch.queued <= (tenants + 1) * limits.slice_slots
     assert database["trigger_effects"].count_documents({"attempts": {"$ne": 0}}) == 0
 
 

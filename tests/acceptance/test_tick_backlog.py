@@ -115,7 +115,7 @@ def test_while_long_bots_hold_every_process_no_more_than_one_tick_of_a_kind_and_
         wait_until(lambda: stack.all_done("held-1", 1) and stack.all_done("held-2", 1), 30, "the long ones end")
     print(f"most that waited in {INTERVALS} intervals of two beats: {dict(most)}")  # noqa: T201 - shown with -s
     assert all(most[kind] <= len(beats) for kind in KINDS)
-    assert most["others"] <= 3 * stack.outbox.settings.limits.tenant_slots
+    assert most["others"] <= 3 * stack.outbox.settings.limits.slice_slots
     assert set(stack.runs.values()) == {1}
     assert not any(alarms(process) for process in (worker, *beats)), "their clocks agree"
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from outbox_core.ports.group import TenantGroup
 from outbox_core.ports.maintenance import Maintenance
 from outbox_core.ports.metrics import MetricsStore
 from outbox_core.ports.pauses import Pauses
@@ -45,7 +46,8 @@ NAMED_EDGES = {
     "outbox_core/domain/payload.py": (1, "converting a bot's result: the bot has succeeded"),
     "tasks/beat.py": (1, "a look into a queue: beat sends as it would without one"),
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
-    "tasks/hints.py": (3, "the hint queue: sending, asking what waits, closing what failed; a tick covers it"),
+    "outbox_core/integrations/celery/sender.py": (2, "sending a hint and closing after a failure; a tick covers it"),
+    "outbox_core/integrations/celery/hints.py": (1, "reading a queue's length: dispatch proceeds without it"),
 }
 """Foreign code and threads, where an error of any kind must be seen to. How often each file catches, and why."""
 
@@ -125,7 +127,14 @@ def test_the_drivers_errors_are_named_only_where_a_reason_is_given() -> None:
 
 @pytest.mark.promise("L21")
 def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
-    assert [name for name in vars(Store) if not name.startswith("_")] == ["maintenance", "figures", "pauses", "tenant"]
+    assert [name for name in vars(Store) if not name.startswith("_")] == [
+        "maintenance",
+        "figures",
+        "pauses",
+        "tenant",
+        "group",
+    ]
+    assert port_methods(TenantGroup) == ("read", "commit", "clear_undrained")  # Only the tenants that are named.
     assert set(port_methods(MetricsStore)) == {
         "add",  # The counters belong to no tenant.
         "raised",  # As above, the alarms.

@@ -102,7 +102,7 @@ def test_a_paused_tenants_slots_are_given_to_nobody(harness: Harness) -> None:
     assert harness.acme.progress.enter(None, HOLD) is None
     assert not any(harness.store.maintenance.take_slots(lane, [ACME], HOLD) for lane in Lane)
     pauses.resume(TENANT, said())
-    assert None not in [slots.take(Lane.SLICE, HOLD) for _ in range(harness.limits.tenant_slots)]
+    assert None not in [slots.take(Lane.SLICE, HOLD) for _ in range(harness.limits.slice_slots)]
     assert slots.take(Lane.DRAIN, HOLD) is not None
 
 

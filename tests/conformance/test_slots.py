@@ -19,9 +19,9 @@ HOLD = timedelta(seconds=30)
 @pytest.mark.promise("E42")
 def test_a_tenant_has_its_slots_and_one_for_its_drain(harness: Harness) -> None:
     slots = harness.acme.slots
-    tokens = [slots.take(Lane.SLICE, HOLD) for _ in range(harness.limits.tenant_slots)]
+    tokens = [slots.take(Lane.SLICE, HOLD) for _ in range(harness.limits.slice_slots)]
     assert None not in tokens
-    assert len(set(tokens)) == harness.limits.tenant_slots
+    assert len(set(tokens)) == harness.limits.slice_slots
     assert slots.take(Lane.SLICE, HOLD) is None
     assert slots.take(Lane.DRAIN, HOLD) is not None
     assert slots.take(Lane.DRAIN, HOLD) is None
@@ -32,7 +32,7 @@ def test_a_tenant_has_its_slots_and_one_for_its_drain(harness: Harness) -> None:
 def test_racing_offers_take_no_more_than_the_cap(harness: Harness) -> None:
     with ThreadPoolExecutor(12) as pool:
         tokens = list(pool.map(lambda _: harness.acme.slots.take(Lane.SLICE, HOLD), range(24)))
-    assert sum(token is not None for token in tokens) == harness.limits.tenant_slots
+    assert sum(token is not None for token in tokens) == harness.limits.slice_slots
 
 
 @pytest.mark.promise("E42", "C02")

@@ -86,6 +86,8 @@ ARGUMENTS: tuple[Any, ...] = (
     {"tenant": "other"},
     {"tenant": "acme", "token": "token-000001"},
     {"tenant": "acme", "token": "forged"},
+    {"tenant": "acme", "others": ["other", "acme", {"$ne": ""}, None] * 50},
+    {"tenant": None, "others": "other"},
     {"tenant": "nobody", "token": "forged"},
     {"tenant": "other", "token": "token-000002"},
     {"tenant": "acme|other"},

@@ -8,6 +8,7 @@ from datetime import timedelta
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.limits import Limits
 from outbox_core.ports.runtime import Runtime
 from tests.harness.surroundings import CountingEntropy, KnownBots, KnownProjectors, RecordingHints, SkewedClock
@@ -62,9 +63,16 @@ class Harness(ABC):
         writer: str = "writer-1",
         stopping: Callable[[], bool] | None = None,
         clock: Clock | None = None,
+        adaptive: bool = False,
         **limits: Any,
     ) -> Runtime:
-        """Return surroundings for a use case; their hints are `self.hints`."""
+        """Return surroundings for a use case; their hints are `self.hints`.
+
+        Unless `adaptive`, claims are sized as in local mode, so the first is a full batch however slow the machine.
+        """
+        if not adaptive:
+            whole_slice = limits.get("slice_time", self.limits.slice_time)
+            limits = {"claim_ahead": whole_slice, "settle_interval": timedelta(hours=1), **limits}
         return Runtime(
             clock=clock or self.clock,
             entropy=self.entropy,
@@ -72,10 +80,16 @@ class Harness(ABC):
             bots=KnownBots(bots or {}),
             projectors=KnownProjectors(projectors or {}),
             limits=_changed(self.limits, **limits),
+            pace=BatchSizer() if adaptive else BatchSizer(unknown_s=0.0),
             worker=worker,
             writer=writer,
             stopping=stopping or (lambda: False),
         )
+
+    def cap_slots(self, slots=4):
+        """Set TENANT_SLOTS for the store and for later runtimes."""
+        self.limits = replace(self.limits, tenant_slots=slots)
+        self.store = self._store_with(self.clock)
 
     def other_process(self, skew: timedelta = timedelta(0)) -> Store:
         """Return a handle of the same database as another process has it, whose own clock is `skew` away."""

@@ -16,6 +16,7 @@ from outbox_core.ports.consumers import Consumers
 from outbox_core.ports.drain_progress import DrainProgress
 from outbox_core.ports.effect_outbox import EffectOutbox
 from outbox_core.ports.event_log import EventLog
+from outbox_core.ports.group import EffectWriter, TenantGroup
 from outbox_core.ports.lifecycle_stream import LifecycleStream
 from outbox_core.ports.maintenance import Maintenance
 from outbox_core.ports.metrics import MetricsStore
@@ -126,6 +127,12 @@ class FaultyStore:
         store = self._store.tenant(tenant_id)
         proxies = {name: self._proxy(name, protocol, getattr(store, name)) for name, protocol in PORTS.items()}
         return replace(store, **proxies)
+
+    def group(self, tenant_ids):
+        group = self._store.group(tenant_ids)
+        proxy = self._proxy("group", TenantGroup, group)
+        proxy.effects = self._proxy("effects", EffectWriter, group.effects)
+        return proxy
 
     def foreign(self, name: str, function: Callable[..., Any]) -> Callable[..., Any]:
         """Return a call that is none of the store's, counted and struck as they are: a bot's, a caller's commit."""

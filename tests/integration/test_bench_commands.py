@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-LONE = 12
+LONE = 8
 FULL = 0.1
-"""Two to append and ten for each 200: 0.052. A busy machine needs some slices more, of a few commands each."""
+"""Two to append and up to ten for each 200. A busy machine needs some slices more, of a few commands each."""
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +27,7 @@ def _own_bots(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
-def test_a_lone_effect_costs_twelve_commands_and_one_of_full_batches_about_a_twentieth(tmp_path: Path) -> None:
+def test_a_lone_effect_costs_eight_commands_and_one_of_full_batches_about_a_twentieth(tmp_path: Path) -> None:
     jobs = 1_000
     with OutboxContestant(name="outbox", beat=False).deploy(tmp_path, tmp_path, processes=1) as deployment:
         one = Running("outbox", deployment, tmp_path, Tally(tmp_path / "ledger"))

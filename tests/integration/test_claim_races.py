@@ -16,20 +16,22 @@ if TYPE_CHECKING:
 LEASE = timedelta(seconds=60)
 
 
-def claim_that_a_rival_forestalls(harness: MongoHarness, monkeypatch: pytest.MonkeyPatch) -> tuple[Claim, Claim]:
+def claim_that_a_rival_forestalls(
+    harness: MongoHarness, monkeypatch: pytest.MonkeyPatch, size=10
+) -> tuple[Claim, Claim]:
     """Claim; between the look and the write a rival looks and writes. Return what each has got."""
-    slow, quick = harness.acme, harness.store.tenant("acme")
+    slow, quick = harness.acme, harness.other_process().tenant("acme")
     effects: Any = slow.effects
     look = effects._candidates
     rivals: list[Claim] = []
 
     def look_and_stall(limit: int) -> Any:
         found = look(limit)
-        rivals.append(claim(quick, limit, LEASE, "rival"))
+        rivals.append(claim(quick, size, LEASE, "rival"))
         return found
 
     monkeypatch.setattr(effects, "_candidates", look_and_stall)
-    mine = claim(slow, 10, LEASE, "slow")
+    mine = claim(slow, size, LEASE, "slow")
     (rivals_claim,) = rivals
     return mine, rivals_claim
 
@@ -58,3 +60,13 @@ def test_of_two_claims_that_read_one_row_whose_lease_is_over_the_first_to_write_
     assert (ids_of(mine), ids_of(rivals)) == ([], [effect_id])
     row = mongo_harness.row(effect_id)
     assert (row["claim_id"], row["claimed_by"], row["claims"], row["attempts"]) == (rivals.claim_id, "rival", 2, 1)
+
+
+@pytest.mark.promise("E25", "E30")
+def test_a_single_claim_that_loses_the_oldest_effect_takes_the_next_oldest(mongo_harness, monkeypatch):
+    now = mongo_harness.now()
+    ids = materialize(mongo_harness.acme, 3, now=now)
+    for age, effect_id in enumerate(ids):
+        mongo_harness.change("trigger_effects", effect_id, not_before=now - timedelta(seconds=age))
+    mine, rivals = claim_that_a_rival_forestalls(mongo_harness, monkeypatch, size=1)
+    assert (ids_of(rivals), ids_of(mine), mine.more) == ([ids[2]], [ids[1]], True)

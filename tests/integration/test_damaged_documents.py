@@ -12,6 +12,7 @@ from bson.datetime_ms import DatetimeMS
 from bson.decimal128 import Decimal128
 from bson.raw_bson import RawBSONDocument
 
+from outbox_core.adapters.mongo.client import TOLERANT
 from outbox_core.boards.api import Boards
 from outbox_core.dead_letters.api import whole_letter
 from outbox_core.domain.errors import InvariantError, TransientError
@@ -283,3 +284,13 @@ def test_what_the_driver_takes_for_a_link_reaches_the_bot_as_it_was_appended(
     mongo_harness.change("tenant_slots", ACME, slice=[])
     run_slice(store, mongo_harness.runtime({"bot": bot}))
     assert seen == [(data, data)]
+
+
+@pytest.mark.promise("E45")
+def test_a_single_claim_dead_letters_an_effect_with_invalid_utf8(mongo_harness):
+    (key,) = materialize(mongo_harness.acme, 1, now=mongo_harness.now())
+    damaged = bson.encode({**mongo_harness.row(key), "bot_id": "INVALID"}).replace(b"INVALID", b"\xff" * 7)
+    lenient = TOLERANT.with_options(document_class=RawBSONDocument)
+    mongo_harness.database["trigger_effects"].replace_one({"_id": key}, RawBSONDocument(damaged, lenient))
+    held = claim(mongo_harness.acme, 1, timedelta(minutes=1))
+    assert (held.effects, held.parked) == ((), 1)

@@ -367,6 +367,7 @@ def beat(harness: MongoHarness) -> None:
 @pytest.mark.scenario(50)
 def test_a_transactional_bot_that_outlasts_three_renewals_commits_once(mongo_harness: MongoHarness) -> None:
     """A renewal of its own row would undo it: its lease is set for the whole run before, and the heart leaves it."""
+    mongo_harness.cap_slots()
     store = mongo_harness.acme
 
     def bot(run: Run) -> None:
@@ -550,3 +551,14 @@ def _journal_chain(harness: MongoHarness) -> list[int]:
         covered = [*range(entry["first_seq"], entry["last_seq"] + 1), *covered]
         entry_id = entry["follows"]
     return covered
+
+
+@pytest.mark.promise("E43")
+@pytest.mark.parametrize("times", [1, 3])
+@pytest.mark.parametrize("fault", [STEPPED_DOWN, WRITE_CONCERN_ERROR, LOST_BEFORE, {"errorCode": 189}])
+def test_a_single_claim_returns_exactly_what_it_wrote_despite_an_error(mongo_harness, fault, times):
+    materialize(mongo_harness.acme, 3, now=mongo_harness.now())
+    with failing(mongo_harness, "findAndModify", times, fault):
+        held = claim(mongo_harness.acme, 1, LEASE)
+    assert ids_of(held) == [row["_id"] for row in mongo_harness.raw("trigger_effects", state="claimed")]
+    assert len(held.effects) in ({1} if "writeConcernError" in fault else {0, 1})

@@ -208,3 +208,17 @@ def test_hints_to_a_dead_broker_are_dropped_and_flow_again_once_it_is_back(tmp_p
                 return bool(hints.flush(1) and client.llen("effects"))
 
         wait_until(arrives)
+
+
+def test_tenants_that_append_while_a_hint_is_sent_share_the_next_messages(recorder):
+    recorder.open_gate.clear()
+    sender = BackgroundSender(recorder.connect)
+    sender.offer("outbox.run_turn", {"tenant": "first", "token": None})
+    wait_until(lambda: recorder.opened)
+    tenants = [f"t{number}" for number in range(40)]
+    for tenant in tenants * 2:
+        sender.offer("outbox.run_turn", {"tenant": tenant, "token": None})
+    recorder.open_gate.set()
+    assert sender.flush(5)
+    named = [[arguments["tenant"], *arguments.get("others", ())] for _, arguments in recorder.sent]
+    assert named == [["first"], tenants[:32], tenants[32:]]

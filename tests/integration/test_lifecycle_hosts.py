@@ -47,22 +47,14 @@ def test_of_two_threads_of_one_process_under_one_consumer_id_one_works(harness: 
     assert cache.ids == ["-c1", "-c2"]
 
 
-COUNTED = ("find", "update", "findAndModify", "insert", "delete", "aggregate", "getMore")
-
-
-def commands(harness: MongoHarness) -> int:
-    counted = harness.database.client.admin.command("serverStatus")["metrics"]["commands"]
-    return sum(int(counted[name]["total"]) for name in COUNTED)
-
-
 @pytest.mark.long
 @pytest.mark.promise("L15")
 @pytest.mark.scenario(22)
 def test_minutes_of_ticks_with_44_idle_consumers_send_no_message_and_with_paused_tenants_write_nothing(
-    mongo_harness: MongoHarness,
+    counting_harness: MongoHarness,
 ) -> None:
     """Each of 44 idle consumers was polled for ever, as fast as a busy one (seen at: Fusion PR 3471)."""
-    harness, known = mongo_harness, ObserverRegistry()
+    harness, known = counting_harness, ObserverRegistry()
     tenants = [harness.store.tenant(f"t{number}") for number in range(4)]
     for number in range(11):
         known.add(observing(Cache(), f"role-{chr(97 + number)}"))
@@ -82,9 +74,9 @@ def test_minutes_of_ticks_with_44_idle_consumers_send_no_message_and_with_paused
         cost, looked = 0, idle_polls(harness)
         for _ in range(12 * number):
             harness.advance(runtime.limits.consumer_poll)
-            before = commands(harness)
+            before = harness.sent()
             assert dispatch_polls(harness.store, runtime) == 0
-            cost += commands(harness) - before
+            cost += harness.sent() - before
         return cost, idle_polls(harness) - looked
 
     minutes(2)

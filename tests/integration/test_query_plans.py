@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 from bson.datetime_ms import DatetimeMS
+from pymongo.read_concern import ReadConcern
 
 from outbox_core.adapters.mongo.effects.transitions import DUE, MALFORMED
 from outbox_core.subscriptions import add_subscription
@@ -178,3 +179,19 @@ def test_a_row_that_is_due_after_the_last_year_is_swept_and_parks(mongo_harness:
     run_whole(mongo_harness.acme, mongo_harness.runtime())
     assert mongo_harness.row(effect_id)["state"] == "failed"
     assert mongo_harness.store.maintenance.due_tenants() == []
+
+
+def test_a_shared_read_does_not_scan_a_tenants_history(mongo_harness):
+    store, runtime, database = mongo_harness.acme, mongo_harness.runtime(), mongo_harness.database
+    append(store, runtime, *(f"e{number}" for number in range(1_000)))
+    mongo_harness.put_raw("trigger_cursors", {"_id": "acme", "tenant_id": "acme", "seq": 500})
+    database.command("profile", 2)
+    try:
+        read = mongo_harness.store.group(["acme"]).read(5)
+    finally:
+        database.command("profile", 0)
+    (command,) = database.get_collection("system.profile", read_concern=ReadConcern()).find(
+        {"command.aggregate": "trigger_cursors"}
+    )
+    assert [entry.seq for entry in read["acme"].entries] == [501, 502, 503, 504, 505]
+    assert 5 <= command["keysExamined"] < 20

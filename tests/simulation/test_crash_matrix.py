@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from outbox_core.ports.group import TenantGroup
 from outbox_core.ports.maintenance import Maintenance
 from outbox_core.ports.pauses import Pauses
 from tests.harness.faults import PORTS, When, port_methods
@@ -64,8 +65,14 @@ REPEAT_POINTS = {
     f"{When.BEFORE.value} {RUN}",  # That of a neighbour in its batch, or of one who is about to begin.
     f"{When.AFTER.value} {RUN}",
     f"{When.BEFORE.value} {SETTLE}",
+    # A shared turn advances its cursors between its quick bots and their settlement (E50).
+    *(f"{when.value} group.{call}" for when in When for call in ("commit", "clear_undrained")),
     # While a neighbour still runs, its heart renews and ends the slice.
-    *(f"{when.value} {call}" for when in When for call in ("effects.renew", "effects.release", "slots.extend")),
+    *(
+        f"{when.value} {call}"
+        for when in When
+        for call in ("effects.renew", "effects.release", "slots.extend", "slots.take")
+    ),
 }
 """Where a plain bot may be repeated: after it ended and before its settle landed, or while a stalled one was at it."""
 
@@ -156,6 +163,7 @@ def test_every_call_of_every_port_is_struck_or_says_why_not(
             struck |= {point.call for point in (points if store == MEMORY else chosen(play, points))}
     calls = {f"{port}.{name}" for port, protocol in PORTS.items() for name in port_methods(protocol)}
     calls |= {f"maintenance.{name}" for name in port_methods(Maintenance)} | {"transaction.commit"}
+    calls |= {f"group.{name}" for name in port_methods(TenantGroup)}
     calls |= {f"pauses.{name}" for name in port_methods(Pauses)}
     if store == MEMORY:
         calls -= {"transactions.adopt"}  # The twin has no sessions.

@@ -49,7 +49,7 @@ def long_bot(
         assert release.wait(20)
 
     add_subscription(harness.acme, subscription())
-    runtime = harness.runtime({"bot": Bot(bot_id="bot", function=function, time_limit=limit)}, **limits)
+    runtime = harness.runtime({"bot": Bot(bot_id="bot", function=function, time_limit=limit)}, tenant_slots=4, **limits)
     append(harness.acme, runtime, *events)
     drain_whole(harness.acme, runtime)
     thread = threading.Thread(target=run_slice, args=(store.tenant(ACME), runtime))
@@ -136,7 +136,12 @@ def test_a_lease_that_was_renewed_for_some_rows_alone_is_not_counted_on(harness:
     ids = materialize(harness.acme, 2, now=harness.now())
     hand = ClaimState(claim(harness.acme, 2, LEASE), harness.clock, LEASE)
     heart = ClaimHeartbeat(
-        harness.acme, harness.runtime(), hand, slice_ends=0.0, write_settlements=lambda: None, extend_slot=lambda: None
+        harness.acme.effects,
+        harness.runtime(),
+        hand,
+        overrun_after=LEASE,
+        on_overrun=lambda: None,
+        extend_slot=lambda: None,
     )
     first = hand.lease_ends
     heart._renew(harness.clock.monotonic() + 10)
@@ -153,7 +158,12 @@ def test_what_runs_beyond_its_limit_has_not_the_lease_that_those_who_wait_were_g
     ids = materialize(harness.acme, 2, now=harness.now())
     hand = ClaimState(claim(harness.acme, 2, LEASE), harness.clock, LEASE)
     heart = ClaimHeartbeat(
-        harness.acme, harness.runtime(), hand, slice_ends=0.0, write_settlements=lambda: None, extend_slot=lambda: None
+        harness.acme.effects,
+        harness.runtime(),
+        hand,
+        overrun_after=LEASE,
+        on_overrun=lambda: None,
+        extend_slot=lambda: None,
     )
     assert hand.start(ids[0], timedelta(seconds=30))
     harness.advance(timedelta(seconds=20))

@@ -180,7 +180,7 @@ def test_a_tick_that_another_beat_has_just_done_offers_nothing(harness: Harness)
 
 @pytest.mark.promise("E42")
 def test_a_tenant_whose_slots_are_all_taken_is_offered_no_further_slice(harness: Harness) -> None:
-    runtime, hold, cap = harness.runtime(), harness.limits.slot_hold, harness.limits.tenant_slots
+    runtime, hold, cap = harness.runtime(), harness.limits.slot_hold, harness.limits.slice_slots
     offered = [dispatch_slice(harness.acme, runtime) for _ in range(cap + 1)]
     assert offered == [True] * cap + [False]
     assert len(harness.hints.sent) == cap
@@ -199,7 +199,7 @@ def test_while_more_waits_for_workers_than_the_due_could_have_made_ticks_offer_n
     harness.hints.waits = {Lane.SLICE: 1_000, Lane.DRAIN: 1_000}
     assert [dispatch_drains(harness.store, runtime), dispatch_slices(harness.store, runtime)] == [0, 0]
     assert harness.hints.sent == []
-    slots = [harness.acme.slots.take(Lane.SLICE, limits.slot_hold) for _ in range(limits.tenant_slots)]
+    slots = [harness.acme.slots.take(Lane.SLICE, limits.slot_hold) for _ in range(limits.slice_slots)]
     assert None not in slots
     for token in slots:
         harness.acme.slots.give_back(Lane.SLICE, str(token))
@@ -208,7 +208,7 @@ def test_while_more_waits_for_workers_than_the_due_could_have_made_ticks_offer_n
     assert [dispatch_drains(harness.store, runtime), dispatch_slices(harness.store, runtime)] == [1, 1]
     # As many as the due could have made are no surplus.
     monkeypatch.setattr(enough_module, "ENOUGH", 1)
-    for waiting, offered in ((limits.tenant_slots, 0), (limits.tenant_slots - 1, 1)):
+    for waiting, offered in ((limits.slice_slots, 0), (limits.slice_slots - 1, 1)):
         harness.hints.waits = {Lane.SLICE: waiting}
         harness.advance(limits.sweep_tick)
         assert dispatch_slices(harness.store, runtime) == offered
@@ -220,7 +220,7 @@ def test_an_offer_that_no_broker_takes_leaves_every_slot_free(harness: Harness) 
     materialize(harness.acme, 1, now=harness.now())
     assert dispatch_slices(harness.store, runtime) == 0
     assert dispatch_slice(harness.acme, runtime) is False
-    assert None not in [harness.acme.slots.take(Lane.SLICE, hold) for _ in range(harness.limits.tenant_slots)]
+    assert None not in [harness.acme.slots.take(Lane.SLICE, hold) for _ in range(harness.limits.slice_slots)]
 
 
 @pytest.mark.promise("E01", "E07")
@@ -251,7 +251,7 @@ def test_an_offer_among_many_holds_its_slot_until_one_process_has_got_through_al
     limits = runtime.limits
     assert dispatch_slices(harness.store, runtime) == 20
     _, last, token = harness.hints.sent[-1]
-    ahead = (len(tenants) - 1) * limits.tenant_slots
+    ahead = (len(tenants) - 1) * limits.slice_slots
     assert ahead * limits.slice_time > 2 * limits.slot_hold
     harness.advance(ahead * limits.slice_time)
     assert run_slice(harness.store.tenant(last), runtime, token) is not None

@@ -845,7 +845,7 @@ def test_a_slice_that_fails_gives_its_slot_back(harness: Harness) -> None:
     failing = FaultyStore(harness.store, transient_at("effects.claim_due"))
     with pytest.raises(TransientError):
         run_slice(failing.tenant(ACME), harness.runtime())
-    hold, cap = harness.limits.slot_hold, harness.limits.tenant_slots
+    hold, cap = harness.limits.slot_hold, harness.limits.slice_slots
     assert None not in [harness.acme.slots.take(Lane.SLICE, hold) for _ in range(cap)]
 
 

@@ -192,10 +192,11 @@ def test_a_row_whose_worker_vanishes_in_its_last_try_parks_and_blocks_nothing_be
 @pytest.mark.promise("E42")
 def test_a_row_that_comes_as_every_slice_has_made_its_last_claim_waits_for_no_sweep(harness: Harness) -> None:
     """All slots are held, by a slice that will claim no more and by others; so whoever makes the row is refused one."""
+    harness.cap_slots()
     owed(harness, "a")
     ran: list[str] = []
     runtime = harness.runtime({"bot": lambda run: ran.append(run.event.event_id)})
-    tokens = [harness.acme.slots.take(Lane.SLICE, timedelta(seconds=30)) for _ in range(runtime.limits.tenant_slots)]
+    tokens = [harness.acme.slots.take(Lane.SLICE, timedelta(seconds=30)) for _ in range(runtime.limits.slice_slots)]
     assert None not in tokens
 
     def give_back(lane: Lane, token: str) -> bool:

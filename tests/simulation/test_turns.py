@@ -65,6 +65,7 @@ def test_what_a_turn_drains_is_claimed_from_its_birth_run_once_and_settled(harne
 
 
 def test_a_turn_without_a_match_takes_no_slot_of_a_slice(harness: Harness) -> None:
+    harness.cap_slots()
     store, runtime = harness.acme, harness.runtime(BOT)
     append(store, runtime, "a")
     report = turn(store, runtime)
@@ -126,10 +127,11 @@ def test_a_turn_that_meets_an_outage_gives_its_rows_back_unrun_and_at_once(harne
 
 @pytest.mark.promise("E42")
 def test_a_turn_that_finds_all_slots_taken_leaves_its_rows_pending(harness: Harness) -> None:
+    harness.cap_slots()
     store, runtime = harness.acme, harness.runtime(BOT)
     add_subscription(store, subscription("s"))
     append(store, runtime, "a")
-    held = [store.slots.take(Lane.SLICE, runtime.limits.slot_hold) for _ in range(runtime.limits.tenant_slots)]
+    held = [store.slots.take(Lane.SLICE, runtime.limits.slot_hold) for _ in range(runtime.limits.slice_slots)]
     assert None not in held
     report = turn(store, runtime)
     assert (report.drained.step, report.worked) == (Step.CAUGHT_UP, None)
@@ -197,7 +199,7 @@ def test_what_is_more_than_one_claim_is_left_pending_and_offered(harness: Harnes
 def test_of_a_slow_bots_rows_a_turn_holds_what_a_slice_can_run_and_offers_the_rest(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime(BOT)
     add_subscription(store, subscription("s"))
-    runtime.pace.note(ACME, "bot", runtime.limits.slice_time.total_seconds() * 0.4)
+    runtime.pace.note(ACME, "bot", runtime.limits.slice_time.total_seconds() * 0.5)
     append(store, runtime, *"abcde")
     harness.hints.sent.clear()
     assert worked(turn(store, runtime)).claimed == 2
@@ -208,12 +210,13 @@ def test_of_a_slow_bots_rows_a_turn_holds_what_a_slice_can_run_and_offers_the_re
 @pytest.mark.promise("E30")
 def test_a_steady_stream_of_turns_starves_no_row_that_was_due_before(harness: Harness) -> None:
     """All slots are taken by turns at every sweep; who leaves a full lane looks again."""
+    harness.cap_slots()
     runs: list[str] = []
     store, runtime = harness.acme, harness.runtime({"bot": lambda run: runs.append(run.effect_id)})
     add_subscription(store, subscription("s"))
     append(store, runtime, "old")
     assert drain_tenant(store, runtime) is not None
-    held = [store.slots.take(Lane.SLICE, runtime.limits.slot_hold) for _ in range(runtime.limits.tenant_slots - 2)]
+    held = [store.slots.take(Lane.SLICE, runtime.limits.slot_hold) for _ in range(runtime.limits.slice_slots - 2)]
     append(store, runtime, "new")
     harness.hints.sent.clear()
 

@@ -89,11 +89,11 @@ def test_each_target_is_met_not_met_or_not_measured() -> None:
     found = {one["what"]: (one["value"], one["met"]) for one in judged(cases())}
     assert len(found) == len(TARGETS)
     # Against the faster of the two variants.
-    assert found["throughput against Celery + Redis, acks_late"] == (6.0, False)
-    assert found["throughput against the raw limit"] == (0.75, True)
+    assert found["bulk throughput against Celery + Redis, acks_late"] == (6.0, False)
+    assert found["bulk throughput against the raw limit"] == (0.75, True)
     assert found["commands per effect, lone"] == (12.0, True)
     assert found["commands per effect, full batches"] == (0.06, False)
-    assert found["throughput against Agenda"] == (None, None)
+    assert found["bulk throughput against Agenda"] == (None, None)
 
 
 def test_the_later_part_of_a_run_replaces_the_cases_that_it_has() -> None:
@@ -101,7 +101,7 @@ def test_the_later_part_of_a_run_replaces_the_cases_that_it_has() -> None:
     whole = merged([results(), results(cases={"throughput": again["throughput"]}, contestants={}, failures={})])
     assert whole["cases"].keys() == cases().keys()
     assert whole["contestants"].keys() == {"outbox"}
-    assert {one["what"]: one["value"] for one in whole["targets"]}["throughput against the raw limit"] == 1.5
+    assert {one["what"]: one["value"] for one in whole["targets"]}["bulk throughput against the raw limit"] == 1.5
 
 
 def test_the_page_shows_what_was_measured_what_failed_and_leaves_the_prose() -> None:

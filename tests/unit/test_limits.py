@@ -50,7 +50,7 @@ def test_a_broken_relation_is_refused_by_name_and_by_itself(values: dict[str, An
 
 
 @pytest.mark.promise("E06")
-@pytest.mark.parametrize("name", [field.name for field in fields(Limits)])
+@pytest.mark.parametrize("name", [field.name for field in fields(Limits) if field.name != "tenant_slots"])
 def test_no_limit_is_nothing(name: str) -> None:
     nothing: Any = timedelta(0) if isinstance(getattr(Limits(), name), timedelta) else 0
     with pytest.raises(ConfigurationError, match=name.upper()):
@@ -83,3 +83,9 @@ def test_the_defaults_hold_and_what_follows_from_them() -> None:
 def test_a_duration_is_told_in_the_notation_in_which_it_is_set(text: str) -> None:
     assert duration_text(parse_duration(text)) == text
     assert duration_text(timedelta(0)) == "0s"
+
+
+def test_tenant_slots_may_be_zero_for_no_limit_but_not_negative():
+    assert (Limits(tenant_slots=0).slice_slots, Limits(tenant_slots=9).slice_slots) == (4, 9)
+    with pytest.raises(ConfigurationError, match="TENANT_SLOTS"):
+        Limits(tenant_slots=-1)

@@ -12,11 +12,11 @@ from outbox_core.domain.batch_size import BatchSizer
 SECOND = timedelta(seconds=1)
 
 
-def test_a_tenant_of_which_nothing_ran_here_yet_counts_as_quick() -> None:
+def test_a_tenant_of_which_nothing_ran_here_yet_gets_one_effect() -> None:
     pace = BatchSizer()
     pace.note("other", "bot", 10.0)
-    assert pace.rows("acme", 200, SECOND) == 200
-    assert pace.fitting(["unknown"] * 300, SECOND) == 300
+    assert pace.rows("acme", 200, SECOND) == 1
+    assert pace.fitting(["unknown"] * 300, SECOND) == 1
 
 
 def test_as_many_rows_are_claimed_as_fit_and_one_at_least() -> None:
@@ -52,17 +52,17 @@ def test_rows_of_known_bots_fit_by_the_sum_of_what_each_takes() -> None:
     pace = BatchSizer()
     pace.note("acme", "half", 0.5)
     pace.note("acme", "long", 9.0)
-    assert pace.fitting(["half", "new", "half", "new", "half"], SECOND) == 4
+    assert pace.fitting(["half"] * 3, SECOND) == 2
     assert pace.fitting(["long", "half"], SECOND) == 1
-    assert pace.fitting(["half", "long", "half"], SECOND) == 1
+    assert pace.fitting(["half", "long", "half"], SECOND) == 2
     assert pace.fitting([], SECOND) == 0
 
 
 def test_ten_thousand_tenants_are_remembered_and_the_oldest_forgotten_for_one_more() -> None:
     pace = BatchSizer()
     for number in range(10_001):
-        pace.note(f"t{number}", "bot", 5.0)
-    assert (pace.rows("t0", 200, SECOND), pace.rows("t1", 200, SECOND)) == (200, 1)
+        pace.note(f"t{number}", "bot", 0.0)
+    assert (pace.rows("t0", 200, SECOND), pace.rows("t1", 200, SECOND)) == (1, 200)
 
 
 @given(st.lists(st.floats(0, 1e6)), st.integers(1, 200))

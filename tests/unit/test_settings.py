@@ -97,7 +97,7 @@ def test_every_limit_is_a_variable_of_its_name(monkeypatch: pytest.MonkeyPatch) 
         ("OUTBOX_EFFECT_LEASE", "20s", ("EFFECT_LEASE", "OP_TIMEOUT")),
         ("OUTBOX_DRAIN_TICK", "0", ("DRAIN_TICK", "above 0")),
         ("OUTBOX_CLAIM_BATCH", "201", ("CLAIM_BATCH", "200")),
-        ("OUTBOX_TENANT_SLOTS", "0", ("TENANT_SLOTS", "at least 1")),
+        ("OUTBOX_CLAIM_BATCH", "0", ("CLAIM_BATCH", "at least 1")),
     ],
 )
 def test_limits_that_break_a_relation_are_refused_by_name(

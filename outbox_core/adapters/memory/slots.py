@@ -33,7 +33,7 @@ class MemorySlots:
         token = self._entropy.token()
         with self._database.lock:
             live = self._live(lane)
-            free = len(live) < self._cap(lane) and not self._paused(lane)
+            free = (not hold or len(live) < self._cap(lane)) and not self._paused(lane)
             self._write(lane, [*live, self._slot(token, hold)] if free else live)
         return token if free else None
 
@@ -72,7 +72,7 @@ class MemorySlots:
         return isinstance(mark, datetime)
 
     def _cap(self, lane: Lane) -> int:
-        return self._limits.tenant_slots if lane is Lane.SLICE else 1
+        return self._limits.slice_slots if lane is Lane.SLICE else 1
 
     def _live(self, lane: Lane) -> list[dict[str, Any]]:
         """Return unexpired slots that end within the longest hold, allowing for a delayed command."""

@@ -11,6 +11,7 @@ from outbox_core.adapters.memory.database import MemoryDatabase
 from outbox_core.adapters.memory.drain_progress import MemoryDrainProgress
 from outbox_core.adapters.memory.effects.outbox import MemoryEffectOutbox
 from outbox_core.adapters.memory.event_log import MemoryEventLog
+from outbox_core.adapters.memory.group import MemoryGroup
 from outbox_core.adapters.memory.lifecycle.consumers import MemoryConsumers
 from outbox_core.adapters.memory.lifecycle.stream import MemoryLifecycleStream
 from outbox_core.adapters.memory.maintenance import MemoryMaintenance
@@ -23,6 +24,8 @@ from outbox_core.domain.identity import require_id
 from outbox_core.ports.store import TenantStore
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.adapters.memory.clock import MemoryClock
     from outbox_core.domain.limits import Limits
     from outbox_core.ports.runtime import Clock, Entropy
@@ -90,3 +93,7 @@ class MemoryStore:
             audit=MemoryAuditLog(self.database, tenant_id),
             transactions=MemoryTransactions(self.database),
         )
+
+    def group(self, tenant_ids: Sequence[str]) -> MemoryGroup:
+        """See the port."""
+        return MemoryGroup(self.database, map(self.tenant, tenant_ids))

@@ -6,7 +6,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from pymongo import ReturnDocument
+from pymongo import ReturnDocument, UpdateOne
 from pymongo.errors import DuplicateKeyError
 
 from outbox_core.adapters.mongo.documents import StoredDocument, Text, Whole, why_invalid
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.ports.runtime import Entropy
 
 
-_FIELDS = {
+CURSOR_FIELDS = {
     **dict.fromkeys(("seq", "rev", "marks", "poison", "poison_at", "entry_id", "journal_items"), 1),
     "now": "$$NOW",
 }
@@ -101,11 +101,11 @@ class MongoDrainProgress:
     def look(self) -> Cursor | None:
         """See the port."""
         found = self._read()
-        return None if found is None else self._cursor(found)
+        return None if found is None else self.decode(found)
 
     def load(self) -> Cursor:
         """See the port."""
-        return self.look() or self._cursor(self._create())
+        return self.look() or self.decode(self._create())
 
     def enter(self, token: str | None, hold: timedelta) -> tuple[Cursor, str] | None:
         """See the port."""
@@ -120,13 +120,14 @@ class MongoDrainProgress:
             found = self._slots.find_one_and_update(
                 selector,
                 update,
-                projection={**_FIELDS, Lane.DRAIN.value: 1},
+                projection={**CURSOR_FIELDS, Lane.DRAIN.value: 1},
                 upsert=token is None,
                 return_document=ReturnDocument.AFTER,
             )
-        return (self._cursor(found), new_token) if holds(found, Lane.DRAIN, new_token) else None
+        return (self.decode(found), new_token) if holds(found, Lane.DRAIN, new_token) else None
 
-    def _cursor(self, found: Mapping[str, Any] | None) -> Cursor:
+    def decode(self, found: Mapping[str, Any] | None) -> Cursor:
+        """Convert a document with CURSOR_FIELDS. Raises InvariantError if it is damaged."""
         try:
             stored = CursorDocument.model_validate(found)
             counts = {int(seq): count for seq, count in stored.poison.items()}
@@ -153,6 +154,21 @@ class MongoDrainProgress:
         slot: Kept | None = None,
     ) -> bool:
         """See the port."""
+        write = self.prepare_commit(read, seq=seq, marks=marks, poison=poison, entry=entry, slot=slot)
+        with translated():
+            return write is not None and self._cursors.bulk_write([write]).modified_count == 1
+
+    def prepare_commit(
+        self,
+        read: Cursor,
+        *,
+        seq: int,
+        marks: tuple[Mark, ...],
+        poison: Poison,
+        entry: JournalEntry | None,
+        slot: Kept | None = None,
+    ) -> UpdateOne | None:
+        """Flush the buffered journal if it is full, and return the write for `commit`, or None if `read` is stale."""
         update: dict[str, Any] = {"$inc": {"rev": 1}, "$currentDate": {"updated_at": True}}
         values: dict[str, Any] = {
             "seq": seq,
@@ -168,21 +184,19 @@ class MongoDrainProgress:
                 update["$inc"]["journal_items"] = items
             else:
                 if not self._move_to_journal(read):
-                    return False
+                    return None
                 values |= {"journal": [document], "journal_items": items}
-        array_filters: list[dict[str, Any]] = []
+        array_filters: list[Mapping[str, Any]] = []
         if slot is not None and slot.hold:
             values[f"{Lane.DRAIN.value}.$[held].until"] = read.now + slot.hold
             array_filters = [{"held.token": slot.token}]
         elif slot is not None:
             update["$pull"] = {Lane.DRAIN.value: {"token": slot.token}}
-        with translated():
-            moved = self._cursors.update_one(
-                {"_id": self._tenant, "seq": _as_read(read.seq), "rev": _as_read(read.rev)},
-                {"$set": values, **update},
-                array_filters=array_filters or None,
-            )
-        return moved.modified_count == 1
+        return UpdateOne(
+            {"_id": self._tenant, "seq": _as_read(read.seq), "rev": _as_read(read.rev)},
+            {"$set": values, **update},
+            array_filters=array_filters or None,
+        )
 
     def journal(self, after: int, upto: int, limit: int) -> Sequence[JournalEntry]:
         """See the port; the cursor is read first, since entries move from there to the journal."""
@@ -235,7 +249,7 @@ class MongoDrainProgress:
 
     def _read(self) -> dict[str, Any] | None:
         with translated():
-            return self._cursors.find_one({"_id": self._tenant}, _FIELDS)
+            return self._cursors.find_one({"_id": self._tenant}, CURSOR_FIELDS)
 
     def _create(self) -> dict[str, Any] | None:
         # A duplicate key means that a concurrent drain created the cursor.

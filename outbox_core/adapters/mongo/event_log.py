@@ -151,7 +151,7 @@ class MongoEventLog:
         with translated():
             found = raw(self._events).find(query).batch_size(len(ids) + 1)
             documents = list(found if len(ids) <= _MAX_UNHINTED_IDS else found.hint("by_event_id"))
-        entries = [(str(decode_leniently(document).get("event_id")), _to_entry(document)) for document in documents]
+        entries = [(str(decode_leniently(document).get("event_id")), decode_entry(document)) for document in documents]
         return {event_id: entry for event_id, entry in entries if isinstance(entry, Event | Undecodable)}
 
     def read_after(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
@@ -160,7 +160,7 @@ class MongoEventLog:
         fields = {"data": 0, "trace": 0} if bare else None
         with translated():
             documents = list(raw(self._events).find(query, fields).sort("seq", 1).limit(limit).batch_size(limit))
-        return [entry for document in documents if (entry := _to_entry(document)) is not None]
+        return [entry for document in documents if (entry := decode_entry(document)) is not None]
 
     def read_before(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
         """See the port."""
@@ -168,7 +168,7 @@ class MongoEventLog:
         fields = {"data": 0, "trace": 0} if bare else None
         with translated():
             documents = list(raw(self._events).find(query, fields).sort("seq", -1).limit(limit).batch_size(limit))
-        return [entry for document in documents if (entry := _to_entry(document)) is not None]
+        return [entry for document in documents if (entry := decode_entry(document)) is not None]
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
         """See the port."""
@@ -178,7 +178,7 @@ class MongoEventLog:
         with translated():
             found = raw(self._events).find(query).sort("seq", -1).hint("by_card").limit(limit).batch_size(limit)
             documents = list(found)
-        return [entry for document in documents if (entry := _to_entry(document)) is not None]
+        return [entry for document in documents if (entry := decode_entry(document)) is not None]
 
     def head(self) -> Head:
         """See the port."""
@@ -238,7 +238,7 @@ class MongoEventLog:
         }
 
 
-def _to_entry(document: RawBSONDocument) -> LogEntry | None:
+def decode_entry(document: RawBSONDocument) -> LogEntry | None:
     """Decode a log entry. Return None if its sequence number is not an integer."""
     try:
         fields, error = decode(document), None

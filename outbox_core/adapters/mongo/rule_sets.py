@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from outbox_core.domain.subscription import Subscription
 
-_MOST_KNOWN = 1_024
+_MOST_KNOWN = 10_000
 _AT_ONCE = 1_000
 
 

@@ -118,7 +118,7 @@ def take_slots(
 
 def acquire_update(tenant_id: str, lane: Lane, token: str, hold: timedelta, limits: Limits) -> list[dict[str, Any]]:
     """Return the update that acquires a slot under `token` if one is free and the tenant is not paused."""
-    cap = _cap(lane, limits)
+    free = {"$lt": [{"$size": f"${lane.value}"}, _cap(lane, limits)]} if hold else True
     return [
         {
             "$set": {
@@ -130,7 +130,7 @@ def acquire_update(tenant_id: str, lane: Lane, token: str, hold: timedelta, limi
             "$set": {
                 lane.value: {
                     "$cond": [
-                        {"$and": [{"$lt": [{"$size": f"${lane.value}"}, cap]}, {"$not": [PAUSED]}]},
+                        {"$and": [free, {"$not": [PAUSED]}]},
                         {"$concatArrays": [f"${lane.value}", [_slot(token, hold)]]},
                         f"${lane.value}",
                     ]
@@ -155,7 +155,7 @@ def replacement(lane: Lane, token: str, fresh: str, hold: timedelta, limits: Lim
 
 
 def _cap(lane: Lane, limits: Limits) -> int:
-    return limits.tenant_slots if lane is Lane.SLICE else 1
+    return limits.slice_slots if lane is Lane.SLICE else 1
 
 
 def _live(lane: Lane, reach: timedelta) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.adapters.mongo.audit import MongoAuditLog
@@ -11,6 +12,7 @@ from outbox_core.adapters.mongo.cards import MongoCards
 from outbox_core.adapters.mongo.drain_progress import MongoDrainProgress
 from outbox_core.adapters.mongo.effects.outbox import MongoEffectOutbox
 from outbox_core.adapters.mongo.event_log import MongoEventLog
+from outbox_core.adapters.mongo.group import MongoGroup
 from outbox_core.adapters.mongo.lifecycle.consumers import MongoConsumers
 from outbox_core.adapters.mongo.lifecycle.stream import MongoLifecycleStream
 from outbox_core.adapters.mongo.maintenance import MongoMaintenance
@@ -24,10 +26,15 @@ from outbox_core.domain.identity import require_id
 from outbox_core.ports.store import TenantStore
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from pymongo.database import Database
 
     from outbox_core.domain.limits import Limits
     from outbox_core.ports.runtime import Clock, Entropy
+
+_CACHED_HANDLES = 1_024
+"""Handles are stateless, but each builds about twenty driver objects."""
 
 
 class MongoStore:
@@ -44,6 +51,7 @@ class MongoStore:
         self._rule_sets = RuleSets(database)
         transactions = MongoTransactions(database, limits, self._callers)
         self._pauses = MongoPauses(database, limits, clock, entropy, transactions)
+        self._handle = lru_cache(maxsize=_CACHED_HANDLES)(self._new_handle)
 
     @property
     def maintenance(self) -> MongoMaintenance:
@@ -62,7 +70,9 @@ class MongoStore:
 
     def tenant(self, tenant_id: str) -> TenantStore:
         """See the port."""
-        require_id(tenant_id, "tenant")
+        return self._handle(require_id(tenant_id, "tenant"))
+
+    def _new_handle(self, tenant_id: str) -> TenantStore:
         database, limits, clock, entropy = self._database, self._limits, self._clock, self._entropy
         transactions = MongoTransactions(database, limits, self._callers)
         return TenantStore(
@@ -79,3 +89,8 @@ class MongoStore:
             audit=MongoAuditLog(database, tenant_id),
             transactions=transactions,
         )
+
+    def group(self, tenant_ids: Sequence[str]) -> MongoGroup:
+        """See the port."""
+        valid = [require_id(tenant_id, "tenant") for tenant_id in tenant_ids]
+        return MongoGroup(self._database, valid, self._limits, self._clock, self._entropy)

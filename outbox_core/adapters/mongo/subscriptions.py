@@ -112,7 +112,7 @@ class MongoSubscriptions:
     def _read(self, query: dict[str, Any], unreadable: Callable[[str], object] | None) -> Sequence[Subscription]:
         rules = []
         for document in self._find(query):
-            rule = _known(document.raw) if len(document.raw) <= _LONGEST_KNOWN else _to_subscription(document)
+            rule = decode_subscription(document)
             if isinstance(rule, Subscription):
                 rules.append(rule)
             elif unreadable is not None:
@@ -213,6 +213,11 @@ def _to_document(rule: Subscription) -> dict[str, Any]:
 
 def _horizon_document(horizon: Horizon) -> dict[str, Any]:
     return {"from_seq": horizon.highest, "holes": [list(hole) for hole in horizon.holes]}
+
+
+def decode_subscription(document: RawBSONDocument) -> Subscription | str:
+    """Return the subscription, which may be shared with other callers, or why it cannot be read."""
+    return _known(document.raw) if len(document.raw) <= _LONGEST_KNOWN else _to_subscription(document)
 
 
 @lru_cache(maxsize=_MOST_KNOWN)

@@ -30,6 +30,7 @@ _TEMPLATE = "TEMPLATE"
 
 READS = frozenset(
     {
+        "group.read",
         "log.find",
         "log.get",
         "log.read_after",

@@ -32,8 +32,10 @@ from outbox_core.drain.tenant import drain_tenant
 from outbox_core.events.append import append_events, append_in_session
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.execution.slice import run_slice
+from outbox_core.ports.slots import Lane
 from outbox_core.sources.ingest import ingest_delivery
 from outbox_core.subscriptions import add_subscription, enable_subscription
+from outbox_core.worker.shared_turn import run_shared_turn
 from outbox_core.worker.ticks import repair_undrained
 from outbox_core.worker.turn import run_turn
 from tests.harness.examples import new_event, subscription
@@ -643,7 +645,7 @@ def _slice_with_a_fast_heart(_scene: Scene, actor: Actor) -> None:
 
 
 def _long(_scene: Scene, actor: Actor) -> dict[str, Any]:
-    """Let the heart beat once while the first row runs: it renews, and ends the slice."""
+    """Let the heart beat once while the first row runs: it renews, releases the rest and dispatches it."""
 
     def bot(run: Run) -> None:
         if actor.name == "first" and run.event.event_id == "a":
@@ -653,7 +655,7 @@ def _long(_scene: Scene, actor: Actor) -> dict[str, Any]:
             def beaten() -> bool:
                 answered = actor.faulty.answered
                 return actor.faulty.dead or (
-                    answered.count("slots.extend") > extended and "effects.release" in answered
+                    answered.count("slots.extend") > extended and answered.count("slots.take") > 1
                 )
 
             wait_until(beaten, timeout=20, what="a beat of the heart")
@@ -840,7 +842,7 @@ SLICES = (
         claims=CLAIM,
         rules=rules(THING),
         bots=_long,
-        limits={"slot_hold": 3 * BEAT, "slice_time": timedelta(milliseconds=1)},
+        limits={"tenant_slots": 4, "slot_hold": 3 * BEAT, "slice_time": timedelta(milliseconds=1)},
     ),
 )
 
@@ -861,6 +863,37 @@ TURNS = (
     _in_a_turn("promotion", labelled(mode="board", vars={"a": 1})),
     _in_a_turn("transactional one-shot", labelled(consume_labels=("go",))),
     _in_a_turn("release", logged("a", "b", "c")),
+)
+
+
+def _shared(play):
+    """Return a turn's play as a shared turn, which needs an existing cursor."""
+
+    def prepare(scene):
+        play.prepare(scene)
+        scene.store.progress.load()
+
+    def act(scene, actor):
+        run_shared_turn(actor.faulty, actor.runtime, [scene.tenant])
+        if actor.name == "second":  # Only a slice takes over an expired claim.
+            one_slice(scene, actor)
+
+    return replace(
+        play, name=play.name.replace("a turn", "a shared turn"), prepare=prepare, act=act, claims=play.claims and CLAIM
+    )
+
+
+def _with_one_free_slot(scene):
+    owed("a")(scene)
+    for _ in range(3):
+        scene.store.slots.take(Lane.SLICE, timedelta(minutes=5))
+
+
+TURNS += (
+    *(_shared(play) for play in TURNS if play.claims or play.meanwhile),
+    replace(SLICES[0], name="launches of an unknown bot", limits={"adaptive": True}),
+    replace(SLICES[0], name="launch in the last slot", prepare=_with_one_free_slot, limits={"tenant_slots": 4}),
+    replace(TURNS[len(DRAINS)], name="launch in a turn with a slot", limits={"tenant_slots": 4}),
 )
 
 

@@ -14,6 +14,7 @@ from outbox_core.events.append import append_events
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.execution.slice import run_slice
 from outbox_core.subscriptions import add_subscription, enable_subscription
+from outbox_core.worker.shared_turn import run_shared_turn
 from outbox_core.worker.ticks import repair_undrained
 from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
@@ -406,6 +407,47 @@ def slices_of_two_slots_and_a_drain(stage: Stage) -> Judge:
     stage.actor("drain", drain_tenant)
     stage.actor("worker-1", lambda store, runtime: run_slice(store, runtime, stage.tokens[0]))
     stage.actor("worker-2", lambda store, runtime: run_slice(store, runtime, stage.tokens[1]))
+    return woken(stage)
+
+
+@cast(Budget(waits=0))
+def a_drain_races_slices_that_hold_no_slot(stage):
+    """An effect that arrives while all four messages are queued is still found without a tick (E42)."""
+    rule(stage)
+    materialized(stage, "a")
+    appended(stage, "b")
+    for _ in range(4):
+        stage.at_first(lambda first: first.offer())
+    stage.actor("drain", drain_tenant)
+    stage.actor("worker", lambda store, runtime: [run_slice(store, runtime, token) for token in stage.tokens[:4]])
+    return woken(stage)
+
+
+def shared_turn(stage, name):
+    stage.actor(name, lambda _, runtime: run_shared_turn(stage.stores[name], runtime, [ACME]))
+
+
+@cast(Budget(waits=0))
+def two_shared_turns_and_a_drain(stage):
+    """Shared turns take no slot, so they race each other and a drain (E12, E13, E25)."""
+    rule(stage)
+    appended(stage, "a", "b")
+    stage.at_first(lambda first: first.store.progress.load())
+    shared_turn(stage, "turn-1")
+    shared_turn(stage, "turn-2")
+    stage.actor("drain", drain_tenant)
+    return at_rest(stage)
+
+
+@cast(Budget(waits=1))
+def an_append_races_a_shared_turn(stage):
+    """An append that sends no hint, because the flag is still set, needs no tick (E16)."""
+    rule(stage)
+    appended(stage, "a")
+    stage.at_first(lambda first: first.store.progress.load())
+    shared_turn(stage, "turn")
+    shared_turn(stage, "duplicate")
+    stage.actor("writer", appends(stage, "b"))
     return woken(stage)
 
 

@@ -7,9 +7,11 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.adapters.memory.group import MemoryGroup
 from outbox_core.adapters.memory.slots import COLLECTIONS
 from outbox_core.adapters.memory.store import MemoryStore
 from outbox_core.dispatch import dispatch_slice
+from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.errors import EventConflictError, TransientError, UnclearCommitError
 from outbox_core.drain.tenant import drain_tenant
 from outbox_core.execution.slice import run_slice
@@ -109,6 +111,10 @@ class SteppedStore(FaultyStore):
         super().__init__(store)
         self._stage = stage
         self._scheduler = stage.scheduler
+
+    def group(self, tenant_ids):
+        """Return a group whose every call to a tenant is a step, because shared commands are not atomic."""
+        return MemoryGroup(self._stage.database, map(self.tenant, tenant_ids))
 
     def _proxy(self, name: str, protocol: type, port: object) -> Any:
         del protocol
@@ -440,7 +446,9 @@ class Stage:
             entropy=entropy,
             hints=Messages(self),
             bots=KnownBots(self.bots),
-            limits=self.limits,
+            # Full batches, and no thread that the scheduler does not control.
+            limits=self.harness.runtime().limits,
+            pace=BatchSizer(unknown_s=0.0),
             worker=name,
             stopping=stopping,
         )
@@ -539,7 +547,7 @@ class Stage:
 
     def _look_at_slots(self, arguments: tuple[object, ...]) -> None:
         given = {one.token if isinstance(one, Kept) else one for one in arguments if isinstance(one, str | Kept)}
-        for lane, cap in ((Lane.SLICE, self.limits.tenant_slots), (Lane.DRAIN, 1)):
+        for lane, cap in ((Lane.SLICE, self.limits.slice_slots), (Lane.DRAIN, 1)):
             slots, before = self._slots_of(lane), self._slots.get(lane, {})
             if slots is before:
                 continue

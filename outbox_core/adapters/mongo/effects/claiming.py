@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import bson
 import pymongo
+from bson.raw_bson import RawBSONDocument
 from pymongo.read_concern import ReadConcern
 
+from outbox_core.adapters.mongo.client import TOLERANT
 from outbox_core.adapters.mongo.documents import decode, decode_leniently, raw, why_invalid
 from outbox_core.adapters.mongo.effects.documents import decode_effect
 from outbox_core.adapters.mongo.effects.rows import BY_ID, EPOCH, LIVE_STATES, EffectRows
@@ -34,6 +37,9 @@ if TYPE_CHECKING:
     from outbox_core.domain.effect_lifecycle import Edge
 
 
+_SINGLE_WINDOW = 16
+"""A claim of one effect takes the first free one among this many, so that concurrent claims rarely fail."""
+
 _READ_BACK_DELAY = 0.25
 _LINEARIZABLE = ReadConcern("linearizable")
 
@@ -44,7 +50,7 @@ class ClaimingRows(EffectRows):
     def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False) -> Claim:
         """See the port."""
         claim_id = self._entropy.token()
-        window = candidate_limit(limit, crowded=crowded)
+        window = _SINGLE_WINDOW if limit == 1 else candidate_limit(limit, crowded=crowded)
         candidates = self._candidates(window)
         read_at = self._clock.monotonic()
         if not candidates:
@@ -59,30 +65,49 @@ class ClaimingRows(EffectRows):
                 parked=dead_lettered,
             )
         edge, shared = _choose(candidates)
-        chosen = select_candidates(shared, limit, claim_id, crowded=crowded and len(candidates) == window)
+        crowded = crowded and len(candidates) == window
+        chosen = shared if limit == 1 else select_candidates(shared, limit, claim_id, crowded=crowded)
+        wanted = min(limit, len(chosen))
         now = candidates[0]["now"]
-        sent_at, unclear = self._clock.monotonic(), False
+        sent_at, unclear, returned = self._clock.monotonic(), False, None
         update = edge_update(edge, TransitionValues(claim_id=claim_id, worker=worker, duration=lease))
         try:
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
-                self._rows.update_many(self._claim_filter(edge, chosen, now), update, hint=BY_ID)
+                returned = self._write_claim(self._claim_filter(edge, chosen, now), update, single=limit == 1)
         except TransientError:
             # The write may have been applied or still be in flight. Read back only after its deadline.
             unclear = True
             write_deadline = read_at + (CLAIM_ARRIVAL + CLAIM_WRITE_TIME).total_seconds()
             self._clock.sleep(max(0.0, write_deadline - self._clock.monotonic()))
         deadline = sent_at + lease.total_seconds() / 2
-        effects, dead_lettered = self._read_back_until(deadline, claim_id, chosen, unclear=unclear)
+        effects, dead_lettered = self._read_back_until(deadline, claim_id, chosen, returned, unclear=unclear)
         return Claim(
             claim_id=claim_id,
             worker=worker,
             effects=tuple(effects),
             claimed_at=now,
             lease_ends=sent_at + lease.total_seconds(),
-            more=len(chosen) < len(candidates),
+            more=wanted < len(candidates),
             parked=dead_lettered,
-            lost=len(chosen) - len(effects) - dead_lettered,
+            lost=wanted - len(effects) - dead_lettered,
         )
+
+    def _write_claim(
+        self, query: dict[str, Any], update: list[dict[str, Any]], *, single: bool
+    ) -> list[RawBSONDocument] | None:
+        """Claim the oldest match or all matches. Returns the claimed documents, or None if they must be read back."""
+        if not single:
+            self._rows.update_many(query, update, hint=BY_ID)
+            return None
+        # The driver cannot report a write concern error from a raw response.
+        found = self._rows.with_options(codec_options=TOLERANT).find_one_and_update(
+            query, update, sort=[("not_before", 1)], hint=BY_ID, return_document=pymongo.ReturnDocument.AFTER
+        )
+        if found is None:
+            return []
+        encoded = bson.encode(found)
+        # Only a raw read shows whether a replacement character stands for invalid UTF-8.
+        return None if "\N{REPLACEMENT CHARACTER}".encode() in encoded else [RawBSONDocument(encoded)]
 
     def _candidates(self, limit: int) -> list[dict[str, Any]]:
         """Return due pending and claimed effects in due order, with the server time. Uses the `live` index."""
@@ -97,14 +122,20 @@ class ClaimingRows(EffectRows):
         return {**found, "$expr": {"$and": [found["$expr"], in_time]}}
 
     def _read_back_until(
-        self, deadline: float, claim_id: str, chosen: Sequence[Any], *, unclear: bool
+        self,
+        deadline: float,
+        claim_id: str,
+        chosen: Sequence[Any],
+        returned: list[RawBSONDocument] | None,
+        *,
+        unclear: bool,
     ) -> tuple[list[Effect], int]:
-        """Read the claimed effects with majority read concern, retrying transient errors until the deadline."""
+        """Decode the claimed effects, read from a majority unless `returned`. Retries until the deadline."""
         while True:
             try:
                 if unclear:
                     self._await_majority(chosen)
-                return self._read_back(claim_id, chosen)
+                return self._decode(claim_id, self._read_back(claim_id, chosen) if returned is None else returned)
             except TransientError:
                 if self._clock.monotonic() >= deadline:
                     raise
@@ -119,7 +150,7 @@ class ClaimingRows(EffectRows):
         with translated():
             self._rows.with_options(read_concern=_LINEARIZABLE).find_one({"_id": chosen[0]}, {"_id": 1})
 
-    def _read_back(self, claim_id: str, chosen: Sequence[Any]) -> tuple[list[Effect], int]:
+    def _read_back(self, claim_id: str, chosen: Sequence[Any]) -> list[RawBSONDocument]:
         query = {
             "_id": {"$in": list(chosen)},
             "tenant_id": self._tenant,
@@ -127,7 +158,9 @@ class ClaimingRows(EffectRows):
             "state": State.CLAIMED.value,
         }
         with translated():
-            documents = list(raw(self._rows).find(query).hint(BY_ID).batch_size(len(chosen) + 1))
+            return list(raw(self._rows).find(query).hint(BY_ID).batch_size(len(chosen) + 1))
+
+    def _decode(self, claim_id: str, documents: Sequence[RawBSONDocument]) -> tuple[list[Effect], int]:
         effects, malformed = [], []
         for document in documents:
             try:

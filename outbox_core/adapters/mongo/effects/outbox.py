@@ -45,7 +45,8 @@ class MongoEffectOutbox(ClaimingRows, SettlingRows, ReadingRows, AuditedRows, Pa
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
         """See the port."""
         for effect in effects:
-            require_own(self._tenant, effect.tenant_id, "an effect")
+            if effect.tenant_id not in self._others:
+                require_own(self._tenant, effect.tenant_id, "an effect")
         inserted: set[str] = set()
         refused: dict[str, str] = {}
         for start in range(0, len(effects), self._limits.command_rows):

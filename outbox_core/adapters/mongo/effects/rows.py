@@ -13,7 +13,7 @@ from outbox_core.adapters.mongo.errors import translated
 from outbox_core.domain.effect_lifecycle import LIVE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from pymongo.database import Database
 
@@ -36,9 +36,18 @@ class EffectRows:
     """Access to a tenant's documents in trigger_effects and runs."""
 
     def __init__(
-        self, database: Database[dict[str, Any]], tenant_id: str, limits: Limits, clock: Clock, entropy: Entropy
+        self,
+        database: Database[dict[str, Any]],
+        tenant_id: str,
+        limits: Limits,
+        clock: Clock,
+        entropy: Entropy,
+        others: Sequence[str] = (),
     ) -> None:
+        """The methods of ports.group.EffectWriter also cover the tenants in `others`."""
         self._tenant = tenant_id
+        self._others = others
+        self._tenants: str | dict[str, Any] = {"$in": [tenant_id, *others]} if others else tenant_id
         self._limits = limits
         self._clock = clock
         self._entropy = entropy
@@ -51,6 +60,6 @@ class EffectRows:
             return 0
         with translated():
             result = self._rows.update_many(
-                edge_filter(edge, self._tenant, ids, claim.claim_id), edge_update(edge, values), hint=BY_ID
+                edge_filter(edge, self._tenants, ids, claim.claim_id), edge_update(edge, values), hint=BY_ID
             )
         return result.matched_count

@@ -29,7 +29,7 @@ from outbox_core.ports.effect_outbox import Settled
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from outbox_core.domain.effect import Claim, Settlement
+    from outbox_core.domain.effect import Claim, Effect, Settlement
     from outbox_core.domain.effect_lifecycle import Edge
     from outbox_core.ports.transactions import Transaction
 
@@ -59,7 +59,9 @@ class SettlingRows(EffectRows):
         for effect_id, settlement in settlements.items():
             groups[settlement.edge, settlement.transition_values()].append(effect_id)
         writes = [
-            UpdateMany(edge_filter(edge, self._tenant, ids, claim.claim_id), edge_update(edge, values), hint={"_id": 1})
+            UpdateMany(
+                edge_filter(edge, self._tenants, ids, claim.claim_id), edge_update(edge, values), hint={"_id": 1}
+            )
             for (edge, values), ids in groups.items()
         ]
         try:
@@ -75,7 +77,7 @@ class SettlingRows(EffectRows):
         self, claim: Claim, settlements: Mapping[str, Settlement], error: TransientError | None
     ) -> Settled:
         """Determine which effects this claim settled and which it lost (E26)."""
-        query = {"_id": {"$in": list(settlements)}, "tenant_id": self._tenant, "claim_id": claim.claim_id}
+        query = {"_id": {"$in": list(settlements)}, "tenant_id": self._tenants, "claim_id": claim.claim_id}
         with translated():
             rows = self._rows.find(query, {"state": 1}).hint(BY_ID).batch_size(len(settlements) + 1)
             states = {row["_id"]: row["state"] for row in rows}
@@ -95,19 +97,22 @@ class SettlingRows(EffectRows):
         inserts = [(effect, run) for effect, run in ran if not effect.attempts]
         upserts = [(effect, run) for effect, run in ran if effect.attempts]
         if inserts:
-            documents = [run_document(self._tenant, effect, claim, run) for effect, run in inserts]
+            documents = [run_document(self._tenant_of(effect), effect, claim, run) for effect, run in inserts]
             upserts += [inserts[rejection.index] for rejection in insert_all(self._runs, documents)]
         if not upserts:
             return
         with translated():
             try:
                 self._runs.bulk_write(
-                    [run_update(self._tenant, effect, claim, run) for effect, run in upserts], ordered=False
+                    [run_update(self._tenant_of(effect), effect, claim, run) for effect, run in upserts], ordered=False
                 )
             except BulkWriteError as error:
                 # A duplicate key means that a newer claim wrote the record, so this write is fenced out.
                 if not _only_duplicates(error):
                     raise
+
+    def _tenant_of(self, effect: Effect) -> str:
+        return effect.tenant_id if effect.tenant_id in self._others else self._tenant
 
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
         """See the port."""

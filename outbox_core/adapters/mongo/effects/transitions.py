@@ -29,7 +29,9 @@ MALFORMED = {
 }
 
 
-def edge_filter(edge: Edge, tenant_id: str, effect_ids: Iterable[Any], claim_id: str = "") -> dict[str, Any]:
+def edge_filter(
+    edge: Edge, tenant_id: str | dict[str, Any], effect_ids: Iterable[Any], claim_id: str = ""
+) -> dict[str, Any]:
     """Return a filter that matches the given effects only if they can take this edge."""
     if edge.fence is Fence.HOLD and not claim_id:
         raise InvariantError(f"{edge.name} without a claim_id")

@@ -1,0 +1,81 @@
+"""A group of tenants in the in-memory store, which has no commands to share and visits them in turn."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Self
+
+from outbox_core.domain.identity import split_key
+from outbox_core.ports.effect_outbox import Settled
+from outbox_core.ports.group import MAX_SUBSCRIPTIONS, Undrained
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime, timedelta
+
+    from outbox_core.adapters.memory.database import MemoryDatabase
+    from outbox_core.domain.effect import Claim, NewEffect, Settlement
+    from outbox_core.ports.drain_progress import Cursor, JournalEntry
+    from outbox_core.ports.effect_outbox import EffectOutbox
+    from outbox_core.ports.store import TenantStore
+
+
+class MemoryGroup:
+    """Implements ports.group.TenantGroup and its EffectWriter."""
+
+    def __init__(self, database: MemoryDatabase, stores: Iterable[TenantStore]) -> None:
+        self._database = database
+        self._stores = {store.tenant_id: store for store in stores}
+
+    @property
+    def effects(self) -> Self:
+        """See the port."""
+        return self
+
+    def read(self, limit: int) -> Mapping[str, Undrained]:
+        """See the port."""
+        found = {}
+        for tenant, store in self._stores.items():
+            cursor, stored = store.progress.look(), self._database.get("trigger_cursors", tenant) or {}
+            if cursor is None or "seq" not in stored or stored.get("paused_at") or stored.get("drain"):
+                continue
+            entries, unreadable = store.log.read_after(cursor.seq, limit), list[str]()
+            subscriptions = store.subscriptions.enabled(unreadable.append)
+            if not unreadable and len(subscriptions) <= MAX_SUBSCRIPTIONS:
+                found[tenant] = Undrained(cursor, entries, subscriptions)
+        return found
+
+    def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
+        """See the port."""
+        return frozenset(
+            tenant
+            for tenant, (read, entry) in batches.items()
+            if self._stores[tenant].progress.commit(
+                read, seq=entry.last_seq, marks=read.marks, poison=read.poison, entry=entry
+            )
+        )
+
+    def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
+        """See the port."""
+        own = (store for tenant, store in self._stores.items() if tenant in reached)
+        return frozenset(store.tenant_id for store in own if not store.log.clear_undrained(reached[store.tenant_id]))
+
+    def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
+        """See the port."""
+        return frozenset(key for one in effects for key in self._outbox(one.effect_id).materialize([one], now))
+
+    def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
+        """See the port."""
+        return sum(self._outbox(key).renew(claim, [key], lease) for key in effect_ids)
+
+    def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
+        """See the port."""
+        return sum(self._outbox(key).release(claim, [key]) for key in effect_ids)
+
+    def settle(self, claim: Claim, settlements: Mapping[str, Settlement]) -> Settled:
+        """See the port."""
+        owned = frozenset(key for key, one in settlements.items() if self._outbox(key).settle(claim, {key: one}).owned)
+        return Settled(owned, frozenset(settlements) - owned)
+
+    def _outbox(self, effect_id: str) -> EffectOutbox:
+        """Return the outbox of the effect's tenant or, outside the group, one that will refuse the effect."""
+        return self._stores.get(split_key(effect_id)[0], next(iter(self._stores.values()))).effects

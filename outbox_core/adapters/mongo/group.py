@@ -1,0 +1,111 @@
+"""Several tenants' cursors, logs and effects, with one command per step."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from bson.raw_bson import RawBSONDocument
+from pymongo import UpdateOne
+
+from outbox_core.adapters.mongo.documents import decode, raw
+from outbox_core.adapters.mongo.drain_progress import CURSOR_FIELDS, MongoDrainProgress
+from outbox_core.adapters.mongo.effects.outbox import MongoEffectOutbox
+from outbox_core.adapters.mongo.errors import translated
+from outbox_core.adapters.mongo.event_log import decode_entry
+from outbox_core.adapters.mongo.subscriptions import decode_subscription
+from outbox_core.domain.errors import InvariantError
+from outbox_core.domain.subscription import Subscription
+from outbox_core.ports.group import MAX_SUBSCRIPTIONS, Undrained
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from pymongo.database import Database
+
+    from outbox_core.domain.limits import Limits
+    from outbox_core.ports.drain_progress import Cursor, JournalEntry
+    from outbox_core.ports.runtime import Clock, Entropy
+
+
+class MongoGroup:
+    """Implements ports.group.TenantGroup."""
+
+    def __init__(
+        self, database: Database[dict[str, Any]], tenants: Sequence[str], limits: Limits, clock: Clock, entropy: Entropy
+    ) -> None:
+        self.effects = MongoEffectOutbox(database, tenants[0], limits, clock, entropy, tenants[1:])
+        self._progress = {tenant: MongoDrainProgress(database, tenant, limits, entropy) for tenant in tenants}
+        self._cursors = database["trigger_cursors"]
+        self._sequences = database["event_sequences"]
+
+    def read(self, limit: int) -> Mapping[str, Undrained]:
+        """See the port."""
+        entries = [{"$match": {"$expr": {"$gt": ["$seq", "$$seq"]}}}, {"$sort": {"seq": 1}}, {"$limit": limit}]
+        enabled = [{"$match": {"enabled": {"$ne": False}}}, {"$sort": {"sub_id": 1}}, {"$limit": MAX_SUBSCRIPTIONS + 1}]
+        idle = {"paused_at": None, "drain.0": {"$exists": False}, "seq": {"$gte": 0}}
+        join = {"localField": "_id", "foreignField": "tenant_id"}
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {"_id": {"$in": list(self._progress)}, **idle}},
+            {"$project": CURSOR_FIELDS},
+            {"$project": {"cursor": "$$ROOT"}},
+            {
+                "$lookup": {
+                    **join,
+                    "from": "board_events",
+                    "let": {"seq": "$cursor.seq"},
+                    "pipeline": entries,
+                    "as": "log",
+                }
+            },
+            {"$lookup": {**join, "from": "trigger_subscriptions", "pipeline": enabled, "as": "subscriptions"}},
+        ]
+        found = {}
+        with translated():
+            for document in raw(self._cursors).aggregate(pipeline):
+                with suppress(ValueError, InvariantError):
+                    found[document["_id"]] = self._decode(document)
+        return found
+
+    def _decode(self, document: RawBSONDocument) -> Undrained:
+        cursor = self._progress[document["_id"]].decode(decode(_detached(document["cursor"])))
+        stored = [decode_subscription(_detached(one)) for one in document["subscriptions"]]
+        subscriptions = [one for one in stored if isinstance(one, Subscription)]
+        if not len(stored) == len(subscriptions) <= MAX_SUBSCRIPTIONS:
+            raise ValueError("unreadable or too many subscriptions")
+        entries = [entry for one in document["log"] if (entry := decode_entry(_detached(one))) is not None]
+        return Undrained(cursor, entries, subscriptions)
+
+    def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
+        """See the port."""
+        prepared = [
+            self._progress[tenant].prepare_commit(
+                read, seq=entry.last_seq, marks=read.marks, poison=read.poison, entry=entry
+            )
+            for tenant, (read, entry) in batches.items()
+        ]
+        writes = [write for write in prepared if write is not None]
+        with translated():
+            moved = self._cursors.bulk_write(writes, ordered=False).modified_count if writes else 0
+            if moved in {0, len(batches)}:
+                return frozenset(batches if moved else ())
+            entry_ids = [entry.entry_id for _, entry in batches.values()]
+            found = self._cursors.find({"_id": {"$in": list(batches)}, "entry_id": {"$in": entry_ids}}, {"_id": 1})
+            return frozenset(cursor["_id"] for cursor in found)
+
+    def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
+        """See the port."""
+        tenants = [tenant for tenant in self._progress if tenant in reached]
+        writes = [UpdateOne({"_id": one, "last_seq": reached[one]}, {"$set": {"undrained": False}}) for one in tenants]
+        with translated():
+            cleared = self._sequences.bulk_write(writes, ordered=False).matched_count if writes else 0
+            if cleared in {0, len(tenants)}:
+                return frozenset(() if cleared else tenants)
+            # A majority read could miss the allocation that kept a flag set, but not the flag itself.
+            found = self._sequences.find({"_id": {"$in": tenants}, "undrained": True}, {"_id": 1})
+            return frozenset(counter["_id"] for counter in found)
+
+
+def _detached(document: RawBSONDocument) -> RawBSONDocument:
+    """Copy an embedded document, which the driver may return as a view of its parent's buffer."""
+    return RawBSONDocument(bytes(document.raw))

@@ -1,0 +1,243 @@
+"""Run the effects of one claim and record their outcomes."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from outbox_core.dispatch import dispatch_slice
+from outbox_core.domain.effect_lifecycle import State
+from outbox_core.domain.errors import ClaimLostError, TransientError
+from outbox_core.execution.claim import ClaimHeartbeat, ClaimState, read_context
+from outbox_core.execution.effect import execute_effect
+from outbox_core.ports.log_context import bound
+from outbox_core.ports.slots import Lane
+from outbox_core.ports.telemetry import Count
+from outbox_core.retry import retry_transient
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from datetime import timedelta
+
+    from outbox_core.domain.effect import Claim, Effect, Settlement
+    from outbox_core.execution.claim import ExecutionContext
+    from outbox_core.ports.effect_outbox import Settled
+    from outbox_core.ports.group import EffectWriter
+    from outbox_core.ports.runtime import Runtime
+    from outbox_core.ports.store import TenantStore
+
+_log = logging.getLogger("outbox.slice")
+
+_FENCED_OUT = "was claimed by another worker; nothing is written"
+_PAUSE_SCAN_LIMIT = 1_000
+"""How many due effects one claim scans for those of paused subscriptions."""
+
+
+@dataclass(slots=True)
+class SliceReport:
+    """Counts of a slice's claimed, settled and fenced-out effects. `more` is true if others are still due."""
+
+    claimed: int = 0
+    settled: int = 0
+    fenced_out: int = 0
+    more: bool = False
+
+
+class ClaimRunner:
+    """Runs a claim's effects, settles or releases them all, and adds the counts to `report`.
+
+    `store_of` returns the handle of an effect's tenant, because a shared turn claims for several.
+    """
+
+    def __init__(
+        self,
+        store_of: Callable[[str], TenantStore],
+        effects: EffectWriter,
+        runtime: Runtime,
+        claim: Claim,
+        report: SliceReport,
+    ) -> None:
+        self._stores = {tenant: store_of(tenant) for tenant in dict.fromkeys(one.tenant_id for one in claim.effects)}
+        self._tenant_of = {effect.effect_id: effect.tenant_id for effect in claim.effects}
+        self._effects = effects
+        self._runtime = runtime
+        self._claim = claim
+        self._report = report
+        self._released: list[str] = []
+        self._state = ClaimState(claim, runtime.clock, runtime.limits.effect_lease)
+
+    def run(
+        self,
+        lookahead: timedelta,
+        *,
+        slot: str | None = None,
+        contexts: Mapping[str, ExecutionContext] | None = None,
+        deferred: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Run the effects, extending `slot` meanwhile. Each tenant's context is read unless given.
+
+        If they take twice `lookahead`, the heartbeat passes the unstarted ones to other workers and records the
+        finished ones. `deferred` is called then, and again after the last effect, never concurrently.
+        """
+
+        def overrun() -> None:
+            deferred()
+            self._release(0.0)
+            self.dispatch_released()
+            self._write_settlements(0.0)
+
+        with bound(worker=self._runtime.worker, claim_id=self._claim.claim_id):
+            heartbeat = ClaimHeartbeat(
+                self._effects,
+                self._runtime,
+                self._state,
+                overrun_after=min(2 * lookahead, self._runtime.limits.slice_time),
+                on_overrun=overrun,
+                extend_slot=lambda: self._extend(slot),
+            )
+            try:
+                with heartbeat:
+                    self._run_all(contexts or {tenant: self._read(store) for tenant, store in self._stores.items()})
+                deferred()
+            finally:
+                self._settle_and_release()
+
+    def _read(self, store: TenantStore) -> ExecutionContext:
+        """Read a tenant's context, and pause its paused subscriptions' due effects so that they need not be claimed."""
+        effects = [effect for effect in self._claim.effects if self._stores[effect.tenant_id] is store]
+        context = read_context(store, effects)
+        paused_sub_ids = {effect.sub_id for effect in effects if context.is_paused(effect)}
+        if paused_sub_ids and self._claim.more:
+            try:
+                store.effects.lay_down(paused_sub_ids, _PAUSE_SCAN_LIMIT)
+            except TransientError as error:
+                _log.info(
+                    "tenant %s: could not pause the queued effects of paused subscriptions: %s", store.tenant_id, error
+                )
+        return context
+
+    def _run_all(self, contexts: Mapping[str, ExecutionContext]) -> None:
+        """Run the effects in order, writing outcomes before SETTLE_INTERVAL of work would be unrecorded (E50)."""
+        clock, pace = self._runtime.clock, self._runtime.pace
+        interval, written_at = self._runtime.limits.settle_interval.total_seconds(), clock.monotonic()
+        writing: Future[None] | None = None
+        with ThreadPoolExecutor(1, "outbox-settle") as writer:
+            for effect in self._claim.effects:
+                expected = pace.expected(effect.bot_id or effect.kind)
+                if writing is not None:
+                    writing.result()
+                if not self._state.has_settlements:
+                    written_at = clock.monotonic()
+                elif clock.monotonic() - written_at + expected >= interval:
+                    # Write while a bot that is known to be slow runs, unless its crash would affect other tenants.
+                    if interval <= expected < math.inf and len(self._stores) == 1:
+                        writing = writer.submit(copy_context().run, self._write_settlements, self._state.lease_ends)
+                    else:
+                        self._write_settlements(self._state.lease_ends)
+                    written_at = clock.monotonic()
+                if self._runtime.stopping():
+                    break
+                self._run_effect(effect, contexts[effect.tenant_id])
+        if writing is not None:
+            writing.result()
+
+    def _run_effect(self, effect: Effect, context: ExecutionContext) -> None:
+        if not self._state.start(effect.effect_id, self._time_limit(effect, context)):
+            return
+        settlement = None
+        try:
+            with bound(
+                tenant=effect.tenant_id,
+                effect_id=effect.effect_id,
+                event_id=effect.event_id,
+                bot=effect.bot_id,
+                attempt=str(effect.attempts + 1),
+            ):
+                settlement = execute_effect(self._stores[effect.tenant_id], self._runtime, self._state, effect, context)
+        except ClaimLostError:
+            self._report.fenced_out += 1
+            self._runtime.meters.count(Count.FENCED_OUT)
+            self._warn(effect.effect_id, _FENCED_OUT)
+        finally:
+            self._state.finish(effect.effect_id, settlement)
+
+    def _settle_and_release(self) -> None:
+        deadline = self._state.lease_ends
+        try:
+            self._write_settlements(deadline)
+        finally:
+            self._release(deadline)
+
+    def _release(self, deadline: float) -> None:
+        """Release the unstarted effects, retrying until `deadline`."""
+        unstarted = self._state.take_waiting()
+        if not unstarted:
+            return
+        self._report.more = True
+        # If their leases expired instead, each would lose an attempt and be retried in a claim of its own.
+        retry_transient(
+            self._runtime.clock, deadline, lambda: self._effects.release(self._claim, unstarted), retry_denied=True
+        )
+        self._state.mark_released()
+        self._released += unstarted
+
+    def dispatch_released(self) -> None:
+        """Dispatch a slice for each tenant whose effects were released since the last call."""
+        released, self._released = self._released, []
+        for tenant in dict.fromkeys(self._tenant_of[effect_id] for effect_id in released):
+            dispatch_slice(self._stores[tenant], self._runtime)
+
+    def _write_settlements(self, deadline: float) -> None:
+        """Write pending settlements, retrying until `deadline`. On TransientError they stay pending."""
+        settlements = self._state.take_settlements()
+        if not settlements:
+            return
+        try:
+            settled = retry_transient(
+                self._runtime.clock,
+                deadline,
+                lambda: self._effects.settle(self._claim, settlements),
+                retry_denied=True,
+            )
+        except TransientError:
+            self._state.restore_settlements(settlements)
+            raise
+        self._report.settled += len(settled.owned)
+        self._report.fenced_out += len(settled.fenced_out)
+        meters = self._runtime.meters
+        if settled.fenced_out:
+            meters.count(Count.FENCED_OUT, len(settled.fenced_out))
+        for edge, count in Counter(settlements[effect_id].edge.name for effect_id in settled.owned).items():
+            meters.count(Count.SETTLED, count, edge)
+        self._log_settled(settlements, settled)
+
+    def _log_settled(self, settlements: Mapping[str, Settlement], settled: Settled) -> None:
+        for effect_id, settlement in settlements.items():
+            if effect_id in settled.fenced_out:
+                self._warn(effect_id, _FENCED_OUT)
+            elif settlement.edge.target is State.FAILED:
+                self._warn(effect_id, f"was dead-lettered: {settlement.error}")
+
+    def _warn(self, effect_id: str, text: str) -> None:
+        with bound(tenant=self._tenant_of[effect_id], effect_id=effect_id):
+            _log.warning("tenant %s: effect %s %s", self._tenant_of[effect_id], effect_id, text)
+
+    def _extend(self, slot: str | None) -> None:
+        if slot is not None:
+            for store in self._stores.values():
+                store.slots.extend(Lane.SLICE, slot, self._runtime.limits.slot_hold)
+
+    def _time_limit(self, effect: Effect, context: ExecutionContext) -> timedelta:
+        subscription = context.subscriptions.get(effect.sub_id)
+        bot = (
+            None
+            if subscription is None or isinstance(subscription, str)
+            else self._runtime.bots.get(subscription.bot_id)
+        )
+        limits = self._runtime.limits
+        return limits.effect_time_limit if bot is None else bot.limit(limits)

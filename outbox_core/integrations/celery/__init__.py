@@ -1,0 +1,1 @@
+"""The Celery code that applications need. The ready-made worker app is in `tasks`."""

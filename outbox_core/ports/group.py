@@ -1,0 +1,73 @@
+"""Reads and writes that several tenants share, so that a turn over all of them needs few commands."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime, timedelta
+
+    from outbox_core.domain.effect import Claim, NewEffect, Settlement
+    from outbox_core.domain.event import LogEntry
+    from outbox_core.domain.subscription import Subscription
+    from outbox_core.ports.drain_progress import Cursor, JournalEntry
+    from outbox_core.ports.effect_outbox import Settled
+
+MAX_SUBSCRIPTIONS = 50
+"""A tenant with more enabled subscriptions would delay the others, so a group does not read it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Undrained:
+    """A tenant's cursor, the log entries after it and its enabled subscriptions, read in that order."""
+
+    cursor: Cursor
+    entries: Sequence[LogEntry]
+    subscriptions: Sequence[Subscription]
+
+
+class EffectWriter(Protocol):
+    """The methods of `EffectOutbox` that also work across a group."""
+
+    def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
+        """Insert effects and return the new ids."""
+        ...
+
+    def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
+        """Extend leases and return how many were still held."""
+        ...
+
+    def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
+        """Release unstarted effects and return how many were still held."""
+        ...
+
+    def settle(self, claim: Claim, settlements: Mapping[str, Settlement]) -> Settled:
+        """Write the run records, then the effects."""
+        ...
+
+
+class TenantGroup(Protocol):
+    """A handle for the named tenants only (L21). Every call may raise TransientError, even if partly applied."""
+
+    @property
+    def effects(self) -> EffectWriter:
+        """The effects of these tenants."""
+        ...
+
+    def read(self, limit: int) -> Mapping[str, Undrained]:
+        """Read up to `limit` entries per tenant from a majority.
+
+        Omits a tenant that is paused, has a drain slot in use, has no readable cursor, or has unreadable or more than
+        MAX_SUBSCRIPTIONS subscriptions.
+        """
+        ...
+
+    def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
+        """Move each unchanged cursor to the end of its entry, as `DrainProgress.commit` does. Return who moved."""
+        ...
+
+    def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
+        """Clear the flag of each tenant whose counter equals its number. Return the tenants that have more to drain."""
+        ...
