@@ -19,7 +19,18 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-NOT_OURS = frozenset({"hello", "isMaster", "ping", "serverStatus", "replSetHeartbeat", "endSessions", "buildInfo"})
+NOT_OURS = frozenset(
+    {
+        "hello",
+        "isMaster",
+        "ping",
+        "serverStatus",
+        "replSetHeartbeat",
+        "endSessions",
+        "buildInfo",
+        "_refreshQueryAnalyzerConfiguration",
+    }
+)
 """Commands of the driver's monitoring, of the server itself, and of the measurement."""
 
 

@@ -14,6 +14,7 @@ import os
 import re
 from dataclasses import fields
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import unquote, unquote_plus, urlsplit
 
@@ -80,10 +81,10 @@ def parse_duration(text: str) -> timedelta:
     return duration
 
 
-def parse_count(text: str) -> int:
+def parse_count(text: str, example: object = 200) -> int:
     """Read a whole number; raise ValueError otherwise."""
     if _COUNT.fullmatch(text.strip()) is None:
-        raise ValueError(f"{_safe_repr(text)} is not a whole number; use for example 200")
+        raise ValueError(f"{_safe_repr(text)} is not a whole number; use for example {example}")
     return int(text)
 
 
@@ -255,7 +256,9 @@ def load_settings() -> Settings:
     limits: dict[str, Any] = {}
     for name, default in _limit_defaults().items():
         if (variable := f"{PREFIX}{name.upper()}") in variables:
-            parse: Callable[[str], object] = parse_duration if isinstance(default, timedelta) else parse_count
+            parse: Callable[[str], object] = (
+                parse_duration if isinstance(default, timedelta) else partial(parse_count, example=default)
+            )
             try:
                 limits[name] = parse(variables[variable])
             except ValueError as error:

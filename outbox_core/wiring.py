@@ -16,10 +16,12 @@ from outbox_core.adapters.mongo.interrupt import may_interrupt
 from outbox_core.adapters.mongo.store import MongoStore
 from outbox_core.adapters.system import SignalInterrupt, SystemClock, SystemEntropy, writer_id
 from outbox_core.bots import observers, projectors, registry
+from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.callbacks import require_callbacks
 from outbox_core.domain.errors import ConfigurationError
 from outbox_core.domain.identity import Id, as_id
 from outbox_core.domain.redaction import register_secrets
+from outbox_core.ports.hints import NoHints
 from outbox_core.ports.runtime import RunScope, Runtime, no_scope
 from outbox_core.ports.telemetry import NoSpans
 from outbox_core.settings import Settings, secrets_of
@@ -67,6 +69,8 @@ class Wiring:
         self._listeners = outlets or ProcessListeners(settings.limits.audit_bound)
         self._hints = hints
         self._offers = offers
+        # Without offers the caller runs turns and slices itself, so they claim full batches and pass nothing on.
+        self._manual = isinstance(offers, NoHints)
         require_callbacks(stopping=stopping, scope=scope)
         self._stopping = stopping
         self._scope = scope
@@ -160,6 +164,7 @@ class Wiring:
             outlets=self._listeners,
             interrupt=SignalInterrupt(may_interrupt),
             limits=settings.limits,
+            pace=BatchSizer(unknown_s=0.0) if self._manual else BatchSizer(),
             meters=meters,
             spans=spans,
             worker=f"{socket.gethostname()}:{os.getpid()}:{entropy.token()[:8]}",

@@ -112,7 +112,7 @@ def _drain(
         if report.step is Step.CAUGHT_UP:
             entered = _clear_undrained(store, runtime, cursor, report.reached_seq, must_stop=must_stop)
         elif must_stop:
-            _requeue(store, runtime, slot, report.step, advanced=advanced)
+            _requeue(store, runtime, slot, report.step, advanced=advanced or has_claim)
             entered = None
         else:
             entered = _reload_cursor(store, runtime, slot, 0.0 if report.step is Step.ADVANCED else backoff)

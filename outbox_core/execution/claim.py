@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 import threading
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.domain.effect import PROJECTION
@@ -16,7 +18,7 @@ from outbox_core.domain.subscription import Subscription
 from outbox_core.heartbeat import MAX_WAIT_S, Heartbeat
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.domain.board import Binding
@@ -39,6 +41,9 @@ class ClaimState:
 
     def __init__(self, claim: Claim, clock: Clock, lease: timedelta) -> None:
         self.claim = claim
+        self._first_started_at: float | None = None
+        self._writing_s = 0.0
+        self._writing_since: float | None = None
         self._clock = clock
         self._lock = threading.Lock()
         self._sent_at = claim.lease_ends - lease.total_seconds()
@@ -70,6 +75,28 @@ class ClaimState:
         """Whether any settlement is waiting to be written."""
         return bool(self._settlements)
 
+    def overrun_at(self, budget_s: float, limit_s: float) -> float:
+        """Return the earliest time at which the effects can have run for `budget_s`, or `limit_s` including writes.
+
+        A slow store is no reason to release effects, which would only add to its load.
+        """
+        with self._lock:
+            now = self._clock.monotonic()
+            first = now if self._first_started_at is None else self._first_started_at
+            writing_s = self._writing_s + (0.0 if self._writing_since is None else now - self._writing_since)
+            return first + min(budget_s + writing_s, limit_s)
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Exclude the block from the time that the effects have run."""
+        self._writing_since = started = self._clock.monotonic()
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._writing_s += self._clock.monotonic() - started
+                self._writing_since = None
+
     def server_now(self) -> datetime:
         """Estimate the server time from the claim's timestamp and the local time elapsed since."""
         return self.claim.claimed_at + timedelta(seconds=self._clock.monotonic() - self._sent_at)
@@ -81,6 +108,8 @@ class ClaimState:
             if effect_id not in self._waiting or now >= self._lease_ends:
                 return False
             del self._waiting[effect_id]
+            if self._first_started_at is None:
+                self._first_started_at = now
             self._running, self._running_deadline = effect_id, now + limit.total_seconds()
             self._running_lease_ends = self._lease_ends
             return True
@@ -141,7 +170,7 @@ class ClaimState:
 class ClaimHeartbeat(Heartbeat):
     """Renews a claim's leases and extends its slot, at least three times per lease.
 
-    After `overrun_after` it calls `on_overrun` until that succeeds.
+    Once the effects have run for `overrun_after`, it calls `on_overrun` until that succeeds.
     """
 
     def __init__(
@@ -158,7 +187,7 @@ class ClaimHeartbeat(Heartbeat):
         self._runtime = runtime
         self._state = state
         self._started_at = runtime.clock.monotonic()
-        self._overrun_at = self._started_at + overrun_after.total_seconds()
+        self._overrun_s = overrun_after.total_seconds()
         self._on_overrun = on_overrun
         self._extend_slot = extend_slot
         super().__init__("outbox-heart")
@@ -167,9 +196,10 @@ class ClaimHeartbeat(Heartbeat):
         clock, limits = self._runtime.clock, self._runtime.limits
         period = min(limits.renew_interval, limits.slot_hold / 3).total_seconds()
         renew_at = self._started_at + period
-        end_at, ended = self._overrun_at, False
+        overrun_at = partial(self._state.overrun_at, self._overrun_s, limits.slice_time.total_seconds())
+        retry_at, ended = self._started_at, False
         while True:
-            next_at = renew_at if ended else min(renew_at, end_at)
+            next_at = renew_at if ended else min(renew_at, max(overrun_at(), retry_at))
             if self._stopped_within(next_at - clock.monotonic()):
                 return
             now = clock.monotonic()
@@ -177,9 +207,9 @@ class ClaimHeartbeat(Heartbeat):
                 if now >= renew_at:
                     renew_at = now + period
                     self._renew(now)
-                if not ended and now >= end_at:
+                if not ended and now >= max(overrun_at(), retry_at):
                     # Retry shortly if the store is unavailable, for example during a failover.
-                    end_at = now + MAX_WAIT_S
+                    retry_at = now + MAX_WAIT_S
                     self._on_overrun()
                     ended = True
             except Exception:  # noqa: BLE001 - the heartbeat must survive any error

@@ -6,6 +6,7 @@ import logging
 import math
 from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -21,7 +22,7 @@ from outbox_core.ports.telemetry import Count
 from outbox_core.retry import retry_transient
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from datetime import timedelta
 
     from outbox_core.domain.effect import Claim, Effect, Settlement
@@ -51,7 +52,7 @@ class SliceReport:
 class ClaimRunner:
     """Runs a claim's effects, settles or releases them all, and adds the counts to `report`.
 
-    `store_of` returns the handle of an effect's tenant, because a shared turn claims for several.
+    `store_of` returns a tenant's handle. A claim for several tenants also needs `dispatch`, to queue their slices.
     """
 
     def __init__(
@@ -61,6 +62,7 @@ class ClaimRunner:
         runtime: Runtime,
         claim: Claim,
         report: SliceReport,
+        dispatch: Callable[[Sequence[str]], object] | None = None,
     ) -> None:
         self._stores = {tenant: store_of(tenant) for tenant in dict.fromkeys(one.tenant_id for one in claim.effects)}
         self._tenant_of = {effect.effect_id: effect.tenant_id for effect in claim.effects}
@@ -68,6 +70,7 @@ class ClaimRunner:
         self._runtime = runtime
         self._claim = claim
         self._report = report
+        self._dispatch = dispatch or (lambda tenants: dispatch_slice(store_of(tenants[0]), runtime))
         self._released: list[str] = []
         self._state = ClaimState(claim, runtime.clock, runtime.limits.effect_lease)
 
@@ -96,7 +99,7 @@ class ClaimRunner:
                 self._effects,
                 self._runtime,
                 self._state,
-                overrun_after=min(2 * lookahead, self._runtime.limits.slice_time),
+                overrun_after=2 * lookahead,
                 on_overrun=overrun,
                 extend_slot=lambda: self._extend(slot),
             )
@@ -123,33 +126,41 @@ class ClaimRunner:
 
     def _run_all(self, contexts: Mapping[str, ExecutionContext]) -> None:
         """Run the effects in order, writing outcomes before SETTLE_INTERVAL of work would be unrecorded (E50)."""
-        clock, pace = self._runtime.clock, self._runtime.pace
-        interval, written_at = self._runtime.limits.settle_interval.total_seconds(), clock.monotonic()
+        interval, unrecorded = self._runtime.limits.settle_interval.total_seconds(), 0.0
         writing: Future[None] | None = None
         with ThreadPoolExecutor(1, "outbox-settle") as writer:
             for effect in self._claim.effects:
-                expected = pace.expected(effect.bot_id or effect.kind)
+                expected = self._runtime.pace.expected(effect.bot_id or effect.kind)
                 if writing is not None:
-                    writing.result()
+                    with self._state.writing():
+                        writing.result()
                 if not self._state.has_settlements:
-                    written_at = clock.monotonic()
-                elif clock.monotonic() - written_at + expected >= interval:
+                    unrecorded = 0.0
+                elif unrecorded + expected >= interval:
                     # Write while a bot that is known to be slow runs, unless its crash would affect other tenants.
-                    if interval <= expected < math.inf and len(self._stores) == 1:
-                        writing = writer.submit(copy_context().run, self._write_settlements, self._state.lease_ends)
-                    else:
-                        self._write_settlements(self._state.lease_ends)
-                    written_at = clock.monotonic()
+                    overlap = interval / 2 <= expected < math.inf and len(self._stores) == 1
+                    writing = self._start_write(writer if overlap else None)
+                    unrecorded = 0.0
                 if self._runtime.stopping():
                     break
-                self._run_effect(effect, contexts[effect.tenant_id])
+                unrecorded += self._run_effect(effect, contexts[effect.tenant_id])
         if writing is not None:
             writing.result()
 
-    def _run_effect(self, effect: Effect, context: ExecutionContext) -> None:
+    def _start_write(self, writer: ThreadPoolExecutor | None) -> Future[None] | None:
+        """Write the pending settlements, in the background if possible."""
+        if writer is not None:
+            with suppress(RuntimeError):  # No thread can start, or the interpreter is shutting down.
+                return writer.submit(copy_context().run, self._write_settlements, self._state.lease_ends)
+        with self._state.writing():
+            self._write_settlements(self._state.lease_ends)
+        return None
+
+    def _run_effect(self, effect: Effect, context: ExecutionContext) -> float:
+        """Run an effect unless it was released, and return the seconds that its work took."""
         if not self._state.start(effect.effect_id, self._time_limit(effect, context)):
-            return
-        settlement = None
+            return 0.0
+        settlement, started = None, self._runtime.clock.monotonic()
         try:
             with bound(
                 tenant=effect.tenant_id,
@@ -165,6 +176,9 @@ class ClaimRunner:
             self._warn(effect.effect_id, _FENCED_OUT)
         finally:
             self._state.finish(effect.effect_id, settlement)
+        if settlement is not None and settlement.run is not None:
+            return (settlement.run.finished_at - settlement.run.started_at).total_seconds()
+        return self._runtime.clock.monotonic() - started
 
     def _settle_and_release(self) -> None:
         deadline = self._state.lease_ends
@@ -189,8 +203,8 @@ class ClaimRunner:
     def dispatch_released(self) -> None:
         """Dispatch a slice for each tenant whose effects were released since the last call."""
         released, self._released = self._released, []
-        for tenant in dict.fromkeys(self._tenant_of[effect_id] for effect_id in released):
-            dispatch_slice(self._stores[tenant], self._runtime)
+        if released:
+            self._dispatch(sorted({self._tenant_of[effect_id] for effect_id in released}))
 
     def _write_settlements(self, deadline: float) -> None:
         """Write pending settlements, retrying until `deadline`. On TransientError they stay pending."""

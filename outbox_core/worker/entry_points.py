@@ -15,7 +15,6 @@ from outbox_core.drain.tenant import drain_tenant
 from outbox_core.execution.slice import run_slice
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import dispatch_polls, prune_lifecycle, wake_consumers
-from outbox_core.ports.hints import NoHints
 from outbox_core.ports.log_context import bound
 from outbox_core.wiring import Wiring
 from outbox_core.worker.shared_turn import run_shared_turn
@@ -67,12 +66,15 @@ class WorkerEntryPoints(Wiring):
         tenant_ids = list(dict.fromkeys(str(tenant) for tenant in tenants[:MAX_SHARED_TENANTS] if is_id(tenant)))
         for invalid in [tenant for tenant in tenants[:MAX_SHARED_TENANTS] if not is_id(tenant)][:1]:
             self._parse_message("run_turn", invalid, None)  # Logs the refusal.
-        if tenant_ids:
+        if self._manual:
+            for tenant_id in tenant_ids:
+                self.run_turn(tenant_id)
+        elif tenant_ids:
             with (
                 bound(tenant=tenant_ids[0] if len(tenant_ids) == 1 else "", worker=self.runtime.worker),
                 self._task_scope(f"a turn of tenant {', '.join(tenant_ids)}"),
             ):
-                run_shared_turn(self.store, self._worker_runtime, tenant_ids)
+                run_shared_turn(self.store, self.runtime, tenant_ids)
 
     def run_slice(self, tenant: object, token: object = None) -> SliceReport | None:
         """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
@@ -154,5 +156,7 @@ class WorkerEntryPoints(Wiring):
 
     @property
     def _worker_runtime(self) -> Runtime:
-        """Without `offers`, the caller drives the work itself, so none of it may be passed on to workers."""
-        return self._dispatch_runtime if isinstance(self._offers, NoHints) else self.runtime
+        if not self._manual:
+            return self.runtime
+        limits = self.runtime.limits
+        return replace(self._dispatch_runtime, limits=replace(limits, claim_ahead=limits.slice_time))

@@ -15,7 +15,7 @@ import pytest
 import redis
 
 from outbox_core.embedded import EmbeddedMongo
-from tasks import hints
+from outbox_core.integrations.celery import hints
 from tests.acceptance.application import hinting_outbox
 from tests.acceptance.stack import children, running_stack
 from tests.waiting import wait_until

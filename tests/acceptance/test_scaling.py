@@ -65,7 +65,8 @@ def test_default_hints_need_an_explicit_broker_and_can_be_turned_off(stack, monk
 def test_a_program_that_drives_turns_itself_passes_no_slot_to_the_broker(stack, application):
     application.subscribe("acme", "s", "note-it", mode="board")
     application.append_many("acme", [{"type": "a"}] * 250)
-    assert [application.run_turn("acme").drained.reached_seq for _ in range(2)] == [200, 250]
+    assert application.run_turn("acme").worked.claimed == 200
+    assert application.run_turn("acme").drained.reached_seq == 250
     assert application.runtime.hints.flush(10)
     with redis.Redis.from_url(stack.broker_url) as broker:
         assert broker.llen("effects") == 1

@@ -43,7 +43,7 @@ class Door:
             update={"limits": harness.limits, "github_secret": None if secret is None else SecretStr(secret)}
         )
         self.runtime = harness.runtime({"bot": self._bot})
-        self.outbox = Outbox(settings, hints=NoHints(), offers=NoHints(), stopping=lambda: False)
+        self.outbox = Outbox(settings, hints=NoHints(), offers=harness.hints, stopping=lambda: False)
         self.outbox._opened = ProcessResources(
             harness.store, self.runtime, StoredMeters(harness.store.figures, harness.clock), lambda: None
         )

@@ -29,7 +29,10 @@ def _own_bots(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.long
 def test_a_lone_effect_costs_eight_commands_and_one_of_full_batches_about_a_twentieth(tmp_path: Path) -> None:
     jobs = 1_000
-    with OutboxContestant(name="outbox", beat=False).deploy(tmp_path, tmp_path, processes=1) as deployment:
+    untimed = {"claim_ahead": "1s", "settle_interval": "1s"}  # Otherwise batch sizes depend on the machine.
+    with OutboxContestant(name="outbox", beat=False, limits=untimed).deploy(
+        tmp_path, tmp_path, processes=1
+    ) as deployment:
         one = Running("outbox", deployment, tmp_path, Tally(tmp_path / "ledger"))
         figures = counted(one, deployment, jobs, times=3).figures
         assert one.check() == ""

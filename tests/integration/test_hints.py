@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import socket
+import subprocess
+import sys
 import threading
 from typing import TYPE_CHECKING, Any
 
@@ -222,3 +224,8 @@ def test_tenants_that_append_while_a_hint_is_sent_share_the_next_messages(record
     assert sender.flush(5)
     named = [[arguments["tenant"], *arguments.get("others", ())] for _, arguments in recorder.sent]
     assert named == [["first"], tenants[:32], tenants[32:]]
+
+
+def test_the_broker_client_is_imported_before_a_sender_thread_could_race_a_fork():
+    script = "import sys, outbox_core.integrations.celery.hints; print('kombu.transport.redis' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", script], text=True).strip() == "True"

@@ -16,7 +16,6 @@ from outbox_core.domain.limits import Limits
 from tests.harness.base import ACME
 from tests.harness.lifecycle import AUDIT, CURSORS, LEASE, LETTERS, begun, codes, lease, register, row, tell_many
 from tests.harness.on_mongo import MongoHarness
-from tests.integration.test_command_counts import commands
 from tests.integration.test_query_plans import profiled
 
 if TYPE_CHECKING:
@@ -119,45 +118,47 @@ def test_each_call_examines_what_is_its_own_and_not_its_tenants_others(mongo_har
 
 
 @pytest.mark.promise("L15")
-def test_idle_consumers_cost_the_tick_two_reads_and_a_write_however_many_there_are(mongo_harness: MongoHarness) -> None:
-    store, maintenance = mongo_harness.acme, mongo_harness.store.maintenance
+def test_idle_consumers_cost_the_tick_two_reads_and_a_write_however_many_there_are(
+    counting_harness: MongoHarness,
+) -> None:
+    store, maintenance = counting_harness.acme, counting_harness.store.maintenance
     tell_many(store, 1)
     taken = begun(store)
     assert store.consumers.acknowledge(taken, read=0, sequence=1)
     assert store.consumers.rest(taken, idle=True, delay=timedelta(0))
-    (consumer,) = mongo_harness.raw(CURSORS)
-    crowd(mongo_harness, CURSORS, consumer, 500, consumer_id="crowd-{:06d}")
-    names = [one["consumer_id"] for one in mongo_harness.raw(CURSORS)]
-    counts = [commands(mongo_harness)]
+    (consumer,) = counting_harness.raw(CURSORS)
+    crowd(counting_harness, CURSORS, consumer, 500, consumer_id="crowd-{:06d}")
+    names = [one["consumer_id"] for one in counting_harness.raw(CURSORS)]
+    counts = [counting_harness.sent()]
     assert list(maintenance.due_consumers(names, HOLD, 1_000)) == []
-    counts.append(commands(mongo_harness))
-    times = {one["next_poll_at"] for one in mongo_harness.raw(CURSORS)}
+    counts.append(counting_harness.sent())
+    times = {one["next_poll_at"] for one in counting_harness.raw(CURSORS)}
     assert len(times) > 100
-    counts.append(commands(mongo_harness))
+    counts.append(counting_harness.sent())
     assert list(maintenance.due_consumers(names, HOLD, 1_000)) == []
-    counts.append(commands(mongo_harness))
+    counts.append(counting_harness.sent())
     tell_many(store, 1, first=2)
-    mongo_harness.advance(timedelta(minutes=2))
-    counts.append(commands(mongo_harness))
+    counting_harness.advance(timedelta(minutes=2))
+    counts.append(counting_harness.sent())
     assert len(maintenance.due_consumers(names, HOLD, 1_000)) == 501
-    counts.append(commands(mongo_harness))
+    counts.append(counting_harness.sent())
     first, _, quiet, _, busy = [after - before for before, after in pairwise(counts)]
     assert (first, quiet, busy) == (3, 1, 3)
 
 
 @pytest.mark.promise("L06")
-def test_a_plain_delivery_costs_a_look_at_its_card_and_its_acknowledgement(mongo_harness: MongoHarness) -> None:
-    store = mongo_harness.acme
+def test_a_plain_delivery_costs_a_look_at_its_card_and_its_acknowledgement(counting_harness: MongoHarness) -> None:
+    store = counting_harness.acme
     tell_many(store, 3)
     taken = begun(store)
-    counts = [commands(mongo_harness)]
+    counts = [counting_harness.sent()]
     store.cards.deletions(["c1"])
     assert store.consumers.acknowledge(taken, read=0, sequence=1)
-    counts.append(commands(mongo_harness))
+    counts.append(counting_harness.sent())
     page = store.stream.read_after(1, 100)
-    counts.append(commands(mongo_harness))
+    counts.append(counting_harness.sent())
     store.consumers.look("cache")
-    counts.append(commands(mongo_harness))
+    counts.append(counting_harness.sent())
     assert len(page.entries) == 2
     assert [after - before for before, after in pairwise(counts)] == [2, 2, 1]
 

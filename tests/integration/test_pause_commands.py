@@ -18,7 +18,6 @@ from outbox_core.subscriptions import add_subscription
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices
 from tests.harness.base import ACME
 from tests.harness.examples import append, materialize, said, subscription
-from tests.integration.test_command_counts import commands
 
 if TYPE_CHECKING:
     from outbox_core import Outbox
@@ -144,24 +143,24 @@ def test_from_python_who_and_why_are_asked_for(deployed: Outbox) -> None:
     assert deployed.paused() == []
 
 
-def test_ticks_cost_a_paused_tenant_no_message_and_as_much_however_much_it_has(mongo_harness: MongoHarness) -> None:
-    runtime = mongo_harness.runtime({"bot": lambda run: None})  # noqa: ARG005 - a bot's signature
-    add_subscription(mongo_harness.acme, subscription())
-    append(mongo_harness.acme, "e1")
-    materialize(mongo_harness.acme, 1, now=mongo_harness.now(), first=1_000)
-    pause_work(mongo_harness.store, runtime, Scope(Paused.TENANT, ACME), said())
-    mongo_harness.hints.sent.clear()
+def test_ticks_cost_a_paused_tenant_no_message_and_as_much_however_much_it_has(counting_harness: MongoHarness) -> None:
+    runtime = counting_harness.runtime({"bot": lambda run: None})  # noqa: ARG005 - a bot's signature
+    add_subscription(counting_harness.acme, subscription())
+    append(counting_harness.acme, "e1")
+    materialize(counting_harness.acme, 1, now=counting_harness.now(), first=1_000)
+    pause_work(counting_harness.store, runtime, Scope(Paused.TENANT, ACME), said())
+    counting_harness.hints.sent.clear()
 
     def spent() -> int:
-        mongo_harness.advance(2 * max(Limits().drain_tick, Limits().sweep_tick))
-        before = commands(mongo_harness)
-        dispatch_drains(mongo_harness.store, runtime)
-        dispatch_slices(mongo_harness.store, runtime)
-        return commands(mongo_harness) - before
+        counting_harness.advance(2 * max(Limits().drain_tick, Limits().sweep_tick))
+        before = counting_harness.sent()
+        dispatch_drains(counting_harness.store, runtime)
+        dispatch_slices(counting_harness.store, runtime)
+        return counting_harness.sent() - before
 
     few = spent()
-    append(mongo_harness.acme, *(f"e{number}" for number in range(2, 502)))
-    materialize(mongo_harness.acme, 500, now=mongo_harness.now(), first=2_000)
+    append(counting_harness.acme, *(f"e{number}" for number in range(2, 502)))
+    materialize(counting_harness.acme, 500, now=counting_harness.now(), first=2_000)
     assert spent() == few
-    assert mongo_harness.hints.sent == []
-    assert {row["state"] for row in mongo_harness.raw("trigger_effects")} == {"pending"}
+    assert counting_harness.hints.sent == []
+    assert {row["state"] for row in counting_harness.raw("trigger_effects")} == {"pending"}

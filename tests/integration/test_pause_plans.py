@@ -22,7 +22,6 @@ from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
 from tests.harness.examples import claim, materialize, new_effect, said, subscription
 from tests.harness.faults import Death
-from tests.integration.test_command_counts import commands
 from tests.integration.test_operator_plans import examined
 from tests.integration.test_query_plans import profiled
 from tests.simulation.play import append
@@ -147,13 +146,13 @@ def test_what_is_paused_is_told_without_reading_who_is_not(mongo_harness: MongoH
 
 
 def spent(harness: MongoHarness, call: Callable[[], object]) -> int:
-    before = commands(harness)
+    before = harness.sent()
     call()
-    return commands(harness) - before
+    return harness.sent() - before
 
 
-def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_stand(mongo_harness: MongoHarness) -> None:
-    harness = mongo_harness
+def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_stand(counting_harness: MongoHarness) -> None:
+    harness = counting_harness
     add_subscription(harness.acme, subscription("s"))
     runtime = harness.runtime()
 
@@ -171,9 +170,9 @@ def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_stand(mongo_
 
 @pytest.mark.parametrize("events", [1, 300])
 def test_what_waits_of_a_paused_tenant_costs_the_ticks_no_command_and_no_message(
-    mongo_harness: MongoHarness, events: int
+    counting_harness: MongoHarness, events: int
 ) -> None:
-    harness = mongo_harness
+    harness = counting_harness
     add_subscription(harness.acme, subscription("s"))
     runtime = harness.runtime()
     materialize(harness.acme, events, now=harness.now(), first=1_000)
@@ -270,8 +269,8 @@ def test_of_two_who_resume_the_same_rows_neither_takes_the_others_for_the_last(
     assert [mine.resume("sub", 2) for _ in range(3)] == [2, 1, 0]
 
 
-def test_a_sweep_after_a_bots_resumption_asks_no_tenant_that_waits_for_another(mongo_harness: MongoHarness) -> None:
-    harness, tenants = mongo_harness, [f"t{number:03d}" for number in range(120)]
+def test_a_sweep_after_a_bots_resumption_asks_no_tenant_that_waits_for_another(counting_harness: MongoHarness) -> None:
+    harness, tenants = counting_harness, [f"t{number:03d}" for number in range(120)]
     runtime, now, other = harness.runtime(), harness.now(), Scope(Paused.BOT, "", "another")
     rules = [{"_id": f"{one}|s", "tenant_id": one, "sub_id": "s", "bot_id": "another"} for one in tenants]
     harness.database["trigger_subscriptions"].insert_many(rules)

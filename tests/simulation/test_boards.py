@@ -694,7 +694,7 @@ def test_no_card_is_left_in_a_column_that_is_renamed_while_cards_enter_it(mongo_
 def test_a_card_that_enters_a_column_collides_with_its_rename_on_the_board(harness: Harness, boards: Boards) -> None:
     """The race above, its order held: the rename commits between the move's look at the board and its commit."""
     renamed: list[ColumnChanged] = []
-    store = harness.acme
+    store = harness.other_process().tenant("acme")
     get = store.boards.get
 
     def get_then_rename(board_id: str, transaction: Any = None) -> Board:

@@ -7,11 +7,12 @@ import pytest
 
 from outbox_core.dispatch import dispatch_slice
 from outbox_core.drain.tenant import drain_tenant
+from outbox_core.execution.claim import ClaimState
 from outbox_core.execution.slice import run_slice
 from outbox_core.subscriptions import add_subscription
 from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
-from tests.harness.examples import subscription
+from tests.harness.examples import claim, materialize, subscription
 from tests.harness.faults import Fault, FaultyStore, When, with_calls
 from tests.simulation.play import append, drain_whole, run_whole
 from tests.waiting import wait_until
@@ -115,3 +116,27 @@ def test_a_drain_hands_a_tenant_that_keeps_appending_to_a_delayed_turn(harness):
     late = Fault("progress.commit", When.AFTER, None, then=lambda: append(harness.acme, runtime, "late"))
     assert drain_tenant(FaultyStore(harness.store, late).tenant(ACME), runtime).reached_seq == 4
     assert delayed == [(ACME, 0.02)]
+
+
+@pytest.mark.promise("E41")
+def test_a_slow_read_does_not_release_a_claim_before_it_starts(twin):
+    def stall():
+        twin.advance(timedelta(seconds=11))
+        wait_until(lambda: "effects.renew" in store.answered)
+
+    runtime = logged(twin, print, 1)
+    drain_whole(twin.acme, runtime)
+    store = FaultyStore(twin.store, Fault("log.get", When.AFTER, None, then=stall))
+    assert run_slice(store.tenant(ACME), runtime).settled == 1
+    assert "effects.release" not in store.calls
+
+
+def test_time_spent_writing_counts_towards_an_overrun_only_up_to_its_limit(twin):
+    (key,) = materialize(twin.acme, 1, now=twin.now())
+    lease, began = timedelta(minutes=1), twin.clock.monotonic()
+    state = ClaimState(claim(twin.acme, 1, lease), twin.clock, lease)
+    state.start(key, lease)
+    for expected in (0.7, 1.0):
+        with state.writing():
+            twin.advance(timedelta(seconds=0.6))
+            assert state.overrun_at(0.1, 1.0) - began == pytest.approx(expected)

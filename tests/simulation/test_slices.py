@@ -675,7 +675,7 @@ def test_a_release_that_fails_is_sent_again_so_that_no_row_waits_for_its_lease(h
     failing = FaultyStore(harness.store, transient_at("effects.release", when, times=2))
     stop.clear()
     # Another process, for which these rows are not slow ones yet, of which it would claim one alone.
-    run_slice(failing.tenant(ACME), replace(runtime, pace=BatchSizer()))
+    run_slice(failing.tenant(ACME), replace(runtime, pace=BatchSizer(unknown_s=0.0)))
     assert failing.struck
     rows = harness.raw("trigger_effects", tenant_id=ACME)
     assert Counter((row["state"], row["attempts"]) for row in rows) == {("done", 0): 2, ("pending", 0): 3}

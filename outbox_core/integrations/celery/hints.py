@@ -9,6 +9,8 @@ from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
+# Not left to the sender thread, because a fork during the import would deadlock the child.
+import kombu.transport.redis  # noqa: F401
 from kombu.connection import Connection
 from kombu.utils.uuid import uuid
 
@@ -26,7 +28,7 @@ QUEUES = {
     "outbox.poll_consumer": "lifecycle",
     "outbox.wake_consumers": "lifecycle",
 }
-SHORT_TIMEOUTS = {"socket_timeout": 0.25, "socket_connect_timeout": 0.25, "max_retries": 1}
+SHORT_TIMEOUTS = {"socket_timeout": 0.25, "socket_connect_timeout": 0.25, "max_retries": 1, "interval_start": 0}
 """Transport options for the hints' own connection. The application's connection may block for minutes."""
 
 _TASKS = {Lane.DRAIN: "outbox.drain_tenant", Lane.SLICE: "outbox.run_slice"}
@@ -52,7 +54,11 @@ class BrokerHints:
     def __init__(self, connect: Callable[[], Any], queue_of: Callable[[str], str], expires_s: float) -> None:
         self._producer = partial(_Producer, connect, queue_of, expires_s)
         self._background = BackgroundSender(self._producer)
-        atexit.register(self._background.flush)
+        atexit.register(self._flush_at_exit)
+
+    def _flush_at_exit(self) -> None:
+        if not self.flush():
+            _logger.warning("exiting with unsent hints, so work waits for ticks: the broker did not respond")
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:
         """See the port."""
