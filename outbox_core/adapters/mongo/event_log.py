@@ -159,7 +159,8 @@ class MongoEventLog:
         query = {"tenant_id": self._tenant, "seq": {"$gt": seq}}
         fields = {"data": 0, "trace": 0} if bare else None
         with translated():
-            documents = list(raw(self._events).find(query, fields).sort("seq", 1).limit(limit).batch_size(limit))
+            found = raw(self._events).find(query, fields).sort("seq", 1).hint("by_seq")
+            documents = list(found.limit(limit).batch_size(limit))
         return [entry for document in documents if (entry := decode_entry(document)) is not None]
 
     def read_before(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
@@ -167,7 +168,8 @@ class MongoEventLog:
         query = {"tenant_id": self._tenant, "seq": {"$lt": seq}}
         fields = {"data": 0, "trace": 0} if bare else None
         with translated():
-            documents = list(raw(self._events).find(query, fields).sort("seq", -1).limit(limit).batch_size(limit))
+            found = raw(self._events).find(query, fields).sort("seq", -1).hint("by_seq")
+            documents = list(found.limit(limit).batch_size(limit))
         return [entry for document in documents if (entry := decode_entry(document)) is not None]
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
