@@ -10,6 +10,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
     from datetime import timedelta
 
+    from outbox_core.domain.limits import Limits
+
 _WINDOW = 64
 """Approximate number of effects per average, so that one outlier does not mark a bot as slow."""
 
@@ -28,6 +30,7 @@ class BatchSizer:
         self._unknown = (unknown_s, 0)
         self._bots: dict[str, tuple[float, int]] = {}
         self._tenants: dict[str, tuple[float, int]] = {}
+        self._busy = (0.0, 0.0)
         self._lock = Lock()
 
     def note(self, tenant_id: str, bot_id: str, seconds: float) -> None:
@@ -35,6 +38,23 @@ class BatchSizer:
         with self._lock:
             _average(self._bots, bot_id, seconds)
             _average(self._tenants, tenant_id, seconds)
+
+    def note_busy(self, started: float, ended: float) -> None:
+        """Record that this process ran a claim between two monotonic times."""
+        self._busy = (1 - (1 - self._utilization(started)) * math.exp(min(0.0, started - ended)), ended)
+
+    def lookahead(self, limits: Limits, now: float) -> timedelta:
+        """Return how soon an effect must be expected to start for a claim to take it.
+
+        It grows with this process's load. In a busy pool, an effect would also wait for another process, and a message
+        and a claim for each would take the CPU time that is needed to keep up.
+        """
+        return max(limits.lookahead, limits.slice_time * min(2 * self._utilization(now), 0.5))
+
+    def _utilization(self, now: float) -> float:
+        """Return the share of about the last second that was spent on claims."""
+        share, at = self._busy
+        return share * math.exp(min(0.0, at - now))
 
     def expected(self, bot_id: str) -> float:
         """Return how many seconds the bot's next effect is expected to take."""

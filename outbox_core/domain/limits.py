@@ -235,7 +235,7 @@ class Limits:
 
     @property
     def lookahead(self) -> timedelta:
-        """How soon an effect must be expected to start for a claim to take it."""
+        """How far ahead an idle process claims."""
         return min(self.claim_ahead, self.slice_time)
 
     @property

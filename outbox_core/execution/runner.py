@@ -103,11 +103,13 @@ class ClaimRunner:
                 on_overrun=overrun,
                 extend_slot=lambda: self._extend(slot),
             )
+            started = self._runtime.clock.monotonic()
             try:
                 with heartbeat:
                     self._run_all(contexts or {tenant: self._read(store) for tenant, store in self._stores.items()})
                 deferred()
             finally:
+                self._runtime.pace.note_busy(started, self._runtime.clock.monotonic())
                 self._settle_and_release()
 
     def _read(self, store: TenantStore) -> ExecutionContext:

@@ -46,8 +46,9 @@ def run_slice(store: TenantStore, runtime: Runtime, token: str | None = None) ->
 def _claim_loop(store: TenantStore, runtime: Runtime, slot: str | None, report: SliceReport) -> None:
     limits, clock = runtime.limits, runtime.clock
     deadline = clock.monotonic() + limits.slice_time.total_seconds()
-    crowded, lookahead = False, limits.lookahead
+    crowded = False
     while not runtime.stopping():
+        lookahead = runtime.pace.lookahead(limits, clock.monotonic())
         batch_size = runtime.pace.rows(store.tenant_id, limits.claim_batch, lookahead)
         claim = store.effects.claim_due(batch_size, worker=runtime.worker, lease=limits.effect_lease, crowded=crowded)
         crowded = claim.lost > 0
@@ -58,9 +59,6 @@ def _claim_loop(store: TenantStore, runtime: Runtime, slot: str | None, report: 
                 dispatch_slice(store, runtime)
             report.claimed += len(claim.effects)
             ClaimRunner(lambda _: store, store.effects, runtime, claim, report).run(lookahead, slot=slot)
-            # Effects that wait long show that no process is idle. Larger claims then delay little and cost less.
-            waited = claim.claimed_at - claim.effects[-1].due_at
-            lookahead = max(limits.lookahead, min(waited, limits.slice_time / 3))
         if not report.more or clock.monotonic() >= deadline:
             return
     report.more = True

@@ -35,6 +35,7 @@ class PreclaimedEffects:
         self._effects = effects
         self._runtime = runtime
         self._admit = admit
+        self.lookahead = runtime.limits.lookahead
         self.before_cursor_read()
         self._initial_lease = InitialLease(
             claim_id=runtime.entropy.token(), worker=runtime.worker, lease=runtime.limits.effect_lease
@@ -60,18 +61,20 @@ class PreclaimedEffects:
         return self._contexts if fresh else None
 
     def preclaim(self, batches: Sequence[tuple[Batch, Sequence[LogEntry]]], now: datetime) -> Sequence[NewEffect]:
-        """Return the batches' effects, with a lease on those that would start within CLAIM_AHEAD.
+        """Return the batches' effects, with a lease on those that would start within `lookahead`.
 
         `now` is the server time of the cursor read, and becomes their creation time.
         """
         limits, pace = self._runtime.limits, self._runtime.pace
         effects = [effect for batch, _ in batches for effect in batch.rows]
         eligible = [effect for batch, entries in batches for effect in self._prepare(batch, entries, now)]
-        # Quick bots go first, because nothing is claimed behind a slow one.
+        if len(batches) == 1:  # Tenants never wait longer than CLAIM_AHEAD for each other.
+            self.lookahead = pace.lookahead(limits, self._runtime.clock.monotonic())
+        # Quick bots go first, so that they do not wait for slow ones.
         slow_s = limits.lookahead.total_seconds()
         eligible.sort(key=lambda effect: pace.expected(effect.bot_id or effect.kind) >= slow_s)
         bot_ids = [effect.bot_id or effect.kind for effect in eligible[: limits.claim_batch]]
-        chosen = eligible[: pace.fitting(bot_ids, limits.lookahead)]
+        chosen = eligible[: pace.fitting(bot_ids, self.lookahead)]
         if not chosen or self._runtime.stopping() or not self._admit():
             return effects
         leased = {effect.effect_id: effect.held_by(self._initial_lease) for effect in chosen}

@@ -118,7 +118,7 @@ class _SharedTurn:
             self._advance()
         dispatch = partial(_dispatch, self._store, runtime, Lane.SLICE)
         runner = ClaimRunner(self._store.tenant, self._group.effects, runtime, claim, SliceReport(), dispatch)
-        runner.run(runtime.limits.lookahead, contexts=self._preclaimer.contexts, deferred=self._advance)
+        runner.run(self._preclaimer.lookahead, contexts=self._preclaimer.contexts, deferred=self._advance)
         runner.dispatch_released()
 
     def _advance(self) -> None:

@@ -59,5 +59,5 @@ def run_turn(store: TenantStore, runtime: Runtime, token: str | None = None) -> 
     with slice_in(store, runtime, slot, report):
         if claim.effects:
             runner = ClaimRunner(lambda _: store, store.effects, runtime, claim, report)
-            runner.run(runtime.limits.lookahead, slot=slot, contexts=preclaimer.contexts)
+            runner.run(preclaimer.lookahead, slot=slot, contexts=preclaimer.contexts)
     return TurnReport(drained, report)

@@ -59,8 +59,8 @@ def test_at_most_four_messages_are_queued_and_each_works_once(harness):
 
 
 @pytest.mark.promise("E41")
-@pytest.mark.parametrize(("milliseconds", "sizes"), [(0, [1, 11]), (100, [1, 1, 1, 2, 3, 4]), (2_000, [1] * 12)])
-def test_claims_start_with_one_effect_and_grow_for_quick_bots_and_long_waits(twin, milliseconds, sizes):
+@pytest.mark.parametrize(("milliseconds", "sizes"), [(0, [1, 11]), (100, [1, 2, 5, 4]), (2_000, [1] * 12)])
+def test_claims_start_with_one_effect_and_grow_for_quick_bots_and_busy_processes(twin, milliseconds, sizes):
     claims = {}
 
     def bot(run):

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from outbox_core.domain.batch_size import BatchSizer
+from outbox_core.domain.limits import Limits
 
 SECOND = timedelta(seconds=1)
 
@@ -71,3 +72,11 @@ def test_whatever_rows_took_a_claim_is_between_one_row_and_its_limit(took: list[
     for seconds in took:
         pace.note("acme", "bot", seconds)
     assert 1 <= pace.rows("acme", limit, SECOND) <= limit
+
+
+def test_the_lookahead_grows_with_load_and_shrinks_when_idle():
+    pace, limits = BatchSizer(), Limits()
+    assert pace.lookahead(limits, 100) == limits.claim_ahead
+    pace.note_busy(100, 160)
+    assert pace.lookahead(limits, 160) == limits.slice_time / 2
+    assert pace.lookahead(limits, 164) == limits.claim_ahead
