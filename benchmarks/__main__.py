@@ -103,7 +103,7 @@ def _contestants(given: argparse.Namespace) -> tuple[str, ...]:
 
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="small sizes, two rounds: under five minutes")
+    parser.add_argument("--quick", action="store_true", help="small sizes, two rounds")
     parser.add_argument("--cases", help=f"comma-separated cases: {', '.join(case.name for case in CASES)}")
     parser.add_argument("--contestants", help="comma-separated contestant names")
     parser.add_argument("--pairs", type=int, help="number of rounds")

@@ -1,0 +1,39 @@
+"""The benchmark neither invents lost jobs nor hides a failed case."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks import __main__ as runner
+from benchmarks.bench import Case
+from benchmarks.contestant import Ledger
+from benchmarks.ledger import FOLDER, UNBUFFERED
+
+KILLED = """
+import os
+from benchmarks import ledger
+ledger.FLUSH_S = 60
+for number in range(200):
+    ledger.count(number)
+os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.parametrize(("unbuffered", "recorded"), [(False, 0), (True, 200)])
+def test_only_an_unbuffered_ledger_survives_a_kill(tmp_path, monkeypatch, unbuffered, recorded):
+    monkeypatch.setenv(FOLDER, str(tmp_path))
+    if unbuffered:
+        monkeypatch.setenv(UNBUFFERED, "1")
+    assert subprocess.call([sys.executable, "-c", KILLED], cwd=Path(__file__).parents[2]) == -9
+    assert len(Ledger(tmp_path).read().counts) == recorded
+
+
+def test_a_failed_case_fails_the_run_after_writing_its_results(tmp_path, monkeypatch):
+    monkeypatch.setattr(runner, "CACHE", tmp_path)
+    monkeypatch.setattr(runner, "CASES", [Case("broken", "Broken", lambda _: 1 / 0)])
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "--out", str(tmp_path / "out.json")])
+    with pytest.raises(SystemExit, match="failed: broken"):
+        runner.main()
+    assert "ZeroDivisionError" in (tmp_path / "out.json").read_text()
