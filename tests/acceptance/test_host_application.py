@@ -28,6 +28,7 @@ def use_spawn(stack, monkeypatch):
 @pytest.mark.promise("C12", "E49")
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "spawn"])
 def test_each_run_uses_the_applications_app_hooks_and_error_tracker(stack, monkeypatch, pool):
+    monkeypatch.setenv("OUTBOX_SLOT_HOLD", "30s")  # Messages may wait for seconds behind ticks in a pool of one.
     shop_broker = stack.broker_url.removesuffix("0") + "1"
     for name, count in (("send", 1), ("query", 3), ("exits", 2)):
         stack.subscribe(name, name)

@@ -70,3 +70,13 @@ def test_a_single_claim_that_loses_the_oldest_effect_takes_the_next_oldest(mongo
         mongo_harness.change("trigger_effects", effect_id, not_before=now - timedelta(seconds=age))
     mine, rivals = claim_that_a_rival_forestalls(mongo_harness, monkeypatch, size=1)
     assert (ids_of(rivals), ids_of(mine), mine.more) == ([ids[2]], [ids[1]], True)
+
+
+@pytest.mark.promise("E43")
+def test_a_read_back_that_misses_acknowledged_effects_waits_for_a_majority(mongo_harness, monkeypatch):
+    ids = materialize(mongo_harness.acme, 3, now=mongo_harness.now())
+    store, waited = mongo_harness.other_process().tenant("acme"), []
+    read = store.effects._read_back
+    monkeypatch.setattr(store.effects, "_await_majority", waited.append)
+    monkeypatch.setattr(store.effects, "_read_back", lambda *arguments: read(*arguments) if waited else [])
+    assert ids_of(claim(store, 10, LEASE)) == ids

@@ -69,7 +69,8 @@ class ClaimingRows(EffectRows):
         chosen = shared if limit == 1 else select_candidates(shared, limit, claim_id, crowded=crowded)
         wanted = min(limit, len(chosen))
         now = candidates[0]["now"]
-        sent_at, unclear, returned = self._clock.monotonic(), False, None
+        sent_at, unclear = self._clock.monotonic(), False
+        returned: list[RawBSONDocument] | int = 0
         update = edge_update(edge, TransitionValues(claim_id=claim_id, worker=worker, duration=lease))
         try:
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
@@ -94,11 +95,10 @@ class ClaimingRows(EffectRows):
 
     def _write_claim(
         self, query: dict[str, Any], update: list[dict[str, Any]], *, single: bool
-    ) -> list[RawBSONDocument] | None:
-        """Claim the oldest match or all matches. Returns the claimed documents, or None if they must be read back."""
+    ) -> list[RawBSONDocument] | int:
+        """Claim the oldest match or all matches. Returns the claimed documents, or a count to read back."""
         if not single:
-            self._rows.update_many(query, update, hint=BY_ID)
-            return None
+            return self._rows.update_many(query, update, hint=BY_ID).modified_count
         # The driver cannot report a write concern error from a raw response.
         found = self._rows.with_options(codec_options=TOLERANT).find_one_and_update(
             query, update, sort=[("not_before", 1)], hint=BY_ID, return_document=pymongo.ReturnDocument.AFTER
@@ -107,7 +107,7 @@ class ClaimingRows(EffectRows):
             return []
         encoded = bson.encode(found)
         # Only a raw read shows whether a replacement character stands for invalid UTF-8.
-        return None if "\N{REPLACEMENT CHARACTER}".encode() in encoded else [RawBSONDocument(encoded)]
+        return 1 if "\N{REPLACEMENT CHARACTER}".encode() in encoded else [RawBSONDocument(encoded)]
 
     def _candidates(self, limit: int) -> list[dict[str, Any]]:
         """Return due pending and claimed effects in due order, with the server time. Uses the `live` index."""
@@ -126,7 +126,7 @@ class ClaimingRows(EffectRows):
         deadline: float,
         claim_id: str,
         chosen: Sequence[Any],
-        returned: list[RawBSONDocument] | None,
+        returned: list[RawBSONDocument] | int,
         *,
         unclear: bool,
     ) -> tuple[list[Effect], int]:
@@ -135,7 +135,13 @@ class ClaimingRows(EffectRows):
             try:
                 if unclear:
                     self._await_majority(chosen)
-                return self._decode(claim_id, self._read_back(claim_id, chosen) if returned is None else returned)
+                if not isinstance(returned, int):
+                    return self._decode(claim_id, returned)
+                documents = self._read_back(claim_id, chosen)
+                if unclear or len(documents) >= returned:
+                    return self._decode(claim_id, documents)
+                # A new primary's majority snapshot can be older than a write that its predecessor acknowledged.
+                unclear = True
             except TransientError:
                 if self._clock.monotonic() >= deadline:
                     raise
