@@ -62,7 +62,9 @@ def test_work_continues_after_a_sentinel_failover(stack, tmp_path, redis_server,
         processes = start_and_deliver(stack, url)
         redis_server.kill()
         stack.append("acme", 3)
-        wait_until(lambda: replica.info()["role"] == "master", 60)
+        replica.connection_pool.disconnect()  # A promotion closes the replica's client connections.
+        wait_until(lambda: f":{own_broker.port}" in str(control.info("sentinel")["master0"]), 60)
+        assert replica.info()["role"] == "master"
         stack.append("acme")
         wait_until(lambda: stack.all_done("acme", 5), 90)
         assert "db2" in replica.info()
