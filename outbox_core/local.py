@@ -126,7 +126,7 @@ class LocalOutbox(Outbox):
             observers=observers,
             outlets=self._listeners,
             # Nothing is shared or survives a crash, and large claims keep effects in event order.
-            limits=replace(limits, claim_ahead=limits.slice_time, settle_interval=limits.max_time_limit),
+            limits=replace(self._manual_limits, settle_interval=limits.max_time_limit),
             pace=BatchSizer(unknown_s=0.0),
             worker="local",
             writer=self._entropy.token(),

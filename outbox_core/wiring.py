@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import threading
-import weakref
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -14,7 +13,7 @@ from outbox_core.adapters.meters import StoredMeters
 from outbox_core.adapters.mongo.client import connect
 from outbox_core.adapters.mongo.interrupt import may_interrupt
 from outbox_core.adapters.mongo.store import MongoStore
-from outbox_core.adapters.system import SignalInterrupt, SystemClock, SystemEntropy, writer_id
+from outbox_core.adapters.system import SignalInterrupt, SystemClock, SystemEntropy, call_after_fork, writer_id
 from outbox_core.bots import observers, projectors, registry
 from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.callbacks import require_callbacks
@@ -78,7 +77,7 @@ class Wiring:
         self._inherited: list[ProcessResources] = []
         self._opened: ProcessResources | None = None
         self._lock = threading.Lock()
-        _register_fork_reset(self)
+        call_after_fork(self._reset_after_fork)
 
     @property
     def settings(self) -> Settings:
@@ -194,13 +193,3 @@ def _spans(traces: str) -> Spans:
             f"OUTBOX_TRACES is {traces}, and {error.name} is not installed: pip install 'effect-outbox[otel]'"
         ) from None
     return otel_provider.application_spans() if traces == "app" else otel_provider.environment_spans()
-
-
-def _register_fork_reset(outbox: Wiring) -> None:
-    reference = weakref.ref(outbox)
-
-    def reset() -> None:
-        if (instance := reference()) is not None:
-            instance._reset_after_fork()  # noqa: SLF001 - this module's own class
-
-    os.register_at_fork(after_in_child=reset)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.integrations.celery.hints import SHORT_TIMEOUTS, BrokerHints
-from outbox_core.integrations.celery.sender import BackgroundSender
+from outbox_core.integrations.celery.sender import CAPACITY, FLUSH_S, PAUSE_S, BackgroundSender, Sender
 
 if TYPE_CHECKING:
     from celery import Celery
 
-__all__ = ["BackgroundSender", "CeleryHints"]
+__all__ = ["CAPACITY", "FLUSH_S", "PAUSE_S", "BackgroundSender", "CeleryHints", "Sender"]
 
 
 class CeleryHints(BrokerHints):

@@ -8,6 +8,7 @@ import secrets
 import signal
 import threading
 import time
+import weakref
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.domain.errors import BotOverstayedError
@@ -43,6 +44,12 @@ def _reset_writer_id() -> None:
 
 
 os.register_at_fork(after_in_child=_reset_writer_id)
+
+
+def call_after_fork(method: Callable[[], object]) -> None:
+    """Call a bound method in each forked child, without keeping its instance alive."""
+    reference = weakref.WeakMethod(method)
+    os.register_at_fork(after_in_child=lambda: (alive := reference()) and alive())
 
 
 class SystemClock:

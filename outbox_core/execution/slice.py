@@ -16,12 +16,14 @@ from outbox_core.ports.slots import Lane
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from outbox_core.domain.effect import Claim
+    from outbox_core.execution.claim import ExecutionContext
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import TenantStore
 
 _log = logging.getLogger("outbox.slice")
 
-__all__ = ["SliceReport", "run_slice", "slice_in"]
+__all__ = ["SliceReport", "run_slice", "slice_in", "work_claim"]
 
 
 def run_slice(store: TenantStore, runtime: Runtime, token: str | None = None) -> SliceReport | None:
@@ -62,6 +64,22 @@ def _claim_loop(store: TenantStore, runtime: Runtime, slot: str | None, report: 
         if not report.more or clock.monotonic() >= deadline:
             return
     report.more = True
+
+
+def work_claim(
+    store: TenantStore,
+    runtime: Runtime,
+    slot: str,
+    claim: Claim,
+    report: SliceReport,
+    *,
+    slice_ends: float,
+    known: ExecutionContext | None = None,
+) -> None:
+    """Run a claim, releasing the effects that have not started by `slice_ends`. Kept for callers of release 0.1.0."""
+    remaining = timedelta(seconds=max(0.0, slice_ends - runtime.clock.monotonic()))
+    contexts = None if known is None else {store.tenant_id: known}
+    ClaimRunner(lambda _: store, store.effects, runtime, claim, report).run(remaining / 2, slot=slot, contexts=contexts)
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import cached_property
 from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.bots import observers
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.domain.consumer import PollReport
+    from outbox_core.domain.limits import Limits
     from outbox_core.drain.tenant import DrainReport
     from outbox_core.execution.slice import SliceReport
     from outbox_core.ports.runtime import Runtime
@@ -63,8 +65,13 @@ class WorkerEntryPoints(Wiring):
 
     def run_shared_turn(self, tenants: Sequence[object]) -> None:
         """Drain up to MAX_SHARED_TENANTS tenants together, and run their new effects."""
-        tenant_ids = list(dict.fromkeys(str(tenant) for tenant in tenants[:MAX_SHARED_TENANTS] if is_id(tenant)))
-        for invalid in [tenant for tenant in tenants[:MAX_SHARED_TENANTS] if not is_id(tenant)][:1]:
+        if isinstance(tenants, str):
+            tenants = [tenants]
+        if len(tenants) > MAX_SHARED_TENANTS:
+            _logger.warning("a turn names %d tenants; all but %d wait for a tick", len(tenants), MAX_SHARED_TENANTS)
+            tenants = tenants[:MAX_SHARED_TENANTS]
+        tenant_ids = list(dict.fromkeys(str(tenant) for tenant in tenants if is_id(tenant)))
+        for invalid in [tenant for tenant in tenants if not is_id(tenant)][:1]:
             self._parse_message("run_turn", invalid, None)  # Logs the refusal.
         if self._manual:
             for tenant_id in tenant_ids:
@@ -156,7 +163,8 @@ class WorkerEntryPoints(Wiring):
 
     @property
     def _worker_runtime(self) -> Runtime:
-        if not self._manual:
-            return self.runtime
-        limits = self.runtime.limits
-        return replace(self._dispatch_runtime, limits=replace(limits, claim_ahead=limits.slice_time))
+        return replace(self._dispatch_runtime, limits=self._manual_limits) if self._manual else self.runtime
+
+    @cached_property
+    def _manual_limits(self) -> Limits:
+        return replace(self.settings.limits, claim_ahead=self.settings.limits.slice_time)

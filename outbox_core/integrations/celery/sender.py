@@ -6,14 +6,13 @@ Hints only reduce latency; ticks guarantee progress. An append therefore never w
 from __future__ import annotations
 
 import logging
-import os
 import threading
 import time
-import weakref
 from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
+from outbox_core.adapters.system import call_after_fork
 from outbox_core.domain.limits import MAX_SHARED_TENANTS
 from outbox_core.domain.redaction import redact
 
@@ -72,7 +71,7 @@ class BackgroundSender:
         self._pause_s = pause_s
         self.dropped = 0
         self._reset()
-        _register_fork_reset(self)
+        call_after_fork(self._reset)  # A fork loses the thread and may leave the lock held.
 
     def offer(self, task: str, arguments: Mapping[str, object], delay_s: float = 0.0) -> bool:
         """Queue a message. Returns False if it was dropped because the queue is full or the broker just failed.
@@ -180,14 +179,3 @@ def close_quietly(sender: Sender | None) -> None:
     if sender is not None:
         with suppress(Exception):
             sender.close()
-
-
-def _register_fork_reset(sender: BackgroundSender) -> None:
-    """Reset the sender after a fork, which loses its thread and may leave its lock held."""
-    reference = weakref.ref(sender)
-
-    def reset() -> None:
-        if (instance := reference()) is not None:
-            instance._reset()  # noqa: SLF001 - this module's own class
-
-    os.register_at_fork(after_in_child=reset)

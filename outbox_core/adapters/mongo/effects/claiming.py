@@ -130,7 +130,7 @@ class ClaimingRows(EffectRows):
         *,
         unclear: bool,
     ) -> tuple[list[Effect], int]:
-        """Decode the claimed effects, read from a majority unless `returned`. Retries until the deadline."""
+        """Decode the documents in `returned`, or read them from a majority if it is a count, until the deadline."""
         while True:
             try:
                 if unclear:
