@@ -3,7 +3,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 READY := .venv/.ready
 
-.PHONY: setup servers demo test test-long chaos mutants bench bench-quick lint format lock
+.PHONY: setup servers demo demo-crash test test-long chaos mutants bench bench-quick lint format lock
 .DELETE_ON_ERROR:
 
 # Without bytecode each of the hundreds of processes that tests start would recompile every module.
@@ -26,6 +26,10 @@ demo: export DEMO_INPUT := $(DEMO_INPUT)
 demo: export DEMO := $(DEMO)
 demo: servers
 	@$(BIN)/python -m examples.demo
+
+# Runs 1,000 plain and 1,000 durable tasks through a broker flush and kill -9, and counts the lost and repeated ones.
+demo-crash: servers
+	@$(BIN)/python -m benchmarks --cases task-losses --contestants outbox
 
 # Downloads MongoDB and Valkey on first use, unless they are on PATH.
 servers: $(READY)

@@ -65,7 +65,9 @@ def main() -> None:
                 out.write_text(json.dumps(results, indent=1) + "\n", "utf-8")
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
-    print(f"\n{table(results['targets']).text()}\n\nresults in {out}")
+    if measured := [target for target in results["targets"] if target["value"] is not None]:
+        print(f"\n{table(measured).text()}")
+    print(f"\nresults in {out}")
     if failed := [name for name, case in results["cases"].items() if "failed" in case]:
         sys.exit(f"failed: {', '.join(failed)}")
 

@@ -1,7 +1,7 @@
-"""One job that sleeps, as a bot and as a plain Celery task, and a process that sends it one call at a time.
+"""One job that sleeps, as a bot and as a plain or durable Celery task, and a process that sends it.
 
-`python -m benchmarks.everyday_app outbox|celery` reads one JSON list of batches of `Job` per line, sends them, and
-prints the time at which it began.
+`python -m benchmarks.everyday_app outbox|celery|durable` reads a mode and batches of `Job` from each JSON line, sends
+them, and prints the time at which it began. In the mode `session`, that is the start of the commit.
 """
 
 from __future__ import annotations
@@ -10,23 +10,28 @@ import json
 import os
 import sys
 import time
+from contextlib import nullcontext
+from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery import Celery
+from pymongo import MongoClient
 
 from benchmarks.ledger import FOLDER
 from outbox_core import bot
+from outbox_core.integrations.celery import DurableTask, install
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from outbox_core import Run
 
 BOT = "sleep"
 
 app = Celery("everyday", broker=os.environ.get("BENCH_BROKER_URL", "memory://"), set_as_current=False)
 app.conf.update(task_acks_late=True, task_ignore_result=True)
+DURABLE = "BENCH_DURABLE" in os.environ
+if DURABLE:
+    install(app)
 
 
 class Job(NamedTuple):
@@ -51,7 +56,7 @@ def work(number: int, seconds: float) -> None:
     _record("finished", number)
 
 
-task = app.task(name="everyday.work", shared=False)(work)
+task = app.task(name="everyday.work", shared=False, base=DurableTask if DURABLE else None)(work)
 
 
 @bot(BOT)
@@ -59,22 +64,38 @@ def sleep(run: Run, offset: int) -> None:
     work(run.event.data["number"] + offset, run.event.data["seconds"])
 
 
-def _sender(system: str) -> Callable[[list[Job]], object]:
-    if system == "celery":
-        return lambda jobs: [
-            task.delay(job.number + offset, job.seconds) for job in jobs for offset in range(job.copies)
-        ]
-    from tasks import outbox  # noqa: PLC0415 - it reads the outbox's settings on import
+def _send(system: str, mode: str, jobs: list[Job]) -> None:
+    if system == "outbox":
+        from tasks import outbox  # noqa: PLC0415 - it reads the outbox's settings on import
 
-    return lambda jobs: outbox.append_many(
-        jobs[0].tenant, [{"type": f"job-{job.copies}", "data": job._asdict()} for job in jobs]
-    )
+        outbox.append_many(jobs[0].tenant, [{"type": f"job-{job.copies}", "data": job._asdict()} for job in jobs])
+        return
+    options = {"countdown": 30 * 86_400} if mode == "eta" else {}
+    with app.outbox.batch() if DURABLE and len(jobs) > 1 else nullcontext():
+        for job in jobs:
+            tenant = {"tenant": job.tenant} if DURABLE else {}
+            for offset in range(job.copies):
+                task.apply_async((job.number + offset, job.seconds), **options, **tenant)
+
+
+@cache
+def _client() -> MongoClient[Any]:
+    return MongoClient(os.environ["OUTBOX_MONGO_URL"])
+
+
+def _send_in_session(job: Job) -> float:
+    with _client().start_session() as session, session.start_transaction():
+        task.apply_async((job.number, job.seconds), session=session)
+        return time.time()
 
 
 if __name__ == "__main__":
-    send = _sender(sys.argv[1])
     for line in sys.stdin:
         began = time.time()
-        for batch in json.loads(line):
-            send([Job(*fields) for fields in batch])
+        mode, batches = json.loads(line)
+        for batch in batches:
+            if DURABLE and mode == "session":
+                began = _send_in_session(Job(*batch[0]))
+            else:
+                _send(sys.argv[1], mode, [Job(*fields) for fields in batch])
         print(began, flush=True)

@@ -34,6 +34,7 @@ class Pool:
         self.workers: list[Process] = []
         self.servers: list[int] = []
         self.sent = 0
+        self.broker_url = environment.get("BENCH_BROKER_URL", "")
         self._app = "tasks" if system == "outbox" else _APP
         self._environment = environment
         self._folder = folder
@@ -43,6 +44,11 @@ class Pool:
             subprocess.Popen(argv, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         )
 
+    def add_beat(self) -> None:
+        """Start the app's beat."""
+        argv = [sys.executable, "-m", "celery", "-A", self._app, "beat", "-s", str(self._folder / "schedule")]
+        self._supervisor.spawn("beat", argv, log=self._folder / "beat.log", env=self._environment)
+
     def add_worker(self, processes: int) -> None:
         """Start a worker and wait until it is ready."""
         name = f"worker-{len(self.workers)}"
@@ -51,12 +57,14 @@ class Pool:
         self.workers.append(self._supervisor.spawn(name, argv, log=log, env=self._environment))
         self.workers[-1].await_ready(lambda: b" ready." in log.read_bytes(), _TIMEOUT)
 
-    def send(self, count: int, seconds: float, *, tenants: int = 1, copies: int = 1, bulk: bool = False) -> float:
+    def send(
+        self, count: int, seconds: float, *, tenants: int = 1, copies: int = 1, bulk: bool = False, mode: str = ""
+    ) -> float:
         """Send `count` events one by one or in `bulk`, rotating over the tenants. Return the time of the first call."""
         names = tenant_names(tenants)
         jobs = [Job(self.sent + index * copies, seconds, names[index % tenants], copies) for index in range(count)]
-        self.sent += count * copies
-        print(json.dumps([jobs] if bulk else [[job] for job in jobs]), file=self._sender.stdin, flush=True)
+        self.sent += 0 if mode == "eta" else count * copies
+        print(json.dumps([mode, [jobs] if bulk else [[job] for job in jobs]]), file=self._sender.stdin, flush=True)
         if self._sender.stdout is None or not (began := self._sender.stdout.readline()):
             raise RuntimeError("the sender exited")
         return float(began)
@@ -83,7 +91,7 @@ class Pool:
 
 @contextmanager
 def pool(system: str, folder: Path, workers: tuple[int, ...], tenants: int = 1, **limits: str) -> Iterator[Pool]:
-    """Start `outbox` or `celery` with default settings. `workers` holds the process count of each worker."""
+    """Start `outbox`, `durable` or `celery` with default settings. `workers` has each worker's process count."""
     with ExitStack() as stack:
         if system == "outbox":
             stage = stack.enter_context(outbox_stage(folder, bots=_APP, **limits))
@@ -92,8 +100,11 @@ def pool(system: str, folder: Path, workers: tuple[int, ...], tenants: int = 1, 
                 stage.outbox.subscribe(tenant, "single", BOT, types=["job-1"], vars={"offset": 0})
             for offset in range(FAN_OUT):
                 stage.outbox.subscribe(names[0], offset, BOT, types=[f"job-{FAN_OUT}"], vars={"offset": offset})
-            stage.start_beat()
             environment, servers = stage.environment, stage.servers
+        elif system == "durable":
+            stage = stack.enter_context(outbox_stage(folder, bots=_APP, **limits))
+            environment, servers = {**stage.environment, "BENCH_DURABLE": "1"}, stage.servers
+            environment["BENCH_BROKER_URL"] = environment.pop("OUTBOX_BROKER_URL")
         else:
             (folder / "ledger").mkdir()
             broker = stack.enter_context(AppendOnlyRedis(folder / "broker", fsync="always"))
@@ -102,6 +113,8 @@ def pool(system: str, folder: Path, workers: tuple[int, ...], tenants: int = 1, 
             servers = [broker.pid]
         started = Pool(system, environment, folder, stack)
         started.servers = servers
+        if system != "celery":
+            started.add_beat()
         for processes in workers:
             started.add_worker(processes)
         yield started

@@ -58,6 +58,12 @@ def _everyday(workload: str) -> Callable[[dict[str, Any]], float]:
 
 
 TARGETS = (
+    Target("durable tasks one by one, against Celery", 1, None, _figure("tasks", "single", "ratio", "median")),
+    Target("durable tasks over 500 tenants", 1, None, _figure("tasks", "tenants", "ratio", "median")),
+    Target("100 ms durable tasks, 16 processes", 0.9, None, _figure("tasks", "waiting", "ratio", "median")),
+    Target("10,000 durable tasks in a batch", 8, None, _figure("tasks", "batch", "ratio", "median")),
+    Target("ms from a caller's commit to the task's start", None, 50, _figure("tasks", "session", "outbox", "median")),
+    Target("worker memory, 100,000 future ETAs vs none", None, 1.02, _figure("task-etas", "durable")),
     Target("100 ms bot, 16 processes, against Celery", 0.9, None, _everyday("waiting-16")),
     Target("the same, 4 workers of 4", 0.9, None, _everyday("waiting-4x4")),
     Target("the same, 32 processes", 0.9, None, _everyday("waiting-32")),

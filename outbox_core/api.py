@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from outbox_core.adapters.listeners import ProcessListeners
+from outbox_core.adapters.mongo.async_session import in_thread
 from outbox_core.audit.repair import repair_tenant
 from outbox_core.audit.tenant import audit_tenant
 from outbox_core.boards.api import Boards
@@ -22,6 +23,7 @@ from outbox_core.domain.identity import Id, as_id, require_id
 from outbox_core.domain.payload import to_json
 from outbox_core.domain.settling import DEFAULT_RATE, Settling
 from outbox_core.domain.subscription import DIRECT, Match, Subscription
+from outbox_core.enqueuing import Enqueuing
 from outbox_core.events.append import append_events, append_in_session, new_event
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.inspection.explain import explain
@@ -62,7 +64,7 @@ _TENANT_PAGE_SIZE = 1_000
 _EVENT_FIELDS = tuple(inspect.signature(new_event).parameters)[1:]
 
 
-class Outbox(WorkerEntryPoints, Pausing):
+class Outbox(WorkerEntryPoints, Enqueuing, Pausing):
     """An outbox on one database.
 
     Thread-safe and fork-safe: each process connects on first use. Any method that uses the store may raise
@@ -145,8 +147,7 @@ class Outbox(WorkerEntryPoints, Pausing):
         transaction and become visible only if it commits (E02). Raises InvalidInputError unless its write concern is
         majority. ContentionError means that it aborted and must be retried, which `with_transaction` does for you.
 
-        Append last, because the tenant's drain waits for the transaction to end. Call `hint` after the commit to avoid
-        waiting for a tick.
+        Append last, because the tenant's drain waits for the transaction to end.
         """
         if not isinstance(events, Iterable):
             raise InvalidInputError(f"events: expected a list of events, not {events!r:.80}")
@@ -154,6 +155,16 @@ class Outbox(WorkerEntryPoints, Pausing):
         if session is None:
             return append_events(self.tenant(tenant), self.runtime, new_events)
         return append_in_session(self.tenant(tenant), self.runtime, new_events, session)
+
+    async def aappend(self, tenant: Id, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as append
+        """Like `append`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
+        return await in_thread(lambda usable: self.append(tenant, session=usable, **event), session)
+
+    async def aappend_many(
+        self, tenant: Id, events: Iterable[NewEvent | Mapping[str, Any]], *, session: object = None
+    ) -> Sequence[Appended]:
+        """Like `append_many`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
+        return await in_thread(lambda usable: self.append_many(tenant, events, session=usable), session)
 
     def _new_event(self, fields: object) -> NewEvent:
         if not isinstance(fields, Mapping):
@@ -167,7 +178,7 @@ class Outbox(WorkerEntryPoints, Pausing):
         return new_event(self.runtime.entropy, **fields)
 
     def hint(self, tenant: Id) -> None:
-        """Ask a worker to drain the tenant now. Call this after committing your own session.
+        """Ask a worker to drain the tenant now. Appends do this themselves, unless `hints` is your own class.
 
         If the hint is lost, the next tick finds the events.
         """
@@ -241,6 +252,8 @@ class Outbox(WorkerEntryPoints, Pausing):
     def _check_subscription(self, subscription: Subscription) -> None:
         if (bot := registry.get(subscription.bot_id)) is not None:
             require_arguments(bot, subscription.vars, subscription.args_var)
+        elif (task := self.tasks.get(subscription.bot_id)) is not None:
+            task.check({**subscription.vars, **({subscription.args_var: None} if subscription.args_var else {})})
         for reason in unmatchable_terms(subscription):
             _logger.warning(
                 "tenant %s: subscription %s will not match: %s", subscription.tenant_id, subscription.sub_id, reason
@@ -255,7 +268,7 @@ class Outbox(WorkerEntryPoints, Pausing):
         return Consumers(self.tenant(tenant))
 
     def tenants(self) -> Iterator[str]:
-        """Yield the id of every tenant that has a log, in order."""
+        """Yield the id of every tenant that has a log or tasks, in order."""
         after = ""
         while page := self.store.maintenance.tenants(after, _TENANT_PAGE_SIZE):
             yield from page
@@ -326,11 +339,12 @@ class Outbox(WorkerEntryPoints, Pausing):
         card: Id | None = None,
         subscription: str | None = None,
         effect: str | None = None,
+        task: Id | None = None,
         before: int | None = None,
         limit: int | None = None,
         data: bool = False,
     ) -> Explanation:
-        """Explain what happened to one event (by id or sequence number), card, subscription or effect. Read-only.
+        """Explain what happened to one event (by id or sequence number), card, subscription, effect or task.
 
         `limit` is the number of a card's events to show (default 20) below sequence number `before`, or of log entries
         to test a subscription against (default 100). `data` includes the event's payload. Raises a DefinitiveError if
@@ -344,6 +358,7 @@ class Outbox(WorkerEntryPoints, Pausing):
             card=as_id(card),
             subscription=as_id(subscription),
             effect=effect,
+            task=as_id(task),
             before=before,
             limit=limit,
             data=data,

@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from outbox_core.domain.bot import Bot
-from outbox_core.domain.callbacks import require_synchronous
+from outbox_core.domain.callbacks import is_async, require_synchronous
 from outbox_core.domain.consumer import Start, require_consumer_id
 from outbox_core.domain.errors import ConfigurationError, InvalidInputError
 from outbox_core.domain.limits import duration_text
@@ -139,7 +139,7 @@ observers = ObserverRegistry()
 def bot(
     bot_id: str, *, transactional: bool = False, time_limit: timedelta | None = None
 ) -> Callable[[_Function], _Function]:
-    """Register `function(run, **vars)` as a bot. The function is returned unchanged.
+    """Register `function(run, **vars)` as a bot. It may be `async def` unless it is transactional.
 
     A transactional bot writes only to the outbox's database, through `run.transaction`, and commits exactly once. Other
     bots run at least once, with the same `run.effect_id` each time. `time_limit` defaults to EFFECT_TIME_LIMIT. Raises
@@ -266,7 +266,8 @@ def _require_callable(handler: Bot | Projector | Observer) -> None:
         name, argument = f"observer {handler.consumer_id!r}", "the observation"
     if not callable(function):
         raise ConfigurationError(f"{name} is not callable")
-    require_synchronous(function, f"{name}: {_qualified_name(handler)}", ConfigurationError)
+    if not (isinstance(handler, Bot) and not handler.transactional and is_async(function)):
+        require_synchronous(function, f"{name}: {_qualified_name(handler)}", ConfigurationError)
     if isinstance(handler, Observer) and handler.reconcile is not None:
         require_synchronous(handler.reconcile, f"{name}: reconcile", ConfigurationError)
     parameters = inspect.signature(function).parameters.values()

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.errors import TransientError
-from outbox_core.ports.slots import Lane
+from outbox_core.domain.errors import OutboxError, TransientError
+from outbox_core.ports.slots import AnyLane, Lane
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from datetime import timedelta
+    from collections.abc import Callable, Iterable, Sequence
+    from datetime import datetime, timedelta
 
+    from outbox_core.domain.task import NewTask
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store, TenantStore
 
 _log = logging.getLogger("outbox.slots")
 
 _DELAY_PER_EVENT_S = 0.005
+_MAX_HINT_DELAY_S = 60
 
 ENOUGH = 1_000
 """The number of queued messages that keeps the workers busy until the next tick."""
@@ -32,16 +35,16 @@ def dispatch_slice(store: TenantStore, runtime: Runtime) -> bool:
     token = take_slice_slot(store, runtime)
     if token is None:
         return False
-    if runtime.hints.slice(store.tenant_id, token):
+    if hint_slice(runtime, store.tenant_id, token):
         return True
-    release_slot(store, Lane.SLICE, token)
+    release_slot(store, runtime.lane, token)
     return False
 
 
 def take_slice_slot(store: TenantStore, runtime: Runtime) -> str | None:
     """Take a slice slot. Returns None if all are taken or the store is unavailable."""
     try:
-        return store.slots.take(Lane.SLICE, runtime.limits.slot_hold)
+        return store.slots.take(runtime.lane, runtime.limits.slot_hold)
     except TransientError as error:
         # Raising would disrupt the effects that the caller has just claimed or created.
         _log.info("tenant %s: could not take a slice slot; the sweep tick will retry: %s", store.tenant_id, error)
@@ -49,7 +52,7 @@ def take_slice_slot(store: TenantStore, runtime: Runtime) -> str | None:
 
 
 def dispatch_each(
-    store: Store, lane: Lane, tenant_ids: Sequence[str], hold: timedelta, send: Callable[[str, str], bool]
+    store: Store, lane: AnyLane, tenant_ids: Sequence[str], hold: timedelta, send: Callable[[str, str], bool]
 ) -> int:
     """Take a slot of each tenant that has a free one, `send` its token, and return how many were sent."""
     dispatched = 0
@@ -61,16 +64,53 @@ def dispatch_each(
     return dispatched
 
 
+def dispatch_tenants(store: Store, runtime: Runtime, lane: AnyLane, tenant_ids: Sequence[str]) -> None:
+    """Dispatch a slice or a separate turn for each tenant. A turn's token keeps it from being shared again."""
+    if not tenant_ids:
+        return
+    send = runtime.hints.turn if lane is Lane.DRAIN else partial(hint_slice, runtime)
+    try:
+        dispatch_each(store, lane, tenant_ids, runtime.limits.slot_hold, send)
+    except OutboxError as error:
+        _log.info("could not dispatch a %s for %d tenants; a tick will retry: %s", lane, len(tenant_ids), error)
+
+
+def hint_slice(runtime: Runtime, tenant_id: str, token: str) -> bool:
+    """Request a slice of the runtime's queue, and return whether the hint was accepted."""
+    if runtime.queue:
+        return hint_queue(runtime, tenant_id, runtime.queue, token)
+    return runtime.hints.slice(tenant_id, token)
+
+
+def hint_queue(runtime: Runtime, tenant_id: str, queue: str, token: str | None = None, delay_s: float = 0.0) -> bool:
+    """Request a slice of a queue after a delay, and return whether the hint was accepted."""
+    send = getattr(runtime.hints, "tasks", None)
+    return send is not None and bool(send(tenant_id, queue, token, delay_s))
+
+
+def hint_tasks(runtime: Runtime, tasks: Iterable[NewTask], now: datetime) -> None:
+    """Send hints for committed tasks that are due soon. The sweep finds the others."""
+    for tenant_id, queue, delay in dict.fromkeys((task.tenant_id, task.queue, task.delay(now)) for task in tasks):
+        if delay.total_seconds() <= _MAX_HINT_DELAY_S:
+            hint_queue(runtime, tenant_id, queue, None, delay.total_seconds())
+
+
+def hint_when(runtime: Runtime, ready: Callable[[], bool], send: Callable[[], object]) -> None:
+    """Call `send` from a background thread once `ready` returns True, if the hints support that."""
+    if when := getattr(runtime.hints, "when", None):
+        when(ready, send)
+
+
 def hint_later(runtime: Runtime, tenant_id: str, drained: int) -> bool:
     """Request a delayed turn for a tenant that is still appending. Returns False if the hint was not accepted.
 
     The delay grows with the events just `drained`, so a short burst is hardly delayed and a stream is batched.
     """
-    turn_later = getattr(runtime.hints, "turn_later", None)  # Optional, because applications may implement the port.
+    turn_later = getattr(runtime.hints, "turn_later", None)
     return turn_later is not None and bool(turn_later(tenant_id, drained * _DELAY_PER_EVENT_S))
 
 
-def release_slot(store: TenantStore, lane: Lane, token: str) -> bool:
+def release_slot(store: TenantStore, lane: AnyLane, token: str) -> bool:
     """Release the slot if it is held, and return whether all slots were taken before."""
     try:
         return store.slots.give_back(lane, token)
@@ -79,7 +119,7 @@ def release_slot(store: TenantStore, lane: Lane, token: str) -> bool:
         return False
 
 
-def queue_is_backlogged(runtime: Runtime, lane: Lane, offers: int) -> bool:
+def queue_is_backlogged(runtime: Runtime, lane: AnyLane, offers: int) -> bool:
     """Return whether the lane's queue holds at least `offers` messages, and at least ENOUGH.
 
     While slow bots occupy every process, the slots of queued messages expire and each tick would dispatch the same

@@ -18,7 +18,7 @@ from outbox_core.api import Outbox
 from outbox_core.bots import BotRegistry, ProjectorRegistry, observers, projectors, registry
 from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.bot import Bot
-from outbox_core.domain.callbacks import require_synchronous
+from outbox_core.domain.callbacks import is_async, require_synchronous
 from outbox_core.domain.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.projector import Projector
@@ -31,7 +31,8 @@ if TYPE_CHECKING:
 
     from outbox_core.domain.overview import Overview
     from outbox_core.ports.runtime import Entropy
-    from outbox_core.ports.slots import Lane
+    from outbox_core.ports.slots import AnyLane
+    from outbox_core.ports.tasks import Tasks
 
 BotsGiven: TypeAlias = Mapping[str, Callable[..., Any] | Bot] | Iterable[Callable[..., Any] | Bot]
 """Bots by their ids, or functions that `@bot` registered."""
@@ -68,6 +69,7 @@ class LocalOutbox(Outbox):
         clock: MemoryClock | None = None,
         entropy: Entropy | None = None,
         at_once: bool = True,
+        tasks: Tasks | None = None,
     ) -> None:
         """Most callers use `Outbox.local`. With `at_once=False`, effects run only in `settle_all`."""
         self._turns = Turns(self, at_once=at_once)
@@ -77,7 +79,7 @@ class LocalOutbox(Outbox):
         self._entropy = entropy or SystemEntropy()
         # Local mode ignores the environment.
         settings = Settings.model_construct(limits=limits or Limits())
-        super().__init__(settings, hints=self._turns, offers=self._turns, stopping=lambda: False)
+        super().__init__(settings, hints=self._turns, offers=self._turns, stopping=lambda: False, tasks=tasks)
 
     def settle_all(self) -> None:
         """Drain every tenant and run every effect that is due now, without waiting for retries.
@@ -98,6 +100,9 @@ class LocalOutbox(Outbox):
                 if drained is not None and drained.reached_seq != reached.get(tenant):
                     reached[tenant], progressed = drained.reached_seq, True
                 progressed = progressed or (report is not None and (report.claimed > 0 or report.more))
+            for queue, tenants in maintenance.due_queues().items():
+                for tenant in tenants:
+                    progressed |= self.run_slice(tenant, queue=queue) is not None
             if not self._turns.run_queued():
                 break
             if not progressed:
@@ -131,6 +136,7 @@ class LocalOutbox(Outbox):
             worker="local",
             writer=self._entropy.token(),
             meters=meters,
+            tasks=self.tasks,
         )
         return ProcessResources(store, runtime, meters, lambda: None)
 
@@ -181,7 +187,7 @@ class Turns:
         """Decline the hint, as `poll` does."""
         return False
 
-    def waiting(self, lane: Lane) -> int:  # noqa: ARG002 - the port's name
+    def waiting(self, lane: AnyLane) -> int:  # noqa: ARG002 - the port's name
         """Return 0: there is no broker queue."""
         return 0
 
@@ -308,7 +314,7 @@ def _registered(handler: Callable[..., Any] | Bot) -> Bot | None:
 
 def _bot(bot_id: str, handler: Callable[..., Any] | Bot) -> Bot:
     function = handler.function if isinstance(handler, Bot) else handler
-    return Bot(bot_id=bot_id, function=_callable(bot_id, function))
+    return Bot(bot_id=bot_id, function=function if is_async(function) else _callable(bot_id, function))
 
 
 def _callable(name: str, function: Callable[..., Any]) -> Callable[..., Any]:

@@ -6,12 +6,14 @@ Needs no services or test framework. See docs/how-to/testing.md for examples.
 from __future__ import annotations
 
 import itertools
+from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from outbox_core.adapters.memory.clock import MemoryClock
 from outbox_core.domain.effect_lifecycle import LIVE, State
+from outbox_core.domain.errors import ConfigurationError
 from outbox_core.domain.event import Event
 from outbox_core.local import LocalOutbox
 
@@ -75,6 +77,8 @@ class OutboxTest:
 
     `bots` is a mapping of ids to functions, or a list of `@bot` functions; `projectors` is the same by kind. Both
     default to everything registered. Pass `outbox`, a full `Outbox`, to the code under test. Retries have no jitter.
+
+    For durable tasks, use `with OutboxTest(app=app)`: in the block, the app's outbox and results are in memory.
     """
 
     def __init__(
@@ -85,7 +89,12 @@ class OutboxTest:
         limits: Limits | None = None,
         tenant: str = "test",
         start: datetime = _START,
+        app: Any = None,  # noqa: ANN401 - a Celery app
     ) -> None:
+        if app is not None and not hasattr(app, "outbox"):
+            raise ConfigurationError("OutboxTest: the app has no outbox; call install(app) first")
+        self._app = app
+        self._redirections = ExitStack()
         self.tenant = tenant
         self._clock = MemoryClock(start, frozen=True)
         self.outbox = LocalOutbox(
@@ -95,7 +104,19 @@ class OutboxTest:
             clock=self._clock,
             entropy=_SequentialEntropy(),
             at_once=False,
+            tasks=None if app is None else app.outbox.tasks,
         )
+
+    def __enter__(self) -> Self:
+        if (app := self._app) is not None:
+            from outbox_core.integrations.celery.testing import results_in_memory  # noqa: PLC0415 - imports Celery
+
+            self._redirections.enter_context(app.outbox.redirected(self.outbox))
+            self._redirections.enter_context(results_in_memory(app))
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self._redirections.close()
 
     # Actions
 

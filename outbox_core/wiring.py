@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -26,11 +27,12 @@ from outbox_core.ports.telemetry import NoSpans
 from outbox_core.settings import Settings, secrets_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.domain.lifecycle_event import LifecycleEvent
     from outbox_core.ports.hints import Hints
     from outbox_core.ports.store import Store, TenantStore
+    from outbox_core.ports.tasks import Tasks
     from outbox_core.ports.telemetry import Spans
 
 
@@ -52,7 +54,7 @@ class ProcessResources:
 class Wiring:
     """The settings and per-process resources of an `Outbox`."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - one keyword per dependency
         self,
         settings: Settings,
         *,
@@ -61,6 +63,8 @@ class Wiring:
         stopping: Callable[[], bool],
         outlets: ProcessListeners | None = None,
         scope: RunScope = no_scope,
+        tasks: Tasks | None = None,
+        abort: Callable[[], object] = lambda: None,
     ) -> None:
         """Configure the outbox without connecting. Most callers use `from_settings`."""
         self._settings = settings
@@ -73,6 +77,9 @@ class Wiring:
         require_callbacks(stopping=stopping, scope=scope)
         self._stopping = stopping
         self._scope = scope
+        self.tasks: Tasks = tasks or {}
+        self._abort = abort
+        self._substitute: Wiring | None = None
         self._schema_ready = False
         self._inherited: list[ProcessResources] = []
         self._opened: ProcessResources | None = None
@@ -139,8 +146,19 @@ class Wiring:
         if not self._schema_ready:
             self.ensure_schema()
 
+    @contextmanager
+    def redirected(self, substitute: Wiring) -> Iterator[None]:
+        """Use another outbox's store during the block, in every thread. `OutboxTest` calls this."""
+        previous, self._substitute = self._substitute, substitute
+        try:
+            yield
+        finally:
+            self._substitute = previous
+
     @property
     def _process(self) -> ProcessResources:
+        if self._substitute is not None:
+            return self._substitute._process  # noqa: SLF001 - the same class
         resources = self._opened
         if resources is None:
             with self._lock:
@@ -170,6 +188,8 @@ class Wiring:
             writer=writer_id(),
             stopping=self._stopping,
             scope=self._scope,
+            tasks=self.tasks,
+            abort=self._abort,
         )
         return ProcessResources(store, runtime, meters, database.client.close)
 

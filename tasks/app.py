@@ -7,25 +7,24 @@ from __future__ import annotations
 
 import os
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from billiard.context import get_spawning_popen
 from celery import Celery, Task
 from kombu.entity import Queue
 
 from beat_schedule import TICKS
-from outbox_core.api import Outbox
+from outbox_core.bots import observers, registry
 from outbox_core.integrations.celery.hints import QUEUES
-from outbox_core.ports.hints import NoHints
+from outbox_core.integrations.celery.installation import Installation
+from outbox_core.integrations.celery.messages import register_tasks
+from outbox_core.integrations.celery.task import is_durable
+from outbox_core.integrations.celery.ticks import ticks
 from outbox_core.settings import load_settings
 from tasks import transport
 from tasks.broker import IsolatedSettings, broker_settings
 from tasks.hints import CeleryHints
 from tasks.host import Host
-from tasks.stopping import StopFlag
-
-if TYPE_CHECKING:
-    from outbox_core.domain.limits import Limits
 
 DRAIN = "drain"
 EFFECTS = "effects"
@@ -36,18 +35,6 @@ _ROUTES = {
     **{task: {"queue": queue} for task, queue in QUEUES.items()},
     **{tick.task: {"queue": tick.queue} for tick in TICKS},
 }
-
-
-def ticks(limits: Limits) -> dict[str, dict[str, object]]:
-    """Return the beat schedule with the deployment's intervals."""
-    return {
-        tick.name: {
-            "task": tick.task,
-            "schedule": getattr(limits, tick.limit).total_seconds(),
-            "options": {"expires": limits.tick_expiry.total_seconds(), "queue": tick.queue},
-        }
-        for tick in TICKS
-    }
 
 
 class WorkerTask(Task):
@@ -81,14 +68,28 @@ def _in_spawned_child(conf: dict[str, Any], stop_byte: object) -> Celery:
     return app
 
 
+class _Dedicated(Installation):
+    def load_handlers(self) -> None:
+        """Also find the application's app, and set the limits at which Celery kills a pool process."""
+        super().load_handlers()
+        host.attach()
+        limits = settings.limits
+        slice_s, poll_s = (
+            slice_hard_limit_s(one.longest_limit(limits).total_seconds()) for one in (registry, observers)
+        )
+        app.tasks["outbox.poll_consumer"].time_limit = poll_s
+        # A turn drains for up to SLICE_TIME before it runs anything.
+        app.tasks["outbox.run_turn"].time_limit = slice_s + limits.slice_time.total_seconds()
+        if not any(map(is_durable, app.tasks.values())):  # A durable task may run without a limit.
+            app.tasks["outbox.run_slice"].time_limit = slice_s
+
+
 transport.register()
 settings = load_settings()
-stopping = StopFlag()
 
 app = WorkerApp(
     "outbox",
     task_cls=WorkerTask,
-    include=["tasks.effects", "tasks.lifecycle", "tasks.maintenance"],
     # An application that imports this for `outbox` keeps its own current app; a worker sets its own anyway.
     set_as_current=False,
 )
@@ -123,9 +124,9 @@ app.conf.update(
 
 host = Host(app)
 hints = CeleryHints(app, settings.limits.tick_expiry.total_seconds())
-outbox = Outbox.from_settings(
-    settings, hints=hints if settings.hints else NoHints(), offers=hints, stopping=stopping.is_set, scope=host.scope
-)
+installation = _Dedicated(app, settings, hints, host.scope)
+outbox, stopping = installation.outbox, installation.stopping
+registered = register_tasks(app, outbox, WorkerTask, accept_late=False)
 
 
 def slice_hard_limit_s(longest_bot_s: float) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.integrations.celery.hints import SHORT_TIMEOUTS, BrokerHints
+from outbox_core.integrations.celery.hints import BrokerHints, connection_of
 from outbox_core.integrations.celery.sender import CAPACITY, FLUSH_S, PAUSE_S, BackgroundSender, Sender
 
 if TYPE_CHECKING:
@@ -18,11 +18,7 @@ class CeleryHints(BrokerHints):
 
     def __init__(self, app: Celery, expires_s: float) -> None:
         super().__init__(
-            lambda: app.connection_for_write(transport_options=SHORT_TIMEOUTS),
-            lambda task: app.amqp.router.route({}, task)["queue"].name,
+            lambda: connection_of(app),
+            lambda task, queue: queue or app.amqp.router.route({}, task)["queue"].name,
             expires_s,
         )
-
-    def prune(self) -> None:
-        """Request pruning of the lifecycle streams. It runs only when due, however many workers ask."""
-        self._background.offer("outbox.prune", {})

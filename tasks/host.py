@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import logging
-import sys
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from celery import Celery, _state, signals, states
+from celery import Celery, _state
 from celery.fixups import django
 
-from outbox_core.domain.errors import ConfigurationError, RetryLater
+from outbox_core.domain.errors import ConfigurationError
+from outbox_core.integrations.celery.scope import task_scope
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -48,10 +48,7 @@ class Host:
                 if app := self._app or self._find_app():
                     app.set_current()
                     app.set_default()  # For threads that user code starts.
-                if isolation_scope := getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None):
-                    stack.enter_context(isolation_scope())
-                if signals.task_prerun.receivers or signals.task_postrun.receivers:
-                    stack.enter_context(_task_signals(_sender(self._worker_app, name), run_id))
+                stack.enter_context(task_scope(self._worker_app, name, run_id))
             yield
 
     def check_sending(self, task: str) -> None:
@@ -76,27 +73,3 @@ class Host:
 @cache
 def _warn_once(task: str) -> None:
     _logger.warning("task %s will run on the outbox's workers; to use your own workers, %s", task, _REMEDY)
-
-
-@cache
-def _sender(app: Celery, name: str) -> Any:  # noqa: ANN401 - a Celery task
-    """Return an unregistered task that represents a handler in signals."""
-    task = type("Handler", (app.Task,), {"name": name})()
-    task.bind(app)
-    return task
-
-
-@contextmanager
-def _task_signals(task: Any, run_id: str) -> Iterator[None]:  # noqa: ANN401 - a Celery task
-    call = {"sender": task, "task": task, "task_id": run_id, "args": (), "kwargs": {}}
-    state, result = states.SUCCESS, None
-    task.push_request(id=run_id, task=task.name, args=(), kwargs={}, delivery_info={}, called_directly=False)
-    try:
-        signals.task_prerun.send(**call)
-        yield
-    except BaseException as error:
-        state, result = states.RETRY if isinstance(error, RetryLater) else states.FAILURE, error
-        raise
-    finally:
-        signals.task_postrun.send(**call, retval=result, state=state)
-        task.pop_request()

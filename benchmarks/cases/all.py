@@ -2,9 +2,22 @@
 
 from __future__ import annotations
 
-from benchmarks.cases import appends, commands, drains, everyday, fairness, history, latency, throughput, ticks, upkeep
+from benchmarks.cases import (
+    appends,
+    commands,
+    drains,
+    durable,
+    everyday,
+    fairness,
+    history,
+    latency,
+    throughput,
+    ticks,
+    upkeep,
+)
 
 CASES = (
+    *durable.CASES,
     *everyday.CASES,
     *commands.CASES,
     *throughput.CASES,

@@ -13,7 +13,7 @@ from benchmarks.everyday_pool import FAN_OUT, pool
 from benchmarks.figures import Spread, number, ratios
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from benchmarks.bench import Bench
     from benchmarks.everyday_pool import Pool
@@ -37,7 +37,7 @@ class Workload:
     bulk: bool = False
 
 
-def _rate(system: Pool, workload: Workload) -> float:
+def rate(system: Pool, workload: Workload) -> float:
     began = system.send(workload.jobs, workload.seconds, tenants=workload.tenants, bulk=workload.bulk)
     return workload.jobs / (system.wait() - began)
 
@@ -61,47 +61,51 @@ def _fan_out_seconds(system: Pool, workload: Workload) -> float:
 
 
 WORKLOADS = (
-    Workload("waiting-16", "100 ms bot, 16 processes: jobs/s", (16,), _rate, 0.1, 1_000),
-    Workload("waiting-4x4", "100 ms bot, 4 workers of 4: jobs/s", (4, 4, 4, 4), _rate, 0.1, 1_000),
-    Workload("waiting-32", "100 ms bot, 32 processes: jobs/s", (32,), _rate, 0.1, 1_000),
-    Workload("backlog-32", "the same, sent with append_many: jobs/s", (32,), _rate, 0.1, 1_000, bulk=True),
+    Workload("waiting-16", "100 ms bot, 16 processes: jobs/s", (16,), rate, 0.1, 1_000),
+    Workload("waiting-4x4", "100 ms bot, 4 workers of 4: jobs/s", (4, 4, 4, 4), rate, 0.1, 1_000),
+    Workload("waiting-32", "100 ms bot, 32 processes: jobs/s", (32,), rate, 0.1, 1_000),
+    Workload("backlog-32", "the same, sent with append_many: jobs/s", (32,), rate, 0.1, 1_000, bulk=True),
     Workload("idle", "quick job, 8 idle processes: ms to start", (8,), _start_delay_ms),
     Workload("busy", "quick job beside four 10 s jobs, 8 processes: ms to start", (8,), _start_delay_ms, jobs=4),
     Workload("fan-out", "one event, eight 1 s bots, 8 processes: seconds", (8,), _fan_out_seconds, 1),
-    Workload("single", "no-op events, one tenant, 2 processes: jobs/s", (2,), _rate, jobs=1_000),
-    Workload("tenants", "no-op events, 500 tenants, 2 processes: jobs/s", (2,), _rate, jobs=1_000, tenants=500),
+    Workload("single", "no-op events, one tenant, 2 processes: jobs/s", (2,), rate, jobs=1_000),
+    Workload("tenants", "no-op events, 500 tenants, 2 processes: jobs/s", (2,), rate, jobs=1_000, tenants=500),
 )
 
 
 def everyday(bench: Bench) -> Outcome:
+    return compare_all(bench, "outbox", bench.size(WORKLOADS, WORKLOADS[-2:-1]), "Events sent one by one")
+
+
+def compare_all(bench: Bench, ours: str, workloads: Sequence[Workload], title: str) -> Outcome:
     figures: dict[str, Any] = {}
     rows, cpu_rows = [], []
-    for workload in bench.size(WORKLOADS, WORKLOADS[-2:-1]):
+    for workload in workloads:
         bench.tell(f"  {workload.title}")
-        found, cpu = _compare(bench, workload)
+        found, cpu = _compare(bench, ours, workload)
         spreads = {name: Spread.of(values) for name, values in found.items()}
         spreads["ratio"] = ratios(found["outbox"], found["celery"])
         figures[workload.name] = {name: spread.document() for name, spread in spreads.items()}
         rows.append([workload.title, *(spread.text() for spread in spreads.values())])
-        if workload.measure is _rate:
+        if workload.measure is rate:
             per_job = (number(1_000 * seconds / bench.rounds / workload.jobs, 2) for seconds in cpu)
             cpu_rows.append([workload.title.partition(":")[0], *per_job])
     if "busy" in figures:
         figures["busy-to-idle"] = ratios(*(figures[name]["outbox"]["values"] for name in ("busy", "idle"))).document()
     cpu_columns = ("workload", "outbox: sender", "workers", "servers", "Celery: sender", "workers", "broker")
     tables = [
-        Table("Events sent one by one", ("workload", "outbox", "Celery", "ratio"), rows),
+        Table(title, ("workload", "outbox", "Celery", "ratio"), rows),
         Table("CPU milliseconds per job", cpu_columns, cpu_rows),
     ]
     return Outcome(figures, tables)
 
 
-def _compare(bench: Bench, workload: Workload) -> tuple[dict[str, list[float]], list[float]]:
+def _compare(bench: Bench, ours: str, workload: Workload) -> tuple[dict[str, list[float]], list[float]]:
     """Return each system's measurements, and the CPU seconds that they took."""
     with (
         bench.folder("outbox") as outbox_folder,
         bench.folder("celery") as celery_folder,
-        pool("outbox", outbox_folder, workload.workers, workload.tenants) as outbox,
+        pool(ours, outbox_folder, workload.workers, workload.tenants) as outbox,
         pool("celery", celery_folder, workload.workers) as celery,
     ):
         systems = {"outbox": outbox, "celery": celery}

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from benchmarks.bench import Bench
     from benchmarks.measuring import MongoCounts
     from benchmarks.outbox_stage import OutboxStage
-    from outbox_core.ports.slots import Lane
 
 BUSY = 100
 DUE_EACH = 10
@@ -51,7 +50,7 @@ class TakingHints(NoHints):
         self.taken.add(tenant_id)
         return True
 
-    def waiting(self, lane: Lane) -> int:  # noqa: ARG002 - the port's name
+    def waiting(self, lane: object) -> int:  # noqa: ARG002 - the port's name
         """Return 0: all was taken."""
         return 0
 

@@ -64,6 +64,13 @@ class OtelSpans:
             yield _carrier_of(span)
 
     @contextmanager
+    def enqueue(self, tenant_id: str, task_id: str) -> Iterator[Mapping[str, str]]:
+        """See the port."""
+        attributes = _attributes("send", "enqueue", tenant_id, 1, task_id)
+        with self._span("outbox enqueue", SpanKind.PRODUCER, attributes, links=()) as span:
+            yield _carrier_of(span)
+
+    @contextmanager
     def drain(self, tenant_id: str, events: Sequence[Event]) -> Iterator[None]:
         """See the port."""
         attributes = _attributes("receive", "drain", tenant_id, len(events), events[0].event_id if events else "")

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from datetime import timedelta
     from types import FrameType
 
+    from outbox_core.ports.runtime import SoftLimit
+
 _CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """BOOTTIME advances during suspend, so leases that expire then are detected."""
 
@@ -87,16 +89,19 @@ class SignalInterrupt:
     def __init__(self, may_interrupt: Callable[[FrameType | None], bool] = lambda _: True) -> None:
         self._may_interrupt = may_interrupt
 
-    def limit(self, duration: timedelta) -> _AlarmBlock:
+    def limit(self, duration: timedelta | None, soft: SoftLimit | None = None) -> _AlarmBlock:
         """See the port."""
-        return _AlarmBlock(duration, self._may_interrupt)
+        return _AlarmBlock(duration, soft, self._may_interrupt)
 
 
 class _AlarmBlock:
     """Applies a time limit, and restores the previous timer and signal handler on exit."""
 
-    def __init__(self, duration: timedelta, may_interrupt: Callable[[FrameType | None], bool]) -> None:
+    def __init__(
+        self, duration: timedelta | None, soft: SoftLimit | None, may_interrupt: Callable[[FrameType | None], bool]
+    ) -> None:
         self._duration = duration
+        self._soft = soft
         self._may_interrupt = may_interrupt
         self._usable = hasattr(signal, "setitimer") and threading.current_thread() is threading.main_thread()
         self._previous_handler: Any = None
@@ -107,7 +112,10 @@ class _AlarmBlock:
         if self._usable:
             self._started_at = time.monotonic()
             self._previous_handler = signal.signal(signal.SIGALRM, self._on_timeout)
-            self._previous_timer = signal.setitimer(signal.ITIMER_REAL, self._duration.total_seconds(), _REPEAT_S)
+            first = self._soft[0] if self._soft else self._duration
+            self._previous_timer = signal.setitimer(
+                signal.ITIMER_REAL, first.total_seconds() if first else 0, _REPEAT_S
+            )
 
     def __exit__(self, *exc: object) -> None:
         if not self._usable:
@@ -128,7 +136,13 @@ class _AlarmBlock:
         if not self._may_interrupt(frame):
             signal.setitimer(signal.ITIMER_REAL, _DEFER_S, _REPEAT_S)
             return
-        raise BotOverstayedError(self._duration)
+        soft, self._soft, hard = self._soft, None, self._duration
+        if soft is not None:
+            remaining = max(self._started_at + hard.total_seconds() - time.monotonic(), _DEFER_S) if hard else 0
+            signal.setitimer(signal.ITIMER_REAL, remaining, _REPEAT_S)
+            raise soft[1]
+        if hard is not None:
+            raise BotOverstayedError(hard)
 
 
 _OWN_CODE = frozenset({_AlarmBlock.__enter__.__code__, _AlarmBlock.__exit__.__code__})

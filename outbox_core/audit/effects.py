@@ -52,6 +52,17 @@ class EffectAuditor:
                 chunk, count = [], 0
         yield from self._check_chunk(chunk, now)
 
+    def check_task(self, row: Made) -> Iterator[Finding]:
+        """Check a task against its key. No other record of it exists, so a deleted task cannot be detected."""
+        tenant_id = self._store.tenant_id
+        if key_of(row.kind, tenant_id, row.event_id, row.sub_id) == row.effect_id:
+            self.rows[STANDING] += 1
+            return
+        text = "its key does not match its kind and task id"
+        yield Finding(
+            fault=Fault.ROW_ALTERED, tenant_id=tenant_id, first_seq=0, last_seq=0, text=text, effect_id=row.effect_id
+        )
+
     def _check_chunk(self, chunk: Sequence[Expected], now: datetime) -> Iterator[Finding]:
         events = {item.entry.event_id: item for item in chunk if isinstance(item.entry, Event)}
         dead = [row.document_id for item in chunk for row, _since in item.rows.values() if row.kind == DEAD_EVENT]

@@ -13,7 +13,7 @@ from outbox_core.domain.effect import DEAD_EVENT
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.event import Undecodable
 from outbox_core.domain.identity import DEAD_EVENT as DEAD_EVENT_PART
-from outbox_core.domain.identity import join_key, split_key
+from outbox_core.domain.identity import TASKS, join_key, split_key
 from outbox_core.ports.drain_progress import Cursor
 
 if TYPE_CHECKING:
@@ -155,7 +155,8 @@ class _Audit:
         """Scan the tenant's effects for any whose event is not in the log."""
         after, seen = "", 0
         while rows := self._store.effects.walk(after, _PAGE):
-            within = [row for row in rows if row.seq is None or self._covers(row.seq)]
+            self._record([finding for row in rows if _is_task(row) for finding in self._effect_auditor.check_task(row)])
+            within = [row for row in rows if not _is_task(row) and (row.seq is None or self._covers(row.seq))]
             self._record(list(self._without_event(within)))
             after, seen = rows[-1].effect_id, seen + len(rows)
             self._progress(ROWS, seen, 0)
@@ -201,6 +202,10 @@ class _Audit:
             self._repaired += sum(repair in {Repair.MADE, Repair.THERE} for repair in results.values())
             room = MAX_FINDINGS - len(self._repairs)
             self._repairs |= dict(list(results.items())[:room])
+
+
+def _is_task(row: Made) -> bool:
+    return split_key(row.effect_id)[1] == TASKS
 
 
 def _event_of(row: Made) -> str:

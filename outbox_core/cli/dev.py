@@ -36,8 +36,18 @@ _MONITOR_INTERVAL_S = 0.5
 @click.option(
     "--bots", metavar="MODULES", help="Comma-separated modules that define your bots.  [default: OUTBOX_BOTS]"
 )
+@click.option("--app", metavar="APP", help="Your Celery app, as for `celery -A`.  [default: the ready-made app]")
 @json_option
-def dev(*, folder: Path, workers: int, flower: bool, flower_port: int | None, bots: str | None, as_json: bool) -> None:
+def dev(
+    *,
+    folder: Path,
+    workers: int,
+    flower: bool,
+    flower_port: int | None,
+    bots: str | None,
+    app: str | None,
+    as_json: bool,
+) -> None:
     """Run MongoDB, Redis, a Celery worker, beat and Flower until Ctrl-C or SIGTERM.
 
     Set OUTBOX_MONGO_URL or OUTBOX_BROKER_URL to use an existing server. A process that crashes is restarted after a
@@ -53,11 +63,20 @@ def dev(*, folder: Path, workers: int, flower: bool, flower_port: int | None, bo
        "parts": [{"name", "address", "log", "pid"}]}
     "environment" holds the variables to export in another shell.
     """  # noqa: D301 - click's no-wrap marker
+    from outbox_core.cli.host_app import load_app  # noqa: PLC0415 - other commands need no Celery
     from outbox_core.cli.opening import checked_environment  # noqa: PLC0415 - other commands need no servers
     from outbox_core.cli.stack import Stack  # noqa: PLC0415 - as above
 
     settings = checked_environment({} if bots is None else {"OUTBOX_BOTS": bots})
-    stack = Stack(folder, workers=workers, flower=flower, flower_port=flower_port, settings=settings, report=say)
+    stack = Stack(
+        folder,
+        workers=workers,
+        flower=flower,
+        flower_port=flower_port,
+        settings=settings,
+        report=say,
+        app=load_app(app) if app else None,
+    )
     try:
         with stop_signals():
             _run(stack, as_json=as_json)
@@ -113,7 +132,7 @@ def _to_export(stack: Stack) -> Mapping[str, str]:
 
     PYTHONPATH is included whenever another shell would need it to import the bots.
     """
-    changed = {name: value for name, value in sorted(stack.environment.items()) if os.environ.get(name) != value}
+    changed = {name: value for name, value in sorted(stack.client_environment.items()) if os.environ.get(name) != value}
     paths = _import_path(stack.environment.get("OUTBOX_BOTS", ""))
     return {**changed, "PYTHONPATH": os.pathsep.join(paths)} if paths else changed
 

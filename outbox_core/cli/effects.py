@@ -45,7 +45,7 @@ _LISTED = (
 
 @click.group(short_help="List and show effects (queued and finished jobs).")
 def effects() -> None:
-    """List and show effects. An effect is the job created when an event matches a subscription."""
+    """List and show effects. An effect is a stored job: a durable task's call, or a bot's run for an event."""
 
 
 @effects.command("list")
@@ -60,7 +60,7 @@ def effects() -> None:
 @click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Maximum results.")
 @json_option
 def list_effects(*, tenant: str, state: str | None, sub_id: str | None, after: str, limit: int, as_json: bool) -> None:
-    """List effects, newest event first, then by id.
+    """List effects, newest event first, then by id. Durable tasks come last.
 
     With --state, pending and claimed effects are ordered by due time, paused effects by subscription and due time, and
     failed and done effects newest first. A page ends early after skipping 10,000 effects that do not match the filters;

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 _DEFAULT_SHOWN = 20
 _RESULT_SHOWN = 200
-_KINDS = ("event", "card", "subscription", "run")
+_KINDS = ("event", "card", "subscription", "run", "task")
 
 
 @click.command(short_help="Explain why a bot did or did not run.")
@@ -53,10 +53,10 @@ _KINDS = ("event", "card", "subscription", "run")
 def explain(
     *, tenant: str, kind: str, named: str, limit: int | None, before: int | None, data: bool, as_json: bool
 ) -> None:
-    """Explain what happened to an event, card, subscription or bot run, and why.
+    """Explain what happened to an event, card, subscription, bot run or durable task, and why.
 
-    For an event, ID is its id or sequence number. For a run, it is the effect id. The first line of output is the
-    conclusion. This command is read-only and never prints the values of a subscription's fixed arguments.
+    For an event, ID is its id or sequence number. For a run, it is the effect id, and for a task, the task id. The
+    first line of output is the conclusion. This command is read-only and never prints the values of arguments.
 
     Events are explained using the subscriptions as they were at the time. If an older release processed the event, the
     current subscriptions are used and the output says so.
@@ -79,8 +79,8 @@ def explain(
     For a subscription: {"verdict", "tenant_id", "sub_id", "rule", "paused",
       "first_seq", "last_seq", "looked_at", "matched", "reasons": [{"name",
       "count", "text", "seq", "event_id"}], "rows": {STATE: N}}
-    For a run: {"verdict", "tenant_id", "effect_id", "row", "run", "rule",
-      "event", "card", "asked"}
+    For a run or task: {"verdict", "tenant_id", "effect_id", "row", "run",
+      "rule", "event", "card", "asked"}
     "run" is {"bot_id", "worker", "started_at", "finished_at", "result",
     "result_dropped", "error", "arguments": names} or null.
     """  # noqa: D301 - click's no-wrap marker
@@ -109,6 +109,8 @@ def _explain(
         return outbox.explain(tenant, card=named, before=before, limit=limit, data=data)
     if kind == "subscription":
         return outbox.explain(tenant, subscription=named, limit=limit)
+    if kind == "task":
+        return outbox.explain(tenant, task=named)
     if kind == "run":
         return outbox.explain(tenant, effect=named, data=data)
     try:

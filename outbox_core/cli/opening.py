@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 @contextlib.contextmanager
 def opened(*, needs_schema: bool = True) -> Iterator[Outbox]:
-    """Yield the configured outbox and close it afterwards. Under `celery -A tasks`, use the app's, which sends hints.
+    """Yield the configured outbox and close it afterwards. Under `celery -A APP`, use the app's, which sends hints.
 
     Raises ConfigurationError for invalid settings or an outdated schema: idempotency depends on the indexes, and a
     database without them is usually the wrong one. Raises UnreachableError if MongoDB does not respond.
@@ -106,10 +106,6 @@ def _environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 
 def _celery_outbox() -> Outbox | None:
-    """Return the app's outbox if running under `celery -A tasks`, without importing `tasks`."""
-    app = getattr(click.get_current_context().find_root().obj, "app", None)
-    tasks = sys.modules.get("tasks")
-    if app is None or tasks is None or getattr(tasks, "app", None) is not app:
-        return None
-    found = getattr(tasks, "outbox", None)
+    """Return the app's outbox if running under `celery -A APP`."""
+    found = getattr(getattr(click.get_current_context().find_root().obj, "app", None), "outbox", None)
     return found if isinstance(found, Outbox) else None

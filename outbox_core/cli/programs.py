@@ -5,19 +5,19 @@ Settings are passed in the environment, so secrets never appear in a process lis
 
 from __future__ import annotations
 
-_APP = ("-A", "tasks")
+READY_MADE = "tasks"
 
 
-def worker(processes: int) -> tuple[str, ...]:
+def worker(processes: int, app: str = READY_MADE) -> tuple[str, ...]:
     """Return the arguments for a worker that consumes every queue."""
-    return (*_APP, "worker", "--loglevel=INFO", f"--concurrency={processes}")
+    return ("-A", app, "worker", "--loglevel=INFO", f"--concurrency={processes}")
 
 
-def beat() -> tuple[str, ...]:
+def beat(app: str = READY_MADE) -> tuple[str, ...]:
     """Return the arguments for beat. Several instances may run at once."""
-    return (*_APP, "beat", "--loglevel=INFO")
+    return ("-A", app, "beat", "--loglevel=INFO")
 
 
-def flower(address: str, port: int) -> tuple[str, ...]:
+def flower(address: str, port: int, app: str = READY_MADE) -> tuple[str, ...]:
     """Return the arguments for Flower."""
-    return (*_APP, "flower", f"--address={address}", f"--port={port}")
+    return ("-A", app, "flower", f"--address={address}", f"--port={port}")

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from types import TracebackType
 
+    from outbox_core.cli.host_app import HostApp
     from outbox_core.cli.parts import Part
 
 WORKER_GRACE = timedelta(seconds=75)
@@ -84,6 +85,7 @@ class Stack:
         flower_port: int | None = None,
         settings: Mapping[str, str] | None = None,
         report: Callable[[str], None] | None = None,
+        app: HostApp | None = None,
     ) -> None:
         """Configure the stack without starting it.
 
@@ -94,7 +96,9 @@ class Stack:
             flower_port: Flower's port; None picks the first free one from 5555.
             settings: OUTBOX_* variables; OUTBOX_MONGO_URL and OUTBOX_BROKER_URL replace the embedded servers.
             report: receives one-line messages about crashes and slow starts or stops.
+            app: the application's own Celery app, to run instead of the ready-made one.
         """
+        self._app = app
         self.folder = folder.absolute()
         self.environment: dict[str, str] = dict(settings or {})
         self._workers = workers
@@ -119,6 +123,11 @@ class Stack:
         trace: TracebackType | None,
     ) -> None:
         self.stop()
+
+    @property
+    def client_environment(self) -> Mapping[str, str]:
+        """`environment` as the Celery app reads it."""
+        return self._app.environment(self.environment) if self._app else self.environment
 
     @property
     def flower_url(self) -> str | None:
@@ -153,7 +162,8 @@ class Stack:
             TransientError: an external server cannot be reached.
         """
         try:
-            _require_own_modules(self._program_environment())
+            if self._app is None:
+                _require_own_modules(self._program_environment())
             self._lock_folder()
             self._start_servers()
             if before_programs is not None:
@@ -245,15 +255,18 @@ class Stack:
             raise TransientError(f"{error}; {_unset_advice('OUTBOX_MONGO_URL')}") from error
 
     def _start_programs(self) -> None:
-        self._add("worker", programs.worker(self._workers), _worker_is_ready, WORKER_GRACE)
+        app = self._app.name if self._app else programs.READY_MADE
+        queues = [f"--queues={','.join(self._app.queues)}"] if self._app else []
+        self._add("worker", [*programs.worker(self._workers, app), *queues], _worker_is_ready, WORKER_GRACE)
         self._programs[-1].on_long_stop = lambda: self._report(
             "waiting for running bots; send Ctrl-C or SIGTERM again to stop immediately"
         )
         if self._with_flower:
             self._flower_port = self._choose_flower_port()
             port = self._flower_port
-            self._add("flower", programs.flower(HOST, port), lambda _: port_is_open(port))
-        self._add("beat", programs.beat(), lambda output: "beat: Starting" in output)
+            self._add("flower", programs.flower(HOST, port, app), lambda _: port_is_open(port))
+        schedule = [f"--schedule={self.folder / 'beat-schedule'}"] if self._app else []
+        self._add("beat", [*programs.beat(app), *schedule], lambda output: "beat: Starting" in output)
         for program in self._programs:
             program.launch()
         for program in self._programs:
@@ -280,7 +293,8 @@ class Stack:
         )
 
     def _program_environment(self) -> dict[str, str]:
-        return {**os.environ, "PYTHONUNBUFFERED": "1", **self.environment}
+        inherited = {name: value for name, value in os.environ.items() if name not in self.environment}
+        return {**inherited, "PYTHONUNBUFFERED": "1", **self.client_environment}
 
     def _choose_flower_port(self) -> int:
         if self._requested_flower_port is not None:

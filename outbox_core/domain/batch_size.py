@@ -30,6 +30,7 @@ class BatchSizer:
         self._unknown = (unknown_s, 0)
         self._bots: dict[str, tuple[float, int]] = {}
         self._tenants: dict[str, tuple[float, int]] = {}
+        self._overall: dict[str, tuple[float, int]] = {}
         self._busy = (0.0, 0.0)
         self._lock = Lock()
 
@@ -38,6 +39,7 @@ class BatchSizer:
         with self._lock:
             _average(self._bots, bot_id, seconds)
             _average(self._tenants, tenant_id, seconds)
+            _average(self._overall, "", seconds)
 
     def note_busy(self, started: float, ended: float) -> None:
         """Record that this process ran a claim between two monotonic times."""
@@ -61,8 +63,8 @@ class BatchSizer:
         return self._bots.get(bot_id, self._unknown)[0]
 
     def rows(self, tenant_id: str, limit: int, time: timedelta) -> int:
-        """Return how many of a tenant's effects would start within `time`, from 1 to `limit`."""
-        seconds, _ = self._tenants.get(tenant_id, self._unknown)
+        """Return how many of a tenant's effects would start within `time`, from 1 to `limit`. "" is any tenant."""
+        seconds, _ = (self._tenants if tenant_id else self._overall).get(tenant_id, self._unknown)
         return limit if seconds * limit <= time.total_seconds() else max(1, math.ceil(time.total_seconds() / seconds))
 
     def fitting(self, bot_ids: Iterable[str], time: timedelta) -> int:

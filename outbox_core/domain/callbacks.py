@@ -1,4 +1,4 @@
-"""Checks on user functions. The outbox calls them synchronously, so a coroutine or generator would never run."""
+"""Checks on user functions. Only bots and tasks are awaited; any other coroutine or generator would never run."""
 
 from __future__ import annotations
 
@@ -7,6 +7,11 @@ import inspect
 from outbox_core.domain.errors import DefinitiveError, InvalidInputError
 
 _REMEDY = "do the work before returning, with asyncio.run() for async code"
+
+
+def is_async(function: object) -> bool:
+    """Return whether calling `function` creates a coroutine."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 
 def require_synchronous(function: object, what: str, error: type[DefinitiveError] = InvalidInputError) -> None:

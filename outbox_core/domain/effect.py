@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.errors import InvariantError
-from outbox_core.domain.identity import dead_event_key, launch_key, projection_key
+from outbox_core.domain.identity import dead_event_key, launch_key, projection_key, task_key
 from outbox_core.domain.limits import MAX_ERROR_CHARS, MAX_ERROR_CLASS_CHARS
 from outbox_core.domain.redaction import redact
 
@@ -24,12 +24,14 @@ if TYPE_CHECKING:
     from outbox_core.domain.effect_lifecycle import Edge
     from outbox_core.domain.event import Attributes
     from outbox_core.domain.limits import Limits
+    from outbox_core.domain.task import NewTask, StoredCall
 
 LAUNCH = "launch"
 PROJECTION = "projection"
 DEAD_EVENT = "dead_event"
 DELIVERED = "delivered"
 PROMOTED = "promoted"
+ENQUEUED = "enqueued"
 DISCARDED = "discarded"
 REMATCHED = "rematched"
 
@@ -44,15 +46,20 @@ class DropReason(StrEnum):
     SUBSCRIPTION_EDITED = "subscription_no_longer_matches"
     LABEL_SPENT = "label_spent_by_another"
     CARD_GONE = "card_gone"
+    REVOKED = "revoked"
+    EXPIRED = "expired"
+    IGNORED = "ignored"
 
 
 def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str) -> str | None:
-    """Return the effect id of a launch or projection, or None for other kinds."""
+    """Return the effect id of a launch, projection or task, or None for other kinds."""
     match kind:
         case "launch":
             return launch_key(tenant_id, event_id, sub_id)
         case "projection":
             return projection_key(tenant_id, event_id)
+        case "task":
+            return task_key(tenant_id, event_id)
         case _:
             return None
 
@@ -151,7 +158,8 @@ class Effect:
     """A claimed effect. `owner` is the tenant named in its key.
 
     `attempts` counts used attempts, including one added by a reclaim; `claims` counts all claims. `waiting_since` is
-    when its bot first raised RetryLater. `consume_marked` is true once its labels have been consumed.
+    when its bot first raised RetryLater. `consume_marked` is true once its labels have been consumed. Only a task
+    has a `call`, and its `event_id` is its task id.
     """
 
     effect_id: str
@@ -170,6 +178,8 @@ class Effect:
     waiting_since: datetime | None
     trace: Mapping[str, str]
     consume_marked: bool = False
+    rank: int = 0
+    call: StoredCall | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -216,7 +226,7 @@ class Delivered:
 
 @dataclass(frozen=True, slots=True)
 class Dropped:
-    """The current subscription no longer requires the effect."""
+    """The effect is no longer required."""
 
     reason: DropReason
 
@@ -267,7 +277,15 @@ class Paused:
     """The effect's subscription or bot is paused."""
 
 
-Outcome = Delivered | Dropped | Failed | Postponed | Refused | Hung | PassedOver | Paused
+@dataclass(frozen=True, slots=True)
+class Retried:
+    """A task asked to run again as `task`, because of `cause`. Uses no attempt."""
+
+    task: NewTask
+    cause: Failed
+
+
+Outcome = Delivered | Dropped | Failed | Retried | Postponed | Refused | Hung | PassedOver | Paused
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -284,6 +302,7 @@ class TransitionValues:
     by: str = ""
     why: str = ""
     operation: str = ""
+    retry: NewTask | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -297,6 +316,7 @@ class Settlement:
     traceback: str = ""
     delay: timedelta = timedelta(0)
     run: RunRecord | None = None
+    retry: NewTask | None = None
 
     def transition_values(self) -> TransitionValues:
         """Return the values to write to the effect."""
@@ -306,6 +326,7 @@ class Settlement:
             error=self.error,
             error_class=self.error_class,
             traceback=self.traceback,
+            retry=self.retry,
         )
 
 
@@ -333,6 +354,9 @@ def settlement(  # noqa: PLR0911 - one return per outcome
             return Settlement(edge=lifecycle.PASS_OVER, error=bounded(error), error_class="Unknown", delay=delay)
         case Postponed(delay, error):
             return _postpone(effect, delay, error, now, limits)
+        case Retried(task, cause):
+            failure = settlement(effect, cause, now, limits, jitter)
+            return replace(failure, edge=lifecycle.RETRY_TASK, delay=task.delay(now), retry=task)
         case Failed(error, definitive, run, error_class, traceback):
             failure = Settlement(
                 edge=lifecycle.FAIL,

@@ -25,6 +25,7 @@ class State(StrEnum):
 
 
 LIVE = (State.PENDING, State.CLAIMED)
+UNFINISHED = (*LIVE, State.PAUSED)
 
 
 class Guard(StrEnum):
@@ -111,6 +112,7 @@ DROP = Edge(name="drop", sources=_C, target=State.DONE, done_at=Flag.SET, promis
 REFUSE = Edge(name="refuse", sources=_C, target=State.FAILED, remembered=True, promise="E24")
 RETRY = Edge(name="retry", sources=_C, target=State.PENDING, attempts=Attempts.SPEND, not_before=NotBefore.DELAY, runs_alone=Flag.CLEAR, remembered=True, promise="E33")  # noqa: E501
 RETRY_LATER = Edge(name="retry_later", sources=_C, target=State.PENDING, not_before=NotBefore.DELAY, runs_alone=Flag.CLEAR, waiting=Flag.SET, promise="E33")  # noqa: E501
+RETRY_TASK = Edge(name="retry_task", sources=_C, target=State.PENDING, not_before=NotBefore.DELAY, runs_alone=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="T04")  # noqa: E501
 PASS_OVER = Edge(name="pass_over", sources=_C, target=State.PENDING, not_before=NotBefore.DELAY, promise="E23")
 RELEASE = Edge(name="release", sources=_C, target=State.PENDING, not_before=NotBefore.GIVEN_BACK, promise="E41")
 FAIL = Edge(name="fail", sources=_C, target=State.FAILED, attempts=Attempts.SPEND, remembered=True, promise="E33")
@@ -138,6 +140,7 @@ EDGES = (
     REFUSE,
     RETRY,
     RETRY_LATER,
+    RETRY_TASK,
     PASS_OVER,
     RELEASE,
     FAIL,

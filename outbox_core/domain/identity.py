@@ -21,6 +21,8 @@ _JOIN = "|"
 
 _PROJECTION = "#projection"
 DEAD_EVENT = "#event"
+TASKS = "#task"
+"""The second part of a task's key, and its subscription id."""
 
 
 class _ObjectId(Protocol):
@@ -47,11 +49,11 @@ def is_event_id(text: object) -> bool:
     return isinstance(text, str) and _EVENT_ID.fullmatch(text) is not None
 
 
-def require_event_id(text: object) -> None:
+def require_event_id(text: object, what: str = "event id") -> None:
     """Raise InvalidInputError unless `text` is a valid event id."""
     if not is_event_id(text):
         raise InvalidInputError(
-            f"event id: {text!r:.80} is not an id; use an int, a UUID, an ObjectId, "
+            f"{what}: {text!r:.80} is not an id; use an int, a UUID, an ObjectId, "
             f"or up to {MAX_EVENT_ID_CHARS} of A-Z a-z 0-9 . _ - : / @ + ="
         )
 
@@ -112,3 +114,8 @@ def projection_key(tenant_id: str, event_id: str) -> str:
 def dead_event_key(tenant_id: str, document_id: str) -> str:
     """Return the effect id of a dead event, based on its document id."""
     return join_key(tenant_id, DEAD_EVENT, document_id)
+
+
+def task_key(tenant_id: str, task_id: str) -> str:
+    """Return the effect id of a durable task."""
+    return join_key(tenant_id, TASKS, task_id)

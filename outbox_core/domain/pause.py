@@ -134,3 +134,8 @@ def scopes_of_rule(tenant_id: str, sub_id: str, bot_id: str) -> tuple[Scope, ...
 def holds(pauses: Iterable[Scope], sub_id: str, bot_id: str) -> bool:
     """Return whether any of a tenant's subscription or bot pauses covers an effect, even of a removed subscription."""
     return any(scope.name == (sub_id if scope.kind is Paused.SUBSCRIPTION else bot_id) for scope in pauses)
+
+
+def may_hold_tasks(scopes: Iterable[Scope], tenant_id: str) -> bool:
+    """Return whether any scope can cover the tenant's tasks, which are paused as bots are."""
+    return any(scope.kind is Paused.BOT and scope.tenant_id in {tenant_id, ""} for scope in scopes)

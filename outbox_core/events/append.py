@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from outbox_core.dispatch import hint_when
 from outbox_core.domain.errors import EventConflictError, InvalidInputError, OutboxError, TransientError
 from outbox_core.domain.event import APP, Attributes, Event, NewEvent, Snapshot
 from outbox_core.domain.identity import Id, as_id
@@ -147,7 +148,7 @@ def append_in_session(
 
     Returns one `Appended` per event; an id that the transaction already sees gets its original sequence number (E46).
     Append last: the drain waits at the allocated sequence numbers until the transaction ends, or for GAP_GRACE if it
-    aborts. No hint is sent, because the outbox does not see the commit.
+    aborts. The hint is sent when the transaction has ended.
 
     Raises InvalidInputError for an invalid event or session, ContentionError if a conflict aborted the transaction and
     it must be retried, and TransientError. Allocated sequence numbers are then tombstoned immediately.
@@ -155,10 +156,12 @@ def append_in_session(
     for event in events:
         check_event(event, runtime.limits)
     with runtime.spans.append(store.tenant_id, events) as carrier:
-        return _append_in_session(store, traced(events, carrier), session)
+        return _append_in_session(store, runtime, traced(events, carrier), session)
 
 
-def _append_in_session(store: TenantStore, events: Sequence[NewEvent], session: object) -> Sequence[Appended]:
+def _append_in_session(
+    store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], session: object
+) -> Sequence[Appended]:
     by_id = first_by_id(events)
     with store.transactions.adopt(session) as transaction:
         # Read first to pin the snapshot. A sequence number allocated earlier could be lower than that of a transaction
@@ -175,6 +178,7 @@ def _append_in_session(store: TenantStore, events: Sequence[NewEvent], session: 
                 tombstone_unused_sequences(store, [event.seq for event in numbered])
                 raise
             appended |= {event.event_id: Appended(event.event_id, event.seq) for event in numbered}
+            hint_when(runtime, transaction.has_ended, lambda: runtime.hints.turn(store.tenant_id))
     warn_if_reused(store, events, appended)
     return [appended[event.event_id] for event in events]
 

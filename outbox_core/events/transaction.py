@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -17,10 +18,11 @@ from outbox_core.events.append import (
     traced,
     warn_if_reused,
 )
+from outbox_core.events.context import acting_for, assigned, current_transaction
 from outbox_core.retry import retry_transient
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from outbox_core.domain.event import NewEvent
     from outbox_core.ports.runtime import Runtime
@@ -52,6 +54,7 @@ class OutboxTransaction:
         self._buffered: list[NewEvent] = []
         self._must_be_new: set[str] = set()
         self._last_writes: list[Callable[[Transaction], None]] = []
+        self._on_commit: list[Callable[[], None]] = []
         self._published: dict[str, Appended] = {}
 
     @property
@@ -95,6 +98,10 @@ class OutboxTransaction:
         """Defer a write until just before the commit, so that it blocks other writers only briefly."""
         self._last_writes.append(write)
 
+    def on_commit(self, callback: Callable[[], None]) -> None:
+        """Call `callback` after a successful commit. Best effort: a crash or an unclear commit skips it."""
+        self._on_commit.append(callback)
+
     def commit(self, last_write: Callable[[Transaction], None] | None = None) -> None:
         """Insert the buffered events, run the deferred writes, and commit.
 
@@ -115,6 +122,8 @@ class OutboxTransaction:
             write(self._transaction)
         self._transaction.commit()
         self._unused_seqs.clear()
+        if current_transaction.get() is self:
+            current_transaction.set(None)  # Later calls, such as those of local mode's bots, cannot join it.
         self._published = {event_id: Appended(event_id, seq, duplicate=True) for event_id, seq in stored_seqs.items()}
         if allocation is not None:
             self._published |= {
@@ -123,7 +132,18 @@ class OutboxTransaction:
             }
             if not allocation.was_undrained:
                 self._runtime.hints.turn(self._store.tenant_id)
+        for callback in self._on_commit:
+            callback()
         warn_if_reused(self._store, self._buffered, self._published)
+
+
+@contextmanager
+def open_transaction(store: TenantStore, runtime: Runtime, unused: list[int]) -> Iterator[OutboxTransaction]:
+    """Begin a transaction that task calls in the block join, with its tenant as their default."""
+    with store.transactions.begin() as opened:
+        transaction = OutboxTransaction(store, runtime, opened, unused)
+        with acting_for(store.tenant_id), assigned(current_transaction, transaction):
+            yield transaction
 
 
 def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
@@ -142,8 +162,7 @@ def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Out
     while True:
         unused_seqs: list[int] = []
         try:
-            with store.transactions.begin() as transaction:
-                outbox_transaction = OutboxTransaction(store, runtime, transaction, unused_seqs)
+            with open_transaction(store, runtime, unused_seqs) as outbox_transaction:
                 result = body(outbox_transaction)
                 # The caller consumes a lazy view of results, but an unstarted function body has written nothing.
                 if not is_lazy_view(result):

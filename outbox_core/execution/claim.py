@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -101,7 +102,7 @@ class ClaimState:
         """Estimate the server time from the claim's timestamp and the local time elapsed since."""
         return self.claim.claimed_at + timedelta(seconds=self._clock.monotonic() - self._sent_at)
 
-    def start(self, effect_id: str, limit: timedelta) -> bool:
+    def start(self, effect_id: str, limit: timedelta | None) -> bool:
         """Mark an effect as running. Returns False if it was released or the lease has expired (E27)."""
         with self._lock:
             now = self._clock.monotonic()
@@ -110,9 +111,20 @@ class ClaimState:
             del self._waiting[effect_id]
             if self._first_started_at is None:
                 self._first_started_at = now
-            self._running, self._running_deadline = effect_id, now + limit.total_seconds()
+            self._running = effect_id
+            self.limit_running(limit)
             self._running_lease_ends = self._lease_ends
             return True
+
+    def limit_running(self, limit: timedelta | None) -> None:
+        """Renew the running effect's lease for `limit` from now, or for as long as it runs."""
+        self._running_deadline = math.inf if limit is None else self._clock.monotonic() + limit.total_seconds()
+
+    def is_stuck(self, grace: timedelta) -> bool:
+        """Return whether an effect is still running `grace` after its time limit."""
+        with self._lock:
+            overdue_s = self._clock.monotonic() - self._running_deadline
+            return self._running is not None and overdue_s > grace.total_seconds()
 
     def exclude_from_renewal(self, effect_id: str) -> None:
         """Exclude an effect whose lease covers its whole run, because a renewal would abort its transaction."""
@@ -203,6 +215,8 @@ class ClaimHeartbeat(Heartbeat):
             if self._stopped_within(next_at - clock.monotonic()):
                 return
             now = clock.monotonic()
+            if self._state.is_stuck(limits.kill_grace):
+                self._runtime.abort()
             try:
                 if now >= renew_at:
                     renew_at = now + period
@@ -228,7 +242,7 @@ class ClaimHeartbeat(Heartbeat):
 class ExecutionContext:
     """The data needed to run a claim's effects. An unreadable subscription or binding is given as its error string.
 
-    `finished` holds the ids of effects with a successful run. `pauses` is loaded only if a subscription was deleted.
+    `finished` holds the ids of effects with a successful run. `pauses` is loaded for tasks and deleted subscriptions.
     `just_matched` means that these same subscriptions created the effects, so matching again is unnecessary.
     """
 
@@ -238,6 +252,11 @@ class ExecutionContext:
     bindings: Mapping[str, Binding | str]
     pauses: frozenset[Scope] = frozenset()
     just_matched: bool = False
+
+    @classmethod
+    def of_tasks(cls, pauses: frozenset[Scope]) -> ExecutionContext:
+        """Return the context for a claim that holds only tasks."""
+        return cls(finished=frozenset(), subscriptions={}, events={}, bindings={}, pauses=pauses)
 
     def is_paused(self, effect: Effect) -> bool:
         """Return whether the effect's subscription is paused or, if it was deleted, its id or bot is."""
@@ -252,6 +271,10 @@ def read_context(store: TenantStore, effects: Sequence[Effect]) -> ExecutionCont
 
     Subscriptions and bindings are read in their current state (E34).
     """
+    has_tasks = any(effect.call is not None for effect in effects)
+    effects = [effect for effect in effects if effect.call is None]
+    if not effects:
+        return ExecutionContext.of_tasks(store.subscriptions.pauses())
     launches = [effect for effect in effects if effect.kind != PROJECTION]
     boards = {effect.attributes.snapshot.board for effect in effects if effect.kind == PROJECTION}
     events = store.log.get({effect.event_id for effect in effects})
@@ -263,7 +286,7 @@ def read_context(store: TenantStore, effects: Sequence[Effect]) -> ExecutionCont
         events=events,
         bindings=store.boards.bindings(boards) if boards else {},
         pauses=store.subscriptions.pauses()
-        if any(effect.sub_id not in subscriptions for effect in launches)
+        if has_tasks or any(effect.sub_id not in subscriptions for effect in launches)
         else frozenset(),
     )
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.domain import effect as effects
 from outbox_core.domain.board import without_labels
+from outbox_core.domain.bot import Bot
 from outbox_core.domain.effect import (
     PROMOTED,
     Delivered,
@@ -26,6 +27,7 @@ from outbox_core.domain.errors import CardNotFoundError, ClaimLostError, OutboxE
 from outbox_core.domain.event import Event
 from outbox_core.domain.subscription import BOARD_MODE, DIRECT, Subscription, mismatch
 from outbox_core.execution.handlers import Launch, contended, launch_bot, project_move
+from outbox_core.execution.task import ClaimedTask, launch_task
 from outbox_core.ports.telemetry import Alarm
 
 if TYPE_CHECKING:
@@ -69,9 +71,11 @@ def execute_effect(
     return settlement(effect, outcome, state.server_now(), runtime.limits, runtime.entropy.jitter())
 
 
-def _run_effect(
+def _run_effect(  # noqa: PLR0911 - one return per check
     store: TenantStore, runtime: Runtime, state: ClaimState, effect: Effect, context: ExecutionContext
 ) -> Outcome | None:
+    if effect.call is not None and effect.owner == effect.tenant_id == store.tenant_id:
+        return ClaimedTask(store, runtime, state, effect, effect.call).execute(context)
     if effect.attempts >= runtime.limits.max_effect_attempts:
         return Hung()
     if effect.owner != effect.tenant_id or effect.tenant_id != store.tenant_id:
@@ -98,7 +102,7 @@ def _launch(  # noqa: PLR0911 - one return per check
         return promote_card(store, runtime, state, effect, subscription)
     if subscription.mode != DIRECT:
         return PassedOver(f"this worker does not know the mode {subscription.mode!r}")
-    bot = runtime.bots.get(subscription.bot_id)
+    bot = runtime.bots.get(subscription.bot_id) or runtime.tasks.get(subscription.bot_id)
     if bot is None:
         return PassedOver(f"this worker does not know the bot {subscription.bot_id!r}")
     event = _event(effect, context)
@@ -112,6 +116,8 @@ def _launch(  # noqa: PLR0911 - one return per check
         if state.running_lease_expired:
             # The transaction outlasted the lease. The next claim sees the consume mark and launches the bot (E27).
             return None
+    if not isinstance(bot, Bot):
+        return launch_task(store, runtime, state, effect, bot, subscription, event)
     launch = Launch(bot=bot, effect=effect, subscription=subscription, event=event, started_at=state.server_now())
     return launch_bot(store, runtime, state, launch)
 

@@ -5,12 +5,14 @@ They run in the process that holds the claim, so there is no second message to l
 
 from __future__ import annotations
 
+import inspect
 import logging
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.dispatch import hint_tasks
 from outbox_core.domain.bot import Run, event_argument
 from outbox_core.domain.callbacks import require_finished
 from outbox_core.domain.effect import Delivered, Failed, PassedOver, Postponed, RunRecord, bounded, settlement
@@ -28,19 +30,22 @@ from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
 from outbox_core.domain.payload import copy_json, result_as_json
 from outbox_core.domain.projector import Projection
 from outbox_core.events.append import tombstone_unused_sequences
-from outbox_core.events.transaction import OutboxTransaction
+from outbox_core.events.context import acting_for
+from outbox_core.events.transaction import OutboxTransaction, open_transaction
+from outbox_core.execution.event_loop import run_coroutine, time_limits
 from outbox_core.ports.telemetry import Count
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
     from datetime import datetime
 
     from outbox_core.domain.bot import Bot, BotTransaction
-    from outbox_core.domain.effect import Effect, Outcome
+    from outbox_core.domain.effect import Effect, Outcome, Settlement
     from outbox_core.domain.event import Event
     from outbox_core.domain.subscription import Subscription
+    from outbox_core.domain.task import NewTask
     from outbox_core.execution.claim import ClaimState, ExecutionContext
-    from outbox_core.ports.runtime import Runtime
+    from outbox_core.ports.runtime import Runtime, SoftLimit
     from outbox_core.ports.store import TenantStore
 
 
@@ -70,8 +75,10 @@ class Launch:
             attempt=self.effect.attempts + 1,
             transaction=transaction,
         )
-        event_kwarg = {self.subscription.args_var: event_argument(self.event)} if self.subscription.args_var else {}
-        return result_as_json(self.bot.function(run, **copy_json(self.subscription.vars), **event_kwarg))
+        with acting_for(run.tenant):
+            result = self.bot.function(run, **launch_arguments(self.subscription, self.event))
+            awaited = transaction is None and inspect.iscoroutine(result)
+            return result_as_json(run_coroutine(result) if awaited else result)
 
     def failure_recorder(self, state: ClaimState) -> Callable[[str], RunRecord]:
         """Return a function that builds a failed run's record from its error message."""
@@ -87,6 +94,12 @@ class Launch:
             result=result,
             error=error,
         )
+
+
+def launch_arguments(subscription: Subscription, event: Event) -> dict[str, Any]:
+    """Return a copy of the keyword arguments for a subscription's bot."""
+    event_kwarg = {subscription.args_var: event_argument(event)} if subscription.args_var else {}
+    return {**copy_json(subscription.vars), **event_kwarg}
 
 
 def launch_bot(store: TenantStore, runtime: Runtime, state: ClaimState, launch: Launch) -> Outcome | None:
@@ -109,24 +122,18 @@ def launch_bot(store: TenantStore, runtime: Runtime, state: ClaimState, launch: 
 
 def _in_transaction(store: TenantStore, runtime: Runtime, state: ClaimState, launch: Launch) -> Outcome | None:
     """Commit the bot's writes, its run record and the done mark together, so the launch happens exactly once (E37)."""
-    effect, claim, limits = launch.effect, state.claim, runtime.limits
+    effect, limits = launch.effect, runtime.limits
     limit = launch.bot.limit(limits)
-    # A renewal would abort the transaction, so extend the lease for the whole run first.
-    state.exclude_from_renewal(effect.effect_id)
-    if store.effects.renew(claim, [effect.effect_id], limit + TRANSACTIONAL_MARGIN) != 1:
-        raise ClaimLostError(f"{effect.effect_id}: the claim no longer holds the effect")
-    unused_seqs: list[int] = []
     try:
         with (
             attempt(runtime, effect, launch.bot.bot_id, ClaimLostError, TransientError, EventConflictError),
-            store.transactions.begin() as transaction,
+            claim_transaction(store, runtime, state, effect, limit) as transaction,
         ):
-            outbox_transaction = OutboxTransaction(store, runtime, transaction, unused_seqs)
             with running(runtime, effect, launch.bot.bot_id, limit):
-                result = launch.call(outbox_transaction)
+                result = launch.call(transaction)
             outcome = Delivered(launch.record(state.server_now(), result))
             done = settlement(effect, outcome, state.server_now(), limits, jitter=1.0)
-            outbox_transaction.commit(lambda txn: store.effects.settle_in(txn, claim, effect.effect_id, done))
+            commit_settlement(store, runtime, state, transaction, effect, done)
     except ClaimLostError:
         raise
     except UnclearCommitError:
@@ -136,9 +143,41 @@ def _in_transaction(store: TenantStore, runtime: Runtime, state: ClaimState, lau
         return contended(runtime, effect, state.server_now(), error)
     except BaseException as error:  # noqa: BLE001 - user code may raise anything
         return outcome_from_exception(error, launch.failure_recorder(state))
+    return None
+
+
+@contextmanager
+def claim_transaction(
+    store: TenantStore, runtime: Runtime, state: ClaimState, effect: Effect, limit: timedelta
+) -> Iterator[OutboxTransaction]:
+    """Open the transaction of a transactional bot or task. Raises ClaimLostError."""
+    # A renewal would abort the transaction, so extend the lease for the whole run first.
+    state.exclude_from_renewal(effect.effect_id)
+    if store.effects.renew(state.claim, [effect.effect_id], limit + TRANSACTIONAL_MARGIN) != 1:
+        raise ClaimLostError(f"{effect.effect_id}: the claim no longer holds the effect")
+    unused_seqs: list[int] = []
+    try:
+        with open_transaction(store, runtime, unused_seqs) as transaction:
+            yield transaction
     finally:
         tombstone_unused_sequences(store, unused_seqs)
-    return None
+
+
+def commit_settlement(
+    store: TenantStore,
+    runtime: Runtime,
+    state: ClaimState,
+    transaction: OutboxTransaction,
+    effect: Effect,
+    settled: Settlement,
+    follow_ons: Sequence[NewTask] = (),
+) -> None:
+    """Commit a transaction with an effect's settlement and follow-on tasks. Raises ClaimLostError."""
+    if follow_ons:
+        store.effects.enqueue(follow_ons, transaction.transaction)
+    transaction.commit(lambda txn: store.effects.settle_in(txn, state.claim, effect.effect_id, settled))
+    runtime.meters.count(Count.SETTLED, 1, settled.edge.name)
+    hint_tasks(runtime, [*follow_ons, *([settled.retry] if settled.retry else [])], state.server_now())
 
 
 def project_move(runtime: Runtime, effect: Effect, event: Event, context: ExecutionContext) -> Outcome:
@@ -190,13 +229,20 @@ def attempt(runtime: Runtime, effect: Effect, name: str, *not_failures: type[Exc
 
 
 @contextmanager
-def running(runtime: Runtime, effect: Effect, bot_id: str, limit: timedelta) -> Iterator[None]:
+def running(
+    runtime: Runtime, effect: Effect, bot_id: str, limit: timedelta | None, soft: SoftLimit | None = None
+) -> Iterator[None]:
     """Trace the block, interrupt it after `limit`, and record run metrics even if it fails."""
     started = runtime.clock.monotonic()
+    token = time_limits.set((limit, soft))
     try:
-        with runtime.spans.run(effect, bot_id), runtime.interrupt.limit(limit):
+        with (
+            runtime.spans.run(effect, bot_id),
+            runtime.interrupt.limit(limit, soft) if limit or soft else nullcontext(),
+        ):
             yield
     finally:
+        time_limits.reset(token)
         runtime.meters.count(Count.RUNS, 1, bot_id)
         runtime.meters.count(Count.RUN_SECONDS, runtime.clock.monotonic() - started, bot_id)
 
@@ -207,17 +253,22 @@ def outcome_from_exception(error: BaseException, record: Callable[[str], RunReco
     RetryLater postpones and DefinitiveError dead-letters. Anything else, including a timeout, is a failed attempt.
     """
     reraise_shutdown(error)
-    message = _safe_str(error)
     if isinstance(error, RetryLater):
-        return Postponed(error.delay, message)
+        return Postponed(error.delay, _safe_str(error))
+    failed = failure_from_exception(error)
+    return failed if record is None else replace(failed, run=record(failed.error))
+
+
+def failure_from_exception(error: BaseException) -> Failed:
+    """Describe an exception as a failed attempt."""
+    message = _safe_str(error)
     text = message if isinstance(error, BotOverstayedError) else f"{type(error).__name__}: {message}"
-    failed = Failed(
+    return Failed(
         bounded(text),
         definitive=isinstance(error, DefinitiveError),
         error_class=type(error).__name__,
         traceback=stored_traceback(error),
     )
-    return failed if record is None else replace(failed, run=record(failed.error))
 
 
 def _safe_str(error: BaseException) -> str:

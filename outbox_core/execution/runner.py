@@ -11,13 +11,12 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import dispatch_slice
+from outbox_core.dispatch import dispatch_slice, hint_tasks
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import ClaimLostError, TransientError
 from outbox_core.execution.claim import ClaimHeartbeat, ClaimState, read_context
 from outbox_core.execution.effect import execute_effect
 from outbox_core.ports.log_context import bound
-from outbox_core.ports.slots import Lane
 from outbox_core.ports.telemetry import Count
 from outbox_core.retry import retry_transient
 
@@ -106,7 +105,8 @@ class ClaimRunner:
             started = self._runtime.clock.monotonic()
             try:
                 with heartbeat:
-                    self._run_all(contexts or {tenant: self._read(store) for tenant, store in self._stores.items()})
+                    given = contexts or {}
+                    self._run_all({one: given.get(one) or self._read(store) for one, store in self._stores.items()})
                 deferred()
             finally:
                 self._runtime.pace.note_busy(started, self._runtime.clock.monotonic())
@@ -116,7 +116,7 @@ class ClaimRunner:
         """Read a tenant's context, and pause its paused subscriptions' due effects so that they need not be claimed."""
         effects = [effect for effect in self._claim.effects if self._stores[effect.tenant_id] is store]
         context = read_context(store, effects)
-        paused_sub_ids = {effect.sub_id for effect in effects if context.is_paused(effect)}
+        paused_sub_ids = {effect.sub_id for effect in effects if effect.call is None and context.is_paused(effect)}
         if paused_sub_ids and self._claim.more:
             try:
                 store.effects.lay_down(paused_sub_ids, _PAUSE_SCAN_LIMIT)
@@ -231,6 +231,7 @@ class ClaimRunner:
         for edge, count in Counter(settlements[effect_id].edge.name for effect_id in settled.owned).items():
             meters.count(Count.SETTLED, count, edge)
         self._log_settled(settlements, settled)
+        hint_tasks(self._runtime, (one.retry for one in settlements.values() if one.retry), self._state.server_now())
 
     def _log_settled(self, settlements: Mapping[str, Settlement], settled: Settled) -> None:
         for effect_id, settlement in settlements.items():
@@ -246,9 +247,11 @@ class ClaimRunner:
     def _extend(self, slot: str | None) -> None:
         if slot is not None:
             for store in self._stores.values():
-                store.slots.extend(Lane.SLICE, slot, self._runtime.limits.slot_hold)
+                store.slots.extend(self._runtime.lane, slot, self._runtime.limits.slot_hold)
 
-    def _time_limit(self, effect: Effect, context: ExecutionContext) -> timedelta:
+    def _time_limit(self, effect: Effect, context: ExecutionContext) -> timedelta | None:
+        if effect.call is not None:
+            return None  # A task sets its own limit.
         subscription = context.subscriptions.get(effect.sub_id)
         bot = (
             None

@@ -7,11 +7,10 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import dispatch_slice, release_slot
+from outbox_core.dispatch import dispatch_slice, hint_slice, release_slot
 from outbox_core.domain.errors import TransientError
 from outbox_core.execution.runner import ClaimRunner, SliceReport
 from outbox_core.ports.log_context import bound
-from outbox_core.ports.slots import Lane
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("outbox.slice")
 
-__all__ = ["SliceReport", "run_slice", "slice_in", "work_claim"]
+__all__ = ["SliceReport", "run_admitted", "run_slice", "slice_in", "work_claim"]
 
 
 def run_slice(store: TenantStore, runtime: Runtime, token: str | None = None) -> SliceReport | None:
@@ -35,10 +34,14 @@ def run_slice(store: TenantStore, runtime: Runtime, token: str | None = None) ->
     """
     # Without TENANT_SLOTS, slots bound only the queued messages, so a slice gives up its own as it starts.
     slots, hold = store.slots, runtime.limits.slot_hold if runtime.limits.tenant_slots else timedelta(0)
-    admitted = slots.take(Lane.SLICE, hold) if token is None else slots.rotate(Lane.SLICE, token, hold)
+    admitted = slots.take(runtime.lane, hold) if token is None else slots.rotate(runtime.lane, token, hold)
     if admitted is None:
         return None
-    slot = admitted if hold else None
+    return run_admitted(store, runtime, admitted if hold else None)
+
+
+def run_admitted(store: TenantStore, runtime: Runtime, slot: str | None) -> SliceReport:
+    """Run a slice that holds `slot` or needs none."""
     report = SliceReport()
     with bound(tenant=store.tenant_id), slice_in(store, runtime, slot, report):
         _claim_loop(store, runtime, slot, report)
@@ -52,7 +55,9 @@ def _claim_loop(store: TenantStore, runtime: Runtime, slot: str | None, report: 
     while not runtime.stopping():
         lookahead = runtime.pace.lookahead(limits, clock.monotonic())
         batch_size = runtime.pace.rows(store.tenant_id, limits.claim_batch, lookahead)
-        claim = store.effects.claim_due(batch_size, worker=runtime.worker, lease=limits.effect_lease, crowded=crowded)
+        claim = store.effects.claim_due(
+            batch_size, worker=runtime.worker, lease=limits.effect_lease, crowded=crowded, queue=runtime.queue
+        )
         crowded = claim.lost > 0
         report.more = claim.more or claim.parked > 0
         if claim.effects:
@@ -93,12 +98,12 @@ def slice_in(store: TenantStore, runtime: Runtime, slot: str | None, report: Sli
     try:
         yield
     except BaseException:
-        release_slot(store, Lane.SLICE, slot)
+        release_slot(store, runtime.lane, slot)
         raise
-    requeue = report.more and store.slots.extend(Lane.SLICE, slot, runtime.limits.slot_hold)
-    if requeue and runtime.hints.slice(store.tenant_id, slot):
+    requeue = report.more and store.slots.extend(runtime.lane, slot, runtime.limits.slot_hold)
+    if requeue and hint_slice(runtime, store.tenant_id, slot):
         return
-    if release_slot(store, Lane.SLICE, slot) and not report.more:
+    if release_slot(store, runtime.lane, slot) and not report.more:
         _dispatch_if_due(store, runtime)
 
 
@@ -108,7 +113,7 @@ def _dispatch_if_due(store: TenantStore, runtime: Runtime) -> None:
     Their creator could not get a slot, and none of those slices saw them.
     """
     try:
-        due = store.effects.is_due()
+        due = store.effects.is_due(runtime.queue)
     except TransientError as error:
         _log.info("tenant %s: could not check for due effects; the sweep tick will retry: %s", store.tenant_id, error)
         return

@@ -15,7 +15,7 @@ from outbox_core.domain.explanation import (
     SubscriptionExplanation,
     names_alone,
 )
-from outbox_core.domain.identity import is_event_id, split_key
+from outbox_core.domain.identity import is_event_id, split_key, task_key
 from outbox_core.inspection.context import ExplainContext
 from outbox_core.inspection.event import explain_entries, explain_event, explain_number
 from outbox_core.inspection.history import describe_effect, moment, ran
@@ -55,13 +55,14 @@ def explain(  # noqa: PLR0913 - one keyword per target
     card: str | None = None,
     subscription: str | None = None,
     effect: str | None = None,
+    task: str | None = None,
     before: int | None = None,
     limit: int | None = None,
     data: bool = False,
 ) -> Explanation:
     """Explain one target. Raises InvalidInputError unless exactly one is given and `limit` is in range."""
-    if sum(item is not None for item in (event, card, subscription, effect)) != 1:
-        raise InvalidInputError("explain: pass exactly one of event, card, subscription or effect")
+    if sum(item is not None for item in (event, card, subscription, effect, task)) != 1:
+        raise InvalidInputError("explain: pass exactly one of event, card, subscription, effect or task")
     if limit is not None and not 1 <= limit <= MOST:
         raise InvalidInputError(f"limit: {limit} is not between 1 and {MOST}")
     if event is not None:
@@ -70,7 +71,8 @@ def explain(  # noqa: PLR0913 - one keyword per target
         return explain_card(store, limits, pauses, card, before=before, limit=limit or 20, data=data)
     if subscription is not None:
         return explain_subscription(store, limits, pauses, subscription, limit=limit or 100)
-    return explain_effect(store, limits, pauses, str(effect), data=data)
+    effect_id = str(effect) if task is None else task_key(store.tenant_id, str(task))
+    return explain_effect(store, limits, pauses, effect_id, data=data)
 
 
 def explain_card(
@@ -137,7 +139,8 @@ def explain_effect(
     event = _event(context, effect_id, row, data=data)
     effect = next((item for item in event.rows if item.effect_id == effect_id), None) if event is not None else None
     if effect is None and row is not None:
-        effect = describe_effect({**row, "run": run}, context.now)
+        pauses_of_row = context.tenant_paused(), context.paused(str(row.get("sub_id")), str(row.get("bot_id")))
+        effect = describe_effect({**row, "run": run}, context.now, filter(None, pauses_of_row))
     parts = split_key(effect_id)
     sub_id = parts[2] if len(parts) == _LAUNCH_PARTS else ""
     run_summary = None if run is None else ran(run)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.domain.effect import DEAD_EVENT, PROJECTION
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.explanation import Asked, Ran, RowStory, Try
+from outbox_core.domain.task import TASK
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -21,15 +22,21 @@ OUTCOMES = {
     "subscription_no_longer_matches": "dropped: its subscription was edited and no longer matched",
     "label_spent_by_another": "dropped: another launch consumed the label",
     "card_gone": "dropped: its card was deleted before it ran",
+    "enqueued": "its task was enqueued",
+    "revoked": "dropped: the task was revoked",
+    "expired": "dropped: the task expired before it started",
+    "ignored": "dropped: the task raised Ignore",
     "discarded": "discarded by an operator",
     "rematched": "its event was replayed and matched again",
 }
 """Descriptions of the outcomes of done effects."""
 
+_FINISHED = {PROJECTION: "its projector finished", TASK: "the task finished"}
 _OPERATORS = {"replay": "replayed", "discard": "discarded", "rematch": "matched again"}
 _ENDS = {
     "reclaim": "lease expired; the effect was reclaimed",
     "retry": "failed; retry scheduled",
+    "retry_task": "the task requested a retry",
     "fail": "failed; dead-lettered",
     "park_hung": "dead-lettered without running: expired leases used up its attempts",
     "refuse": "refused: the effect belongs to another tenant",
@@ -98,8 +105,8 @@ def _status_text(  # noqa: PLR0911 - one return per state
     match row.get("state"):
         case State.DONE:
             outcome = OUTCOMES.get(_text(row, "outcome"), f"done: {_text(row, 'outcome') or 'no outcome is stored'}")
-            if row.get("kind") == PROJECTION and row.get("outcome") == "delivered":
-                outcome = "its projector finished"
+            if row.get("outcome") == "delivered":
+                outcome = _FINISHED.get(_text(row, "kind"), outcome)
             return f"{outcome}, at {moment(_time(row, 'done_at'))}"
         case State.FAILED:
             what = "a dead event" if row.get("kind") == DEAD_EVENT else "a dead letter"
@@ -116,7 +123,8 @@ def _status_text(  # noqa: PLR0911 - one return per state
             why = _retry_reason(error, error_class)
             if due > now:
                 return f"waiting until {moment(due)}{why}" + _because(waits)
-            return f"due since {moment(due)}{why}" + _because(waits or ["waiting for a worker"])
+            of_queue = f" of queue {queue}" if (queue := _text(row, "queue")) else ""
+            return f"due since {moment(due)}{why}" + _because(waits or [f"waiting for a worker{of_queue}"])
         case unknown:
             return f"unknown state: {unknown!r:.80}"
 
@@ -153,7 +161,7 @@ def _last_attempt(row: Mapping[str, Any], claim_id: str, now: datetime) -> list[
         case State.DONE if row.get("outcome") in {"discarded", "rematched"}:
             return []
         case State.DONE:
-            ended = "done" if row.get("outcome") in {"delivered", "promoted"} else "drop"
+            ended = "done" if row.get("outcome") in {"delivered", "promoted", "enqueued"} else "drop"
             ended_at, text, error = _time(row, "done_at"), _ENDS[ended], ""
         case State.FAILED:
             ended, text = "fail", _ENDS["fail"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.domain.event import Event, Undecodable
-from outbox_core.domain.identity import dead_event_key, join_key, launch_key, split_key
+from outbox_core.domain.identity import TASKS, dead_event_key, join_key, launch_key, split_key, task_key
 from outbox_core.domain.row_place import BY_EVENT, RowPlace, place_of, place_text
 from outbox_core.ports.effect_outbox import RowPage
 
@@ -27,10 +27,18 @@ def list_effects(
 ) -> RowPage:
     """Return up to `limit` effects, in the index order of `state` if given, otherwise newest event first.
 
-    Effects of one event are ordered by id. A call scans at most MOST_LOOKED_AT, so a short page may not be the last.
-    Raises InvalidInputError if `after` comes from a different listing.
+    Effects of one event are ordered by id, as are tasks, which come last. A call scans at most MOST_LOOKED_AT, so a
+    short page may not be the last. Raises InvalidInputError if `after` comes from a different listing.
     """
-    return _by_event(store, sub_id, after, limit) if state is None else _of_state(store, state, sub_id, after, limit)
+    if state is not None:
+        return _of_state(store, state, sub_id, after, limit)
+    prefix = task_key(store.tenant_id, "")
+    page = RowPage([], "", 0) if after.startswith(prefix) else _by_event(store, sub_id, after, limit)
+    if page.next_after or sub_id not in {None, TASKS}:
+        return page
+    found = store.effects.list(after=after if after.startswith(prefix) else prefix, limit=limit - len(page.rows))
+    rows = [*page.rows, *(row for row in found if row["_id"].startswith(prefix))]
+    return RowPage(rows, rows[-1]["_id"] if len(rows) == limit else "", page.looked + len(rows) - len(page.rows))
 
 
 def _of_state(store: TenantStore, state: str, sub_id: str | None, after: str, limit: int) -> RowPage:

@@ -23,7 +23,7 @@ from outbox_core.domain.lifecycle_event import LifecycleEvent, UnreadableEvent, 
 from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
 from outbox_core.domain.observer import Observation, observing
 from outbox_core.events.append import tombstone_unused_sequences
-from outbox_core.events.transaction import OutboxTransaction
+from outbox_core.events.transaction import OutboxTransaction, open_transaction
 from outbox_core.lifecycle.reconcile import reconcile_consumer, why_reconcile
 from outbox_core.ports.telemetry import Alarm
 
@@ -240,8 +240,8 @@ class ConsumerPoll:
             if not held:
                 raise LeaseLostError(f"{self.named}: the lease was lost")
             try:
-                with self.store.transactions.begin() as transaction:
-                    yield OutboxTransaction(self.store, self.runtime, transaction, unused)
+                with open_transaction(self.store, self.runtime, unused) as transaction:
+                    yield transaction
             finally:
                 tombstone_unused_sequences(self.store, unused)
 

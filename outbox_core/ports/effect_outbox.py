@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.dead_letter import DeadFilter, LetterGroup, OperatorRequest, Place
     from outbox_core.domain.effect import Claim, NewEffect, Settlement
     from outbox_core.domain.event import Attributes
+    from outbox_core.domain.task import NewTask, Revoked
     from outbox_core.ports.transactions import Transaction
 
 
@@ -67,8 +68,16 @@ class EffectOutbox(Protocol):
         """
         ...
 
-    def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False) -> Claim:
-        """Claim up to `limit` due effects, in due order, under a new claim_id.
+    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
+        """Insert tasks and return their creation time. Existing ones are unchanged, and abort no transaction."""
+        ...
+
+    def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
+        """Mark unfinished tasks as revoked. Waiting ones become due, so that a worker drops them."""
+        ...
+
+    def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False, queue: str = "") -> Claim:
+        """Claim up to `limit` due effects of a queue, by rank and then in due order, under a new claim_id.
 
         Pending effects and expired leases share one order. If the oldest has an expired lease or must run alone, it is
         claimed by itself; otherwise the batch is filled from the others.
@@ -116,8 +125,8 @@ class EffectOutbox(Protocol):
         """
         ...
 
-    def is_due(self) -> bool:
-        """Return whether a live effect is due, by server time."""
+    def is_due(self, queue: str = "") -> bool:
+        """Return whether a live effect of the queue is due, by server time."""
         ...
 
     def next_due(self) -> datetime | None:

@@ -11,9 +11,13 @@ if TYPE_CHECKING:
 
     from outbox_core.domain.effect import Claim, NewEffect, Settlement
     from outbox_core.domain.event import LogEntry
+    from outbox_core.domain.pause import Scope
     from outbox_core.domain.subscription import Subscription
+    from outbox_core.domain.task import NewTask, Revoked
     from outbox_core.ports.drain_progress import Cursor, JournalEntry
     from outbox_core.ports.effect_outbox import Settled
+    from outbox_core.ports.slots import AnyLane
+    from outbox_core.ports.transactions import Transaction
 
 MAX_SUBSCRIPTIONS = 50
 """A tenant with more enabled subscriptions would delay the others, so a group does not read it."""
@@ -33,6 +37,18 @@ class EffectWriter(Protocol):
 
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
         """Insert effects and return the new ids."""
+        ...
+
+    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
+        """Insert tasks and return their creation time."""
+        ...
+
+    def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
+        """Mark unfinished tasks as revoked."""
+        ...
+
+    def claim_due(self, limit: int, *, worker: str, lease: timedelta, queue: str = "") -> Claim:
+        """Claim up to `limit` due effects of a queue."""
         ...
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
@@ -70,4 +86,12 @@ class TenantGroup(Protocol):
 
     def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
         """Clear the flag of each tenant whose counter equals its number. Return the tenants that have more to drain."""
+        ...
+
+    def with_free_slot(self, lane: AnyLane) -> Sequence[str]:
+        """Return the tenants that are not paused and have a free slot."""
+        ...
+
+    def pauses(self) -> Mapping[str, frozenset[Scope]]:
+        """Return each tenant's active pauses of subscriptions and bots."""
         ...

@@ -5,14 +5,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from outbox_core.ports.slots import Lane
+    from outbox_core.ports.slots import AnyLane
 
 
 class Hints(Protocol):
     """Best-effort notifications. No call raises: an unsendable hint is dropped, and a tick finds the work.
 
     Only `waiting` blocks. The others return whether the hint was accepted; if not, the caller releases its slot.
-    An optional `turn_later(tenant_id, seconds)` is like `turn`, but may delay the hint that long.
+
+    Three more methods are optional, because applications may implement this port:
+
+    - `turn_later(tenant_id, seconds)` is like `turn`, but may delay the hint that long.
+    - `tasks(tenant_id, queue, token, seconds)` requests a slice of a queue after a delay. The token may be None.
+    - `when(ready, send)` calls `send` soon after `ready()` becomes true.
     """
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:
@@ -35,7 +40,7 @@ class Hints(Protocol):
         """Wake a tenant's consumers because its lifecycle stream has new events."""
         ...
 
-    def waiting(self, lane: Lane) -> int:
+    def waiting(self, lane: AnyLane) -> int:
         """Return the lane's queue length, or 0 if it cannot be read within a second."""
         ...
 
@@ -63,6 +68,6 @@ class NoHints:
         """Drop the hint."""
         return False
 
-    def waiting(self, lane: Lane) -> int:  # noqa: ARG002 - the port's name
+    def waiting(self, lane: AnyLane) -> int:  # noqa: ARG002 - the port's name
         """Return 0."""
         return 0

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.ports.slots import Lane
+    from outbox_core.ports.slots import AnyLane
 
 
 class Maintenance(Protocol):
@@ -33,6 +33,14 @@ class Maintenance(Protocol):
         """Return tenants with a live effect that is due or can never become due, longest due first."""
         ...
 
+    def due_queues(self) -> Mapping[str, Sequence[str]]:
+        """Return the tenants with a due effect in each named queue that has any."""
+        ...
+
+    def unfinished_tenants(self) -> Sequence[str]:
+        """Return tenants with a pending, claimed or paused effect."""
+        ...
+
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         """Return unflagged tenants whose counter is ahead of their cursor, and the last tenant scanned.
 
@@ -40,7 +48,7 @@ class Maintenance(Protocol):
         """
         ...
 
-    def take_slots(self, lane: Lane, tenants: Sequence[str], hold: timedelta) -> Mapping[str, str]:
+    def take_slots(self, lane: AnyLane, tenants: Sequence[str], hold: timedelta) -> Mapping[str, str]:
         """Take one free slot of each tenant; return the tokens of those that had one."""
         ...
 
@@ -54,7 +62,7 @@ class Maintenance(Protocol):
         ...
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:
-        """Return tenants that have a log, or a cursor."""
+        """Return tenants that have a log, a cursor or effects."""
         ...
 
     def dead_tenants(self, after: str, limit: int) -> Sequence[str]:

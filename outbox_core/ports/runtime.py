@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.throttle import LogThrottle
+from outbox_core.ports.slots import AnyLane, Lane, QueueLane
 from outbox_core.ports.telemetry import NoMeters, NoSpans
 
 if TYPE_CHECKING:
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.observer import Observer
     from outbox_core.domain.projector import Projector
     from outbox_core.ports.hints import Hints
+    from outbox_core.ports.tasks import TaskHandler, Tasks
     from outbox_core.ports.telemetry import Meters, Spans
 
 
@@ -96,10 +98,14 @@ class NoObservers:
         return ()
 
 
+SoftLimit: TypeAlias = "tuple[timedelta, type[Exception]]"
+"""A duration, and the exception that is raised once when it has passed."""
+
+
 class Interrupt(Protocol):
     """Enforce time limits on user code."""
 
-    def limit(self, duration: timedelta) -> AbstractContextManager[None]:
+    def limit(self, duration: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
         """Return a context manager that raises BotOverstayedError in code that runs longer than `duration`.
 
         The error is raised only inside the block, and repeatedly until it exits. Code that the process cannot interrupt
@@ -111,7 +117,7 @@ class Interrupt(Protocol):
 class NoInterrupt:
     """Never interrupt. The lease expires and the fence rejects late writes."""
 
-    def limit(self, duration: timedelta) -> AbstractContextManager[None]:  # noqa: ARG002 - the port's name
+    def limit(self, duration: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:  # noqa: ARG002 - the port's name
         """Return a no-op context manager."""
         return nullcontext()
 
@@ -161,7 +167,8 @@ class Runtime:
 
     `worker` identifies this process in effects, and `writer` in lifecycle events. `stopping` returns True during
     shutdown. `said` throttles repeated alarms, `pace` sizes claims, and `meters` and `spans` record
-    telemetry.
+    telemetry. `abort` ends a process whose handler is still running KILL_GRACE after its time limit. `queue` is the
+    queue that slices claim from and are dispatched to; "" is the default one.
     """
 
     clock: Clock
@@ -181,3 +188,11 @@ class Runtime:
     writer: str = "local"
     stopping: Callable[[], bool] = _never
     scope: RunScope = no_scope
+    tasks: Tasks = field(default_factory=dict[str, "TaskHandler"])
+    abort: Callable[[], object] = _never
+    queue: str = ""
+
+    @property
+    def lane(self) -> AnyLane:
+        """The lane of the slices of `queue`."""
+        return QueueLane(self.queue) if self.queue else Lane.SLICE

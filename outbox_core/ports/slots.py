@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -19,6 +20,21 @@ class Lane(StrEnum):
     DRAIN = "drain"
 
 
+@dataclass(frozen=True, slots=True)
+class QueueLane:
+    """The slice slots of a named queue. They are separate, so that a queue without workers blocks no other."""
+
+    queue: str
+
+    @property
+    def value(self) -> str:
+        """The field that stores the slots. A queue name may contain dots, which a field name may not."""
+        return f"slice_{self.queue.encode().hex()}"
+
+
+AnyLane: TypeAlias = Lane | QueueLane
+
+
 class Slots(Protocol):
     """A slot is a token that expires by server time. Correctness never depends on one.
 
@@ -27,19 +43,19 @@ class Slots(Protocol):
     extending one frees it. So does rotating it with a zero hold. Every call may raise TransientError.
     """
 
-    def take(self, lane: Lane, hold: timedelta) -> str | None:
+    def take(self, lane: AnyLane, hold: timedelta) -> str | None:
         """Take a free slot for `hold` and return its token, or None if all are taken. A zero hold needs none."""
         ...
 
-    def rotate(self, lane: Lane, token: str, hold: timedelta) -> str | None:
+    def rotate(self, lane: AnyLane, token: str, hold: timedelta) -> str | None:
         """Exchange a token for a new one valid for `hold`. Return None if it has expired or was already used."""
         ...
 
-    def extend(self, lane: Lane, token: str, hold: timedelta) -> bool:
+    def extend(self, lane: AnyLane, token: str, hold: timedelta) -> bool:
         """Set a held slot to expire `hold` from now."""
         ...
 
-    def give_back(self, lane: Lane, token: str) -> bool:
+    def give_back(self, lane: AnyLane, token: str) -> bool:
         """Release a slot. Return whether the lane was full, in which case a dispatch may have been refused.
 
         A token that is not held changes nothing, and returns False.

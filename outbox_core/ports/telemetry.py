@@ -104,6 +104,10 @@ class Spans(Protocol):
         """Trace an append. The context manager yields the carrier for events that have none."""
         ...
 
+    def enqueue(self, tenant_id: str, task_id: str) -> AbstractContextManager[Mapping[str, str]]:
+        """Trace a task call. The context manager yields the carrier for the task."""
+        ...
+
     def drain(self, tenant_id: str, events: Sequence[Event]) -> AbstractContextManager[None]:
         """Trace the matching of a batch, in a span linked to each event's context."""
         ...
@@ -131,6 +135,10 @@ class NoSpans:
         tenant_id: str,  # noqa: ARG002 - the port's names
         events: Sequence[NewEvent],  # noqa: ARG002 - as above
     ) -> AbstractContextManager[Mapping[str, str]]:
+        """Return a context manager that yields an empty carrier."""
+        return _NOTHING
+
+    def enqueue(self, tenant_id: str, task_id: str) -> AbstractContextManager[Mapping[str, str]]:  # noqa: ARG002
         """Return a context manager that yields an empty carrier."""
         return _NOTHING
 

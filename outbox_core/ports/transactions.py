@@ -29,6 +29,14 @@ class Transaction(Protocol):
         ...
 
 
+class CallersTransaction(Transaction, Protocol):
+    """A transaction that the caller started and will end."""
+
+    def has_ended(self) -> bool:
+        """Return whether it has committed or aborted. No I/O; any thread may call it."""
+        ...
+
+
 class Transactions(Protocol):
     """Open transactions on a majority snapshot, or join a caller's transaction."""
 
@@ -40,7 +48,7 @@ class Transactions(Protocol):
         """
         ...
 
-    def adopt(self, session: object) -> AbstractContextManager[Transaction]:
+    def adopt(self, session: object) -> AbstractContextManager[CallersTransaction]:
         """Join the open transaction of a caller's session. Leaving the block neither commits nor aborts it.
 
         The caller commits, so `commit` raises InvariantError. A ContentionError or EventConflictError in the block

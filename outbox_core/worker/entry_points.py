@@ -18,6 +18,7 @@ from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import dispatch_polls, prune_lifecycle, wake_consumers
 from outbox_core.ports.log_context import bound
 from outbox_core.wiring import Wiring
+from outbox_core.worker.shared_slice import run_shared_slice
 from outbox_core.worker.shared_turn import run_shared_turn
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from outbox_core.worker.turn import run_turn
@@ -65,14 +66,7 @@ class WorkerEntryPoints(Wiring):
 
     def run_shared_turn(self, tenants: Sequence[object]) -> None:
         """Drain up to MAX_SHARED_TENANTS tenants together, and run their new effects."""
-        if isinstance(tenants, str):
-            tenants = [tenants]
-        if len(tenants) > MAX_SHARED_TENANTS:
-            _logger.warning("a turn names %d tenants; all but %d wait for a tick", len(tenants), MAX_SHARED_TENANTS)
-            tenants = tenants[:MAX_SHARED_TENANTS]
-        tenant_ids = list(dict.fromkeys(str(tenant) for tenant in tenants if is_id(tenant)))
-        for invalid in [tenant for tenant in tenants if not is_id(tenant)][:1]:
-            self._parse_message("run_turn", invalid, None)  # Logs the refusal.
+        tenant_ids = self._parse_tenants("run_turn", tenants)
         if self._manual:
             for tenant_id in tenant_ids:
                 self.run_turn(tenant_id)
@@ -83,9 +77,19 @@ class WorkerEntryPoints(Wiring):
             ):
                 run_shared_turn(self.store, self.runtime, tenant_ids)
 
-    def run_slice(self, tenant: object, token: object = None) -> SliceReport | None:
+    def run_slice(self, tenant: object, token: object = None, queue: str = "") -> SliceReport | None:
         """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
-        return self._run_tenant_task("run_slice", "a slice", run_slice, tenant, token)
+        return self._run_tenant_task("run_slice", "a slice", run_slice, tenant, token, queue)
+
+    def run_shared_slice(self, tenants: Sequence[object], queue: str = "") -> None:
+        """Run the due tasks of up to MAX_SHARED_TENANTS tenants in a queue."""
+        tenant_ids = self._parse_tenants("run_tasks", tenants)
+        if self._manual:
+            for tenant_id in tenant_ids:
+                self.run_slice(tenant_id, queue=queue)
+        elif tenant_ids:
+            with bound(worker=self.runtime.worker), self._task_scope(f"a slice of tenant {', '.join(tenant_ids)}"):
+                run_shared_slice(self.store, replace(self.runtime, queue=queue), tenant_ids)
 
     def consumers_tick(self) -> None:
         """Dispatch a poll for every consumer that is due and has work."""
@@ -129,6 +133,7 @@ class WorkerEntryPoints(Wiring):
         work: Callable[[TenantStore, Runtime, str | None], _T | None],
         tenant: object,
         token: object,
+        queue: str = "",
     ) -> _T | None:
         message = self._parse_message(task, tenant, token)
         if message is None:
@@ -138,7 +143,7 @@ class WorkerEntryPoints(Wiring):
             bound(tenant=store.tenant_id, worker=self.runtime.worker),
             self._task_scope(f"{description} of tenant {store.tenant_id}"),
         ):
-            return work(store, self._worker_runtime, slot)
+            return work(store, replace(self._worker_runtime, queue=queue), slot)
 
     @contextmanager
     def _task_scope(self, description: str) -> Iterator[None]:
@@ -149,6 +154,16 @@ class WorkerEntryPoints(Wiring):
         except OutboxError as error:
             _logger.warning("%s ended early; a later tick will retry: %s", description, error)
             raise
+
+    def _parse_tenants(self, task: str, tenants: Sequence[object]) -> list[str]:
+        if isinstance(tenants, str):
+            tenants = [tenants]
+        if len(tenants) > MAX_SHARED_TENANTS:
+            _logger.warning("a hint names %d tenants; all but %d wait for a tick", len(tenants), MAX_SHARED_TENANTS)
+            tenants = tenants[:MAX_SHARED_TENANTS]
+        for invalid in [tenant for tenant in tenants if not is_id(tenant)][:1]:
+            self._parse_message(task, invalid, None)  # Logs the refusal.
+        return list(dict.fromkeys(str(tenant) for tenant in tenants if is_id(tenant)))
 
     def _parse_message(self, task: str, tenant: object, token: object) -> tuple[TenantStore, str | None] | None:
         try:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import dispatch_each, hint_later
+from outbox_core.dispatch import dispatch_tenants, hint_later
 from outbox_core.domain.effect import DEAD_EVENT
 from outbox_core.domain.errors import OutboxError, RowsRefusedError
 from outbox_core.domain.sequence import contiguous_length
@@ -54,7 +54,7 @@ def run_shared_turn(store: Store, runtime: Runtime, tenant_ids: Sequence[str]) -
     if len(others) == len(tenant_ids) == 1:
         run_turn(store.tenant(others[0]), runtime)
         return
-    _dispatch(store, runtime, Lane.DRAIN, others)
+    dispatch_tenants(store, runtime, Lane.DRAIN, others)
     if len(others) < len(tenant_ids):
         turn.insert()
         turn.run()
@@ -93,7 +93,7 @@ class _SharedTurn:
             new_ids = error.inserted
             refused = sorted({effect.tenant_id for effect in effects if effect.effect_id in error.reasons})
             self._plans = {tenant_id: plan for tenant_id, plan in self._plans.items() if tenant_id not in refused}
-            _dispatch(self._store, self._runtime, Lane.DRAIN, refused)
+            dispatch_tenants(self._store, self._runtime, Lane.DRAIN, refused)
         except BaseException:
             self._preclaimer.release()
             raise
@@ -101,7 +101,7 @@ class _SharedTurn:
         if new_ids:
             self._runtime.meters.count(Count.ROWS_MADE, len(new_ids))
         due = (one for one in effects if one.effect_id in new_ids and one.hold is None and not one.paused)
-        _dispatch(self._store, self._runtime, Lane.SLICE, sorted({effect.tenant_id for effect in due}))
+        dispatch_tenants(self._store, self._runtime, Lane.SLICE, sorted({effect.tenant_id for effect in due}))
 
     def run(self) -> None:
         """Run the claimed effects and advance the cursors.
@@ -116,7 +116,7 @@ class _SharedTurn:
         expected = sum(runtime.pace.expected(effect.bot_id or effect.kind) for effect in claim.effects)
         if expected >= runtime.limits.settle_interval.total_seconds():
             self._advance()
-        dispatch = partial(_dispatch, self._store, runtime, Lane.SLICE)
+        dispatch = partial(dispatch_tenants, self._store, runtime, Lane.SLICE)
         runner = ClaimRunner(self._store.tenant, self._group.effects, runtime, claim, SliceReport(), dispatch)
         runner.run(self._preclaimer.lookahead, contexts=self._preclaimer.contexts, deferred=self._advance)
         runner.dispatch_released()
@@ -132,7 +132,7 @@ class _SharedTurn:
             behind = self._group.clear_undrained({tenant: plans[tenant].journal_entry.last_seq for tenant in moved})
         except OutboxError as error:
             _log.info("could not advance the cursors of a shared turn; each tenant gets its own: %s", error)
-            _dispatch(self._store, self._runtime, Lane.DRAIN, list(plans))
+            dispatch_tenants(self._store, self._runtime, Lane.DRAIN, list(plans))
             return
         for tenant_id in sorted(behind):
             if not hint_later(self._runtime, tenant_id, plans[tenant_id].batch.length):
@@ -151,14 +151,3 @@ def _plan(store: TenantStore, runtime: Runtime, read: Undrained) -> _Plan | None
         return None
     subscription_set_id = store.subscriptions.remember(batch.rules)
     return _Plan(cursor, entries, batch, batch.journal_entry(runtime.entropy.token(), cursor, subscription_set_id))
-
-
-def _dispatch(store: Store, runtime: Runtime, lane: Lane, tenant_ids: Sequence[str]) -> None:
-    """Dispatch a slice or a separate turn for each tenant. A turn's token keeps it from being shared again."""
-    if not tenant_ids:
-        return
-    send = runtime.hints.slice if lane is Lane.SLICE else runtime.hints.turn
-    try:
-        dispatch_each(store, lane, tenant_ids, runtime.limits.slot_hold, send)
-    except OutboxError as error:
-        _log.info("could not dispatch a %s for %d tenants; a tick will retry: %s", lane, len(tenant_ids), error)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import dispatch_each, queue_is_backlogged
+from outbox_core.dispatch import dispatch_each, hint_slice, queue_is_backlogged
 from outbox_core.domain.limits import TICK_SHARE
 from outbox_core.pausing.release import free_rules, release_paused, sweep_lifted
 from outbox_core.ports.slots import Lane
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store
 
@@ -52,12 +56,17 @@ def dispatch_slices(store: Store, runtime: Runtime) -> int:
 
 
 def _dispatch_due(store: Store, runtime: Runtime) -> int:
-    limits = runtime.limits
     due_tenants = store.maintenance.due_tenants()
-    if due_tenants and queue_is_backlogged(runtime, Lane.SLICE, len(due_tenants) * limits.slice_slots):
+    queues = {"": due_tenants, **store.maintenance.due_queues()} if due_tenants else {}
+    return sum(_dispatch_queue(store, replace(runtime, queue=queue), due) for queue, due in queues.items())
+
+
+def _dispatch_queue(store: Store, runtime: Runtime, due_tenants: Sequence[str]) -> int:
+    limits = runtime.limits
+    if queue_is_backlogged(runtime, runtime.lane, len(due_tenants) * limits.slice_slots):
         return 0
     hold = limits.queue_hold((len(due_tenants) - 1) * limits.slice_slots)
-    return dispatch_each(store, Lane.SLICE, due_tenants, hold, runtime.hints.slice)
+    return dispatch_each(store, runtime.lane, due_tenants, hold, partial(hint_slice, runtime))
 
 
 def repair_undrained(store: Store, runtime: Runtime) -> int:

@@ -16,6 +16,15 @@ from tests.waiting import wait_until
 RELEASE = "cca9474"
 
 
+def extract_release(folder):
+    archive = subprocess.run(["git", "archive", RELEASE], cwd=ROOT, capture_output=True, check=False)  # noqa: S607
+    if archive.returncode:
+        pytest.skip("the release is not in this checkout's history")
+    (folder / "release").mkdir()
+    subprocess.run(["tar", "x"], cwd=folder / "release", input=archive.stdout, check=True)  # noqa: S607
+    return folder / "release"
+
+
 @pytest.fixture
 def application(stack, monkeypatch):
     """An outbox with default hints. Slots are held long enough that no tick is needed on a slow machine."""
@@ -75,12 +84,7 @@ def test_a_program_that_drives_turns_itself_passes_no_slot_to_the_broker(stack, 
 @pytest.mark.long
 @pytest.mark.promise("O08", "E25")
 def test_workers_of_this_version_and_the_release_share_the_work(stack, application, tmp_path):
-    archive = subprocess.run(["git", "archive", RELEASE], cwd=ROOT, capture_output=True, check=False)  # noqa: S607
-    if archive.returncode:
-        pytest.skip("the release is not in this checkout's history")
-    release, log = tmp_path / "release", tmp_path / "release.log"
-    release.mkdir()
-    subprocess.run(["tar", "x"], cwd=release, input=archive.stdout, check=True)  # noqa: S607
+    release, log = extract_release(tmp_path), tmp_path / "release.log"
     tenants = [f"t{number}" for number in range(10)]
     for tenant in tenants:
         stack.subscribe(tenant, "note-it", seconds=0.02 if tenant == "t0" else 0)

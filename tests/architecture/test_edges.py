@@ -44,7 +44,10 @@ NAMED_EDGES = {
     "outbox_core/bots.py": (1, "importing a module of bots: the worker ends with one line that names it"),
     "outbox_core/embedded/installer.py": (1, "rattler's errors have no common base class"),
     "outbox_core/domain/payload.py": (1, "converting a bot's result: the bot has succeeded"),
-    "tasks/beat.py": (1, "a look into a queue: beat sends as it would without one"),
+    "outbox_core/cli/host_app.py": (1, "importing the application: the command ends with one line"),
+    "outbox_core/execution/event_loop.py": (1, "a coroutine's error is passed to the thread that waits for it"),
+    "outbox_core/integrations/celery/running.py": (4, "a task's routers, decoders, result backend and handlers"),
+    "outbox_core/integrations/celery/ticks.py": (1, "a look into a queue: beat sends as it would without one"),
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
     "outbox_core/integrations/celery/sender.py": (2, "sending a hint and closing after a failure; a tick covers it"),
     "outbox_core/integrations/celery/hints.py": (1, "reading a queue's length: dispatch proceeds without it"),
@@ -134,7 +137,8 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "tenant",
         "group",
     ]
-    assert port_methods(TenantGroup) == ("read", "commit", "clear_undrained")  # Only the tenants that are named.
+    # Only the tenants that are named.
+    assert port_methods(TenantGroup) == ("read", "commit", "clear_undrained", "with_free_slot", "pauses")
     assert set(port_methods(MetricsStore)) == {
         "add",  # The counters belong to no tenant.
         "raised",  # As above, the alarms.
@@ -156,6 +160,8 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "undrained_tenants",  # Tenants' names alone.
         "due_tenants",  # As above.
         "tenants",  # As above.
+        "unfinished_tenants",  # As above.
+        "due_queues",  # As above, and queue names.
         "lagging_tenants",  # As above.
         "take_slots",  # One slot of each tenant that is named.
         "due_consumers",  # Names of tenants and consumers alone.

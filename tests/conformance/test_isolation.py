@@ -27,6 +27,7 @@ from outbox_core.domain.errors import (
 )
 from outbox_core.domain.pause import Paused, Scope
 from outbox_core.domain.sequence import Horizon
+from outbox_core.domain.task import NewTask
 from outbox_core.ports.drain_progress import JournalEntry
 from outbox_core.ports.effect_outbox import Settled
 from outbox_core.ports.lifecycle_stream import Page
@@ -156,6 +157,7 @@ def _commit_others(acme: TenantStore, victim: Victim) -> bool:
 
 Attack = tuple["Callable[[TenantStore, Victim], object]", object]
 
+_TASK = NewTask(tenant_id="other", task_id="t", bot_id="task", message="{}")
 _HELD = "other|e2|sub"
 _FAILED = "other|e3|sub"
 _DEAD = "other|#event|other|e9"
@@ -208,6 +210,8 @@ ATTACKS: dict[str, Attack] = {
         ),
         True,
     ),
+    "effects.enqueue": (lambda acme, _: _raises(InvariantError, lambda: acme.effects.enqueue([_TASK])), True),
+    "effects.revoke": (lambda acme, _: acme.effects.revoke([_TASK.task_id]), []),
     "effects.is_due": (lambda acme, _: acme.effects.is_due(), False),
     "effects.next_due": (lambda acme, _: acme.effects.next_due(), None),
     "effects.get": (lambda acme, _: _raises(EffectNotFoundError, lambda: acme.effects.get(_HELD)), True),
@@ -433,6 +437,7 @@ def test_every_call_of_every_port_is_tried() -> None:
 @pytest.mark.parametrize("call", sorted(ATTACKS))
 def test_a_handle_neither_returns_nor_changes_what_is_another_tenants(harness: Harness, call: str) -> None:
     victim = Victim(harness)
+    harness.other.effects.enqueue([_TASK])
     before = victim.everything()
     attack, answer = ATTACKS[call]
     assert attack(harness.acme, victim) == answer

@@ -11,6 +11,7 @@ from pymongo.read_concern import ReadConcern
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.adapters.mongo.client import connect
+from outbox_core.adapters.mongo.schema import apply_steps
 from outbox_core.adapters.mongo.store import MongoStore
 from outbox_core.domain.limits import Limits
 from tests.harness.base import Document, Harness
@@ -141,7 +142,16 @@ class MongoDatabases:
                 self._database.drop_collection(name)
             for name in _filled(self._database, names & self._schema):
                 self._database[name].delete_many({})
+            self._rebuild_multikey_indexes()
         return self._database
+
+    def _rebuild_multikey_indexes(self) -> None:
+        """An index that once held an array keeps a flag that changes the query plans of later tests."""
+        flagged = {"$match": {"db": self._database.name, "md.indexes.multikey": True}}
+        if found := list(self._database.client.admin.aggregate([{"$listCatalog": {}}, flagged])):
+            for collection in found:
+                self._database[collection["name"]].drop_indexes()
+            apply_steps(self._database)
 
     def close(self) -> None:
         self._database.client.drop_database(self._database.name)

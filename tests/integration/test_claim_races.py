@@ -25,8 +25,8 @@ def claim_that_a_rival_forestalls(
     look = effects._candidates
     rivals: list[Claim] = []
 
-    def look_and_stall(limit: int) -> Any:
-        found = look(limit)
+    def look_and_stall(limit: int, queue: str) -> Any:
+        found = look(limit, queue)
         rivals.append(claim(quick, size, LEASE, "rival"))
         return found
 

@@ -12,7 +12,7 @@ import pytest
 from celery.result import AsyncResult
 from click.testing import CliRunner
 
-from outbox_core import DefinitiveError, InvalidInputError, Observer, Outbox, RetryLater, observer
+from outbox_core import DefinitiveError, InvalidInputError, Observer, Outbox, RetryLater, bot, observer
 from outbox_core.boards.api import Boards
 from outbox_core.bots import registry
 from outbox_core.cli import outbox as cli
@@ -205,6 +205,9 @@ def test_a_bot_that_returns_any_value_is_done(harness, kind, make, stored):
 @pytest.mark.parametrize("lazy", [coroutine, generator, async_generator, lambda run: enumerate(generator(run))])
 def test_returning_work_that_never_ran_is_not_done(twin, kind, lazy):
     row = run_once(twin, lazy, kind)
+    if (lazy, kind) == (coroutine, "bot"):  # Only this one is awaited.
+        assert row["state"] == "done"
+        return
     assert row["state"] == "failed"
     assert "never ran" in row["last_error"]
 
@@ -247,7 +250,8 @@ def test_callbacks_that_would_never_run_are_refused(lazy):
         with pytest.raises(InvalidInputError, match=r"asyncio\.run"):
             call()
     for call in (
-        lambda: Outbox.local(bots={"bot": lazy}),
+        lambda: bot("bot", transactional=True)(lazy),
+        lambda: Outbox.local(bots={"bot": async_generator}),
         lambda: Outbox.local(projectors={"page": lazy}),
         lambda: observer("cache", start="latest", reconcile=lazy)(lambda _: None),
     ):

@@ -126,3 +126,11 @@ def test_a_history_and_a_card_s_events_read_what_they_return(many: MongoHarness)
     assert [(one["docsExamined"], one["keysExamined"]) for one in read] == [(20, 20)]
     read = examined(many, lambda: many.acme.log.read_before(1_500, 20))
     assert [(one["docsExamined"], one["keysExamined"]) for one in read] == [(20, 20)]
+
+
+def test_a_damaged_document_of_one_test_does_not_change_the_plans_of_the_next(mongo_harness, harness_databases):
+    mongo_harness.put_raw("board_events", {"_id": "x", "tenant_id": ACME, "seq": [1, 2]})
+    with pytest.raises(AssertionError, match="IXSCAN"):
+        examined(mongo_harness, lambda: mongo_harness.acme.log.read_before(9, 9))
+    harness_databases.empty()
+    assert examined(mongo_harness, lambda: mongo_harness.acme.log.read_before(9, 9))

@@ -188,8 +188,8 @@ def test_what_waits_of_a_paused_tenant_costs_the_ticks_no_command_and_no_message
     harness.advance(runtime.limits.sweep_tick)
     # The tick's read and write, the undrained tenants and that there are no more, the slots' write and its read-back.
     assert spent(harness, lambda: dispatch_drains(harness.store, runtime)) == 6
-    # Nine with the four looks for due tenants, the slots' two and what was lifted.
-    assert spent(harness, lambda: dispatch_slices(harness.store, runtime)) == 9
+    # The tick (2), due tenants (4), named queues (1), slots (2) and lifted pauses (1).
+    assert spent(harness, lambda: dispatch_slices(harness.store, runtime)) == 10
     assert harness.hints.sent == []
 
 
@@ -279,8 +279,8 @@ def test_a_sweep_after_a_bots_resumption_asks_no_tenant_that_waits_for_another(c
     harness.database["trigger_effects"].insert_many(rows)
     for call in (pause_work, resume_work):
         call(harness.store, runtime, BOT, said())
-    # What was lifted, a page of tenants, which of their rules are free, and that there are no more tenants.
-    assert spent(harness, lambda: sweep_lifted(harness.store, runtime)) == 4
+    # Lifted pauses, a page of tenants, their unpaused subscriptions, their paused tasks, and the empty next page.
+    assert spent(harness, lambda: sweep_lifted(harness.store, runtime)) == 5
     harness.advance(runtime.limits.repair_tick)
     assert spent(harness, lambda: repair_undrained(harness.store, runtime)) <= 20
     harness.store.pauses.resume(other, said())

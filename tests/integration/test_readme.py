@@ -1,11 +1,10 @@
-"""Run the examples of the README, the tutorial and the guides that build on it against a real replica set."""
+"""Run the examples of the tutorial and the guides that build on it against a real replica set."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -24,9 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.embedded import EmbeddedMongo
 
 ROOT = Path(__file__).parents[2]
-README = (ROOT / "README.md").read_text("utf-8")
 TUTORIAL = (ROOT / "docs/tutorial.md").read_text("utf-8")
-DEPLOY = (ROOT / "docs/how-to/deploy.md").read_text("utf-8")
 LIFECYCLE = (ROOT / "docs/how-to/lifecycle.md").read_text("utf-8")
 SUBSCRIPTIONS = (ROOT / "docs/how-to/subscriptions.md").read_text("utf-8")
 
@@ -54,7 +51,7 @@ class Shop:
             "PYTHONPATH": str(ROOT),
         }
         (folder / "receipt.txt").write_text("Order {number}", "utf-8")
-        for block in re.findall(r"^```python\n(.*?)^```$", README + TUTORIAL + LIFECYCLE, re.DOTALL | re.MULTILINE):
+        for block in re.findall(r"^```python\n(.*?)^```$", TUTORIAL + LIFECYCLE, re.DOTALL | re.MULTILINE):
             name = block.splitlines()[0].removeprefix("# ")
             (folder / name).parent.mkdir(exist_ok=True)
             (folder / name).write_text(block, "utf-8")
@@ -87,14 +84,6 @@ def shop(tmp_path: Path, mongo_server: EmbeddedMongo, database_name: str) -> Ite
     with MongoClient[dict[str, Any]](mongo_server.url, tz_aware=True) as client:
         yield Shop(tmp_path, mongo_server, client[database_name])
         client.drop_database(database_name)
-
-
-def test_the_readme_example_sends_a_receipt(shop: Shop) -> None:
-    shop.command("outbox schema")  # As `outbox dev` does.
-    shop.module("receipts")
-    output = shop.python(WORK.replace("outbox.settings.bots", "['receipts']"))
-    (order,) = shop.database["orders"].find()
-    assert output == f"Receipt for order {order['_id']}\n"
 
 
 @pytest.mark.long
@@ -162,32 +151,6 @@ def test_the_command_makes_the_same_rule(shop: Shop) -> None:
     assert "receipts matches events" in shop.command(shown)
     shop.python("from shop.orders import place_order; place_order('18')")
     assert "receipt.txt for 18" in shop.python(WORK)
-
-
-@pytest.mark.long
-def test_an_application_that_owns_tasks_keeps_its_own_and_ours_runs_beside_it(shop: Shop, tmp_path: Path) -> None:
-    """The tree and the commands as they stand, each asked what it would run instead of running it."""
-    app = tmp_path / "app"
-    for folder in ("lib", "outbox"):
-        (app / folder).mkdir(parents=True)
-    shutil.copytree(tmp_path / "shop", app / "lib" / "shop")
-    (app / "tasks.py").write_text("from celery import Celery\napp = Celery('mine')\n")
-    del shop
-    (block,) = re.findall(r"^```\n(cd app .*?)^```$", DEPLOY, re.DOTALL | re.MULTILINE)
-    asked = "import tasks, sys; print(tasks.app.main, *sorted(set(sys.modules) & {'shop.bots'}))"
-    said = []
-    for line in block.splitlines():
-        command = line.partition("#")[0].strip()
-        assert re.search(r"(celery -A tasks worker|outbox dev --bots shop\.bots)$", command), command
-        # The current folder comes first, as with celery.
-        started = re.sub(r"(celery|outbox dev) .*$", f'{sys.executable} -c "import shop.bots; {asked}"', command)
-        clean = {name: text for name, text in os.environ.items() if not name.startswith("OUTBOX_")}
-        done = subprocess.run(
-            ["/bin/sh", "-c", started], cwd=tmp_path, env=clean, capture_output=True, text=True, check=False
-        )
-        assert done.returncode == 0, done.stderr
-        said.append(done.stdout.split())
-    assert said == [["mine", "shop.bots"], ["outbox", "shop.bots"], ["outbox", "shop.bots"]]
 
 
 @pytest.mark.long

@@ -157,7 +157,15 @@ def test_the_indexes_of_what_is_busy_hold_nothing_that_is_not(databases: Databas
         [{"_id": f"t{number}", "tenant_id": f"t{number}", "undrained": number == 0} for number in range(10)]
     )
     keys = {name: database.command("validate", name)["keysPerIndex"] for name in ("trigger_effects", "event_sequences")}
-    assert keys["trigger_effects"] == {"_id_": 32, "live": 2, "paused": 0, "done_ttl": 20, "done": 20, "dead": 10}
+    assert keys["trigger_effects"] == {
+        "_id_": 32,
+        "live": 2,
+        "queued": 2,
+        "paused": 0,
+        "done_ttl": 20,
+        "done": 20,
+        "dead": 10,
+    }
     assert keys["event_sequences"] == {"_id_": 10, "undrained": 1}
 
 

@@ -38,7 +38,7 @@ class InterruptAtOnce:
         self._ends = ends
 
     @contextmanager
-    def limit(self, duration: timedelta) -> Iterator[None]:
+    def limit(self, duration: timedelta, _soft=None) -> Iterator[None]:
         self.limits.append(duration)
         if self._ends:
             raise BotOverstayedError(duration)

@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 from kombu.entity import Queue
 
-from tasks import beat, clock
+from tasks import clock
 from tasks.beat import Scheduler
 from tasks.queues import waiting_in
 
@@ -130,7 +130,7 @@ def test_where_a_queue_cannot_be_looked_into_beat_sends_as_it_did_and_says_so(
     one = broker.beat()
     assert one.tick("b") == 1
     with monkeypatch.context() as patch, caplog.at_level(logging.WARNING):
-        patch.setattr(beat, "waiting_in", away)
+        patch.setattr("outbox_core.integrations.celery.ticks.waiting_in", away)
         assert one.tick("a", "a") == 2
     assert "beat cannot inspect queue ticks-of-a-test: ConnectionError" in caplog.text
     assert one.tick("a", "a") == 0, "it has sent one since the queue was empty"

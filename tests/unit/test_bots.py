@@ -86,7 +86,7 @@ def without_a_run() -> None:
 @pytest.mark.parametrize("function", [asynchronous, generator, without_a_run, 7])
 def test_what_cannot_be_a_bot_is_refused_when_it_is_registered(function: Callable[..., object]) -> None:
     with pytest.raises(ConfigurationError, match="'odd'"):
-        bot("odd")(function)
+        bot("odd", transactional=function is asynchronous)(function)
     assert registry.get("odd") is None
 
 

@@ -97,7 +97,7 @@ def test_a_worker_looks_at_its_start_and_with_the_first_task_of_each_hour(monkey
     now = 0.0
     monkeypatch.setattr(clock, "_look", lambda: looks.put(now))
     monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic=lambda: now))
-    worker._tell_ready()
+    worker._compare_clocks()
     assert looks.get(timeout=10) == 0
     for now in (1.0, 3_599.0, 3_600.0, 3_601.0, 7_300.0):
         signals.task_received.send(sender=None, request=None)

@@ -111,7 +111,7 @@ def test_each_edge_has_a_name_of_its_own_and_stands_in_the_list() -> None:
         lambda e: e.attempts is not Attempts.RESET or not e.sources or e is lifecycle.REPLAY,
         lambda e: e.remembered or e.target is not State.FAILED or not e.sources,
         lambda e: e.remembered or e.attempts is not Attempts.SPEND,
-        lambda e: e.promise[0] in "EO",
+        lambda e: e.promise[0] in "EOT",
     ],
     ids=[
         "only a claim holds a fence",

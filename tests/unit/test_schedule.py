@@ -91,11 +91,11 @@ HARD_LIMIT = """
 import json, tasks
 from datetime import timedelta
 from outbox_core import bot
-from tasks.worker import _load_bots
+from tasks.app import installation
 tasks.app.loader.import_default_modules()
 @bot("slow", time_limit=timedelta(minutes=7))
 def slow(run): ...
-_load_bots()
+installation.load_handlers()
 print(json.dumps(tasks.app.tasks["outbox.run_slice"].time_limit))
 """
 
@@ -108,7 +108,8 @@ def test_a_slice_is_killed_only_after_its_time_and_its_longest_bot_and_a_grace()
 WORKER = """
 import json
 from celery import signals
-import tasks.worker as worker
+from types import SimpleNamespace
+from tasks.app import installation as worker
 from outbox_core.domain.errors import TransientError
 
 calls = []
@@ -121,10 +122,12 @@ class Store:
     def close(self):
         calls.append("close")
 
+    flush_spans = flush_meters = lambda self: None
+
 worker.app.loader.import_default_modules()
 worker.outbox = Store()
 worker.hints.flush = lambda: calls.append("flush")
-signals.worker_init.send(sender=None)
+signals.worker_init.send(SimpleNamespace(app=worker.app, hostname="w", time_limit=None, soft_time_limit=None))
 signals.worker_shutting_down.send(sender=None)
 calls.append(worker.stopping.is_set())
 signals.worker_process_shutdown.send(sender=None)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Self
 
 from outbox_core.domain.identity import split_key
@@ -10,13 +12,16 @@ from outbox_core.ports.group import MAX_SUBSCRIPTIONS, Undrained
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
-    from datetime import datetime, timedelta
 
     from outbox_core.adapters.memory.database import MemoryDatabase
     from outbox_core.domain.effect import Claim, NewEffect, Settlement
+    from outbox_core.domain.pause import Scope
+    from outbox_core.domain.task import NewTask, Revoked
     from outbox_core.ports.drain_progress import Cursor, JournalEntry
     from outbox_core.ports.effect_outbox import EffectOutbox
+    from outbox_core.ports.slots import AnyLane
     from outbox_core.ports.store import TenantStore
+    from outbox_core.ports.transactions import Transaction
 
 
 class MemoryGroup:
@@ -62,6 +67,33 @@ class MemoryGroup:
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
         """See the port."""
         return frozenset(key for one in effects for key in self._outbox(one.effect_id).materialize([one], now))
+
+    def with_free_slot(self, lane: AnyLane) -> Sequence[str]:
+        """See the port."""
+        free = []
+        for tenant, store in self._stores.items():
+            if token := store.slots.take(lane, timedelta(seconds=1)):
+                store.slots.give_back(lane, token)
+                free.append(tenant)
+        return free
+
+    def pauses(self) -> Mapping[str, frozenset[Scope]]:
+        """See the port."""
+        return {tenant: store.subscriptions.pauses() for tenant, store in self._stores.items()}
+
+    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
+        """See the port."""
+        return min(self._outbox(task.tenant_id).enqueue([task], transaction) for task in tasks)
+
+    def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
+        """See the port."""
+        return [task for store in self._stores.values() for task in store.effects.revoke(task_ids)]
+
+    def claim_due(self, limit: int, *, worker: str, lease: timedelta, queue: str = "") -> Claim:
+        """See the port. Claims from the first tenant with due effects."""
+        first, *others = sorted((store.effects for store in self._stores.values()), key=lambda e: not e.is_due(queue))
+        claim = first.claim_due(limit, worker=worker, lease=lease, queue=queue)
+        return replace(claim, more=claim.more or any(effects.is_due(queue) for effects in others))
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
         """See the port."""

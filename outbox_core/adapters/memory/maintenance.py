@@ -10,7 +10,7 @@ from outbox_core.adapters.memory.effects.rows import due_time
 from outbox_core.adapters.memory.lifecycle.rows import CURSORS, LETTERS, active, leased
 from outbox_core.adapters.memory.slots import MemorySlots
 from outbox_core.domain.consumer import LetterState
-from outbox_core.domain.effect_lifecycle import LIVE, State
+from outbox_core.domain.effect_lifecycle import LIVE, UNFINISHED, State
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.adapters.memory.database import Document, MemoryDatabase
     from outbox_core.domain.limits import Limits
     from outbox_core.ports.runtime import Entropy
-    from outbox_core.ports.slots import Lane
+    from outbox_core.ports.slots import AnyLane
 
 
 class MemoryMaintenance:
@@ -65,6 +65,21 @@ class MemoryMaintenance:
             (tenant for tenant, due in since.items() if due <= now), key=lambda tenant: (since[tenant], tenant)
         )
 
+    def due_queues(self) -> Mapping[str, Sequence[str]]:
+        """See the port."""
+        found: dict[str, set[str]] = {}
+        with self._database.lock:
+            for row in self._database.documents("trigger_effects").values():
+                if row.get("queue") and (due := due_time(row)) and due <= self._database.clock.now():
+                    found.setdefault(row["queue"], set()).add(row["tenant_id"])
+        return {queue: sorted(tenants) for queue, tenants in found.items()}
+
+    def unfinished_tenants(self) -> Sequence[str]:
+        """See the port."""
+        with self._database.lock:
+            rows = self._database.documents("trigger_effects").values()
+            return sorted({row["tenant_id"] for row in rows if row.get("state") in UNFINISHED})
+
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         """See the port."""
         with self._database.lock:
@@ -80,7 +95,7 @@ class MemoryMaintenance:
             ]
         return lagging, looked_at[-1]["tenant_id"] if len(looked_at) == limit else ""
 
-    def take_slots(self, lane: Lane, tenants: Sequence[str], hold: timedelta) -> Mapping[str, str]:
+    def take_slots(self, lane: AnyLane, tenants: Sequence[str], hold: timedelta) -> Mapping[str, str]:
         """See the port."""
         taken = {}
         for tenant_id in tenants:
@@ -134,6 +149,7 @@ class MemoryMaintenance:
         with self._database.lock:
             tables = [self._database.documents(name) for name in ("event_sequences", "trigger_cursors")]
             known = {str(tenant) for table in tables for tenant in table}
+            known |= {row["tenant_id"] for row in self._database.documents("trigger_effects").values()}
         return sorted(tenant for tenant in known if tenant > after)[:limit]
 
     def dead_tenants(self, after: str, limit: int) -> Sequence[str]:

@@ -8,7 +8,7 @@ from outbox_core.adapters.memory.audit import MemoryAuditLog
 from outbox_core.adapters.memory.slots import COLLECTIONS
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import SubscriptionNotFoundError
-from outbox_core.domain.identity import is_id, join_key
+from outbox_core.domain.identity import TASKS, is_id, join_key
 from outbox_core.domain.pause import (
     AUDIT_PAUSED,
     AUDIT_RESUMED,
@@ -19,6 +19,7 @@ from outbox_core.domain.pause import (
     Paused,
     Scope,
     mark_of,
+    may_hold_tasks,
     scopes_of_rule,
 )
 
@@ -121,9 +122,14 @@ class MemoryPauses:
             rows = self._database.documents("trigger_effects").values()
             waiting = [row for row in rows if row.get("state") == State.PAUSED and row["tenant_id"] in tenants]
             # Skip effects with an invalid subscription id.
-            named = [(row["tenant_id"], str(row["sub_id"])) for row in waiting if is_id(row.get("sub_id"))]
+            named = [
+                (row["tenant_id"], str(row["sub_id"]))
+                for row in waiting
+                if is_id(row.get("sub_id")) or row.get("sub_id") == TASKS
+            ]
             keys = {join_key(*one): one for one in named}
             concerned = {rule["_id"] for scope in scopes for rule in self._rules_of(scope)} if scopes else set(keys)
+            concerned |= {join_key(tenant, TASKS) for tenant in tenants if may_hold_tasks(scopes, tenant)}
             rules = {key: self._database.get(RULES, key) or {} for key in keys.keys() & concerned}
         return sorted(keys[key] for key, rule in rules.items() if all(rule.get(mark) is None for mark in RULE_MARKS))
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from outbox_core.adapters.memory.database import MemoryDatabase
-    from outbox_core.ports.transactions import Transaction
+    from outbox_core.ports.transactions import CallersTransaction, Transaction
 
 
 class MemoryTransactions:
@@ -32,7 +32,7 @@ class MemoryTransactions:
         finally:
             transaction.undo()
 
-    def adopt(self, session: object) -> AbstractContextManager[Transaction]:
+    def adopt(self, session: object) -> AbstractContextManager[CallersTransaction]:
         """Raise InvalidInputError: this store has no sessions."""
         raise InvalidInputError(
             f"session: the in-memory store does not support sessions, got {type(session).__name__}; "

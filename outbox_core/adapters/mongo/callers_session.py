@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakSet
 
+from pymongo.asynchronous.client_session import AsyncClientSession
+from pymongo.asynchronous.client_session import TransactionOptions as AsyncTransactionOptions  # type: ignore[attr-defined]
 from pymongo.client_session import ClientSession, TransactionOptions  # type: ignore[attr-defined] # exported, unseen by mypy
 from pymongo.read_preferences import Primary
 
+from outbox_core.adapters.mongo.async_session import Blocking, unwrapped
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.domain.errors import ConfigurationError, InvalidInputError, TransientError
 
@@ -39,8 +42,14 @@ class CallersSessions:
 
         Does not affect the caller's transaction. Raises TransientError if a server does not respond.
         """
-        if not isinstance(session, ClientSession):
+        if isinstance(session, AsyncClientSession):
+            raise InvalidInputError(
+                "session: an AsyncClientSession needs an awaited call: aappend(), aapply_async() or "
+                "`async with outbox.using(session)`"
+            )
+        if not isinstance(session, ClientSession | Blocking):
             raise InvalidInputError(f"session: expected a pymongo ClientSession, not a {type(session).__name__}")
+        session = cast("ClientSession", session)
         if not session.in_transaction:
             raise InvalidInputError(
                 "session: no transaction is open in it; append within session.start_transaction(), or without a session"
@@ -83,7 +92,7 @@ class CallersSessions:
 
     def _require_same_servers(self, client: MongoClient[Any]) -> None:
         """Reject a client of another replica set: sequence numbers are allocated over the outbox's own connection."""
-        if client is self._database.client or client in self._known:
+        if client is self._database.client or unwrapped(client) in self._known:
             return
         with translated():
             theirs, ours = _members(client), _members(self._database.client)
@@ -92,7 +101,7 @@ class CallersSessions:
                 f"session: its client is connected to {_shown(theirs)}, the outbox to {_shown(ours)}; "
                 "a transaction cannot span the two"
             )
-        self._known.add(client)
+        self._known.add(unwrapped(client))
 
 
 def transaction_options(session: ClientSession) -> TransactionOptions:
@@ -100,14 +109,14 @@ def transaction_options(session: ClientSession) -> TransactionOptions:
 
     PyMongo has no public API for this. This is the only function that reads its private attributes.
     """
-    transaction = getattr(session, "_transaction", None)
+    transaction = getattr(unwrapped(session), "_transaction", None)
     options = getattr(transaction, "opts", None)
-    if not isinstance(options, TransactionOptions):
+    if not isinstance(options, TransactionOptions | AsyncTransactionOptions):
         raise ConfigurationError(
             "session: this version of pymongo does not expose a transaction's write concern; append with "
             "run_in_transaction instead"
         )
-    return options
+    return cast("TransactionOptions", options)
 
 
 def _members(client: MongoClient[Any]) -> tuple[str, frozenset[str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from bson.raw_bson import RawBSONDocument
@@ -13,6 +14,7 @@ from outbox_core.adapters.mongo.drain_progress import CURSOR_FIELDS, MongoDrainP
 from outbox_core.adapters.mongo.effects.outbox import MongoEffectOutbox
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.mongo.event_log import decode_entry
+from outbox_core.adapters.mongo.slots import slots_of, unavailable
 from outbox_core.adapters.mongo.subscriptions import decode_subscription
 from outbox_core.domain.errors import InvariantError
 from outbox_core.domain.subscription import Subscription
@@ -23,21 +25,49 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
+    from outbox_core.adapters.mongo.pauses import MongoPauses
     from outbox_core.domain.limits import Limits
+    from outbox_core.domain.pause import Scope
     from outbox_core.ports.drain_progress import Cursor, JournalEntry
     from outbox_core.ports.runtime import Clock, Entropy
+    from outbox_core.ports.slots import AnyLane
 
 
 class MongoGroup:
     """Implements ports.group.TenantGroup."""
 
     def __init__(
-        self, database: Database[dict[str, Any]], tenants: Sequence[str], limits: Limits, clock: Clock, entropy: Entropy
+        self,
+        database: Database[dict[str, Any]],
+        tenants: Sequence[str],
+        limits: Limits,
+        clock: Clock,
+        entropy: Entropy,
+        pauses: MongoPauses,
     ) -> None:
         self.effects = MongoEffectOutbox(database, tenants[0], limits, clock, entropy, tenants[1:])
-        self._progress = {tenant: MongoDrainProgress(database, tenant, limits, entropy) for tenant in tenants}
+        self._database = database
+        self._tenants = tenants
+        self._limits = limits
+        self._entropy = entropy
+        self._pauses = pauses
         self._cursors = database["trigger_cursors"]
         self._sequences = database["event_sequences"]
+
+    @cached_property
+    def _progress(self) -> dict[str, MongoDrainProgress]:
+        return {one: MongoDrainProgress(self._database, one, self._limits, self._entropy) for one in self._tenants}
+
+    def with_free_slot(self, lane: AnyLane) -> Sequence[str]:
+        """See the port."""
+        query = {"_id": {"$in": list(self._tenants)}, "$expr": unavailable(lane, self._limits)}
+        with translated():
+            excluded = {document["_id"] for document in slots_of(self._database, lane).find(query, {"_id": 1})}
+        return [tenant for tenant in self._tenants if tenant not in excluded]
+
+    def pauses(self) -> Mapping[str, frozenset[Scope]]:
+        """See the port."""
+        return self._pauses.by_tenant(self._tenants)
 
     def read(self, limit: int) -> Mapping[str, Undrained]:
         """See the port."""

@@ -10,6 +10,7 @@ from bson.datetime_ms import DatetimeMS
 from pymongo.errors import DuplicateKeyError
 
 from outbox_core.adapters.mongo.client import TOLERANT
+from outbox_core.adapters.mongo.clock import server_now
 from outbox_core.adapters.mongo.effects.transitions import LAST_DATE, NOW
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.mongo.lifecycle.due import due_consumers
@@ -18,11 +19,11 @@ from outbox_core.adapters.mongo.lifecycle.stream import SEQUENCES
 from outbox_core.adapters.mongo.schema import apply_steps, database_identity, pending_steps
 from outbox_core.adapters.mongo.slots import take_slots
 from outbox_core.domain.consumer import LetterState
-from outbox_core.domain.effect_lifecycle import LIVE, State
+from outbox_core.domain.effect_lifecycle import LIVE, UNFINISHED, State
 from outbox_core.domain.identity import is_id
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
     from datetime import timedelta
 
     from pymongo.collection import Collection
@@ -30,7 +31,9 @@ if TYPE_CHECKING:
 
     from outbox_core.domain.limits import Limits
     from outbox_core.ports.runtime import Entropy
-    from outbox_core.ports.slots import Lane
+    from outbox_core.ports.slots import AnyLane
+
+_INDEX = {**dict.fromkeys(LIVE, "live"), State.PAUSED: "paused", State.DONE: "done", State.FAILED: "dead"}
 
 
 class MongoMaintenance:
@@ -43,9 +46,7 @@ class MongoMaintenance:
 
     def now(self) -> datetime:
         """See the port."""
-        with translated():
-            now: datetime = self._database.aggregate([{"$documents": [{"now": NOW}]}]).next()["now"]
-        return now
+        return server_now(self._database)
 
     def tick_due(self, name: str, interval: timedelta) -> bool:
         """See the port."""
@@ -95,6 +96,36 @@ class MongoMaintenance:
                         due[tenant] = min(place, due.get(tenant, place))
         return sorted(due, key=lambda tenant: (due[tenant], tenant))
 
+    def due_queues(self) -> Mapping[str, Sequence[str]]:
+        """See the port."""
+        live = {"state": {"$in": [state.value for state in LIVE]}}
+        queues = self._distinct("queue", {"queue": {"$gt": ""}, **live}, "queued")
+        if not queues:
+            return {}
+        query = {"tenant_id": {"$gt": ""}, **live, "not_before": {"$lte": self.now()}}
+        due = {queue: self._distinct("tenant_id", {"queue": queue, **query}, "queued") for queue in queues}
+        return {queue: list(filter(is_id, tenants)) for queue, tenants in due.items() if tenants}
+
+    def unfinished_tenants(self) -> Sequence[str]:
+        """See the port."""
+        return sorted(filter(is_id, self._with_effects(UNFINISHED, "")))
+
+    def _with_effects(self, states: Iterable[State], after: str) -> set[str]:
+        return {
+            tenant
+            for state in states
+            for tenant in self._distinct(
+                "tenant_id", {"tenant_id": {"$gt": after}, "state": state.value}, _INDEX[state]
+            )
+        }
+
+    def _distinct(self, field: str, query: dict[str, Any], index: str) -> list[str]:
+        """Return the values of a field in the matching effects, reading about one index key for each."""
+        pipeline = [{"$match": query}, {"$group": {"_id": f"${field}"}}]
+        with translated():
+            found = self._tolerant("trigger_effects").aggregate(pipeline, hint=index)
+            return sorted(one["_id"] for one in found if isinstance(one["_id"], str))
+
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         """See the port."""
         with translated():
@@ -119,7 +150,7 @@ class MongoMaintenance:
     def _tolerant(self, collection: str) -> Collection[dict[str, Any]]:
         return self._database[collection].with_options(codec_options=TOLERANT)
 
-    def take_slots(self, lane: Lane, tenants: Sequence[str], hold: timedelta) -> Mapping[str, str]:
+    def take_slots(self, lane: AnyLane, tenants: Sequence[str], hold: timedelta) -> Mapping[str, str]:
         """See the port."""
         return take_slots(self._database, lane, tenants, hold, self._limits, self._entropy.token())
 
@@ -129,7 +160,7 @@ class MongoMaintenance:
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:
         """See the port."""
-        tenants: set[Any] = set()
+        tenants = self._with_effects(State, after)
         with translated():
             for collection in ("event_sequences", "trigger_cursors"):
                 found = self._tolerant(collection).find({"_id": {"$gt": after}}, {"_id": 1}).sort("_id", 1).limit(limit)

@@ -18,7 +18,7 @@ from outbox_core.adapters.mongo.lifecycle.rows import CURSORS
 from outbox_core.adapters.mongo.transactions import session_of, transacted
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import InvalidInputError, InvariantError, SubscriptionNotFoundError
-from outbox_core.domain.identity import is_id, join_key, split_key
+from outbox_core.domain.identity import TASKS, is_id, join_key, split_key
 from outbox_core.domain.pause import (
     AUDIT_PAUSED,
     AUDIT_RESUMED,
@@ -29,6 +29,7 @@ from outbox_core.domain.pause import (
     Paused,
     Scope,
     mark_of,
+    may_hold_tasks,
     scopes_of_rule,
 )
 
@@ -157,7 +158,12 @@ class MongoPauses:
 
     def of_rules(self, tenant_id: str) -> frozenset[Scope]:
         """Return the active pauses of a tenant's subscriptions and bots, including bots paused for all tenants."""
-        return frozenset(scope for scope in self._standing_of_rules() if scope.tenant_id in {tenant_id, ""})
+        return self.by_tenant([tenant_id])[tenant_id]
+
+    def by_tenant(self, tenant_ids: Iterable[str]) -> dict[str, frozenset[Scope]]:
+        """Return `of_rules` for several tenants, with one read."""
+        active = self._standing_of_rules()
+        return {one: frozenset(scope for scope in active if scope.tenant_id in {one, ""}) for one in tenant_ids}
 
     def complete(self) -> int:
         """See the port."""
@@ -208,20 +214,24 @@ class MongoPauses:
     def free(self, tenants: Collection[str], scopes: Collection[Scope] = ()) -> Sequence[tuple[str, str]]:
         """See the port. Reads only the effects' index keys and, with `scopes`, only those to be resumed."""
         rules = self._database[RULES]
-        held: dict[str, Any] = {"tenant_id": {"$in": list(tenants)}}
+        queries: list[Mapping[str, Any]] = [{"tenant_id": {"$in": list(tenants)}}]
         with translated():
             if scopes:
                 found = [rule for rule in self._unmarked(tenants, scopes) if is_id(rule.get("sub_id"))]
-                if not found:
-                    return []
-                held = {name: {"$in": sorted({rule[name] for rule in found})} for name in ("tenant_id", "sub_id")}
-            pipeline: list[dict[str, Any]] = [
-                {"$match": {**held, "state": State.PAUSED.value}},
-                {"$group": {"_id": {"tenant_id": "$tenant_id", "sub_id": "$sub_id"}}},
+                with_tasks = [tenant for tenant in tenants if may_hold_tasks(scopes, tenant)]
+                of_rules = {name: {"$in": sorted({rule[name] for rule in found})} for name in ("tenant_id", "sub_id")}
+                of_tasks = {"tenant_id": {"$in": with_tasks}, "sub_id": TASKS}
+                queries = [query for query, wanted in ((of_rules, found), (of_tasks, with_tasks)) if wanted]
+            group = {"$group": {"_id": {"tenant_id": "$tenant_id", "sub_id": "$sub_id"}}}
+            waiting = [
+                (one["_id"].get("tenant_id"), one["_id"].get("sub_id"))
+                for query in queries
+                for one in self._rows([{"$match": {**query, "state": State.PAUSED.value}}, group])
             ]
-            waiting = [(one["_id"].get("tenant_id"), one["_id"].get("sub_id")) for one in self._rows(pipeline)]
+            if not waiting:
+                return []
             # Skip effects with an invalid subscription id.
-            keys = {join_key(*one): one for one in waiting if all(map(is_id, one))}
+            keys = {join_key(*one): one for one in waiting if is_id(one[0]) and (is_id(one[1]) or one[1] == TASKS)}
             marked = rules.find({"_id": {"$in": list(keys)}, "$nor": [_UNMARKED]}, {"_id": 1}).hint(BY_ID)
             paused = {rule["_id"] for rule in marked.batch_size(_AT_ONCE)}
         return sorted(one for key, one in keys.items() if key not in paused)

@@ -94,7 +94,7 @@ _EFFECTS = (
     Collection(
         name="trigger_effects",
         indexes=(
-            # Claims, sweeps and the search for invalid due times. Does not grow with history.
+            # Sweeps, counts and the search for invalid due times. Does not grow with history.
             _index(
                 "live",
                 "tenant_id",
@@ -272,6 +272,24 @@ _OPERATORS = (
     ),
 )
 
+_QUEUES = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # Claims, and the sweep of named queues.
+            _index(
+                "queued",
+                "queue",
+                "tenant_id",
+                "state",
+                "rank",
+                "not_before",
+                partialFilterExpression={"state": {"$in": [state.value for state in LIVE]}},
+            ),
+        ),
+    ),
+)
+
 STEPS = (
     Step(number=1, name="log", collections=_LOG),
     Step(number=2, name="drain", collections=_DRAIN),
@@ -281,6 +299,7 @@ STEPS = (
     Step(number=6, name="boards", collections=_BOARDS),
     Step(number=7, name="lifecycle", collections=_LIFECYCLE),
     Step(number=8, name="operators", collections=_OPERATORS),
+    Step(number=9, name="queues", collections=_QUEUES),
 )
 
 

@@ -10,7 +10,7 @@ from pymongo.read_concern import ReadConcern
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.ports.slots import Lane
+from outbox_core.ports.slots import AnyLane, Lane
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from outbox_core.ports.runtime import Entropy
 
 _CHUNK = 1_000
-_COLLECTIONS = {Lane.SLICE: "tenant_slots", Lane.DRAIN: "trigger_cursors"}
 PAUSED = {"$eq": [{"$type": "$paused_at"}, "date"]}
 """Whether the tenant is paused. The marker is in the slots' document, so the check needs no extra read."""
 
@@ -40,7 +39,7 @@ class MongoSlots:
         self._entropy = entropy
         self._database = database
 
-    def take(self, lane: Lane, hold: timedelta) -> str | None:
+    def take(self, lane: AnyLane, hold: timedelta) -> str | None:
         """See the port."""
         token = self._entropy.token()
         with translated():
@@ -52,17 +51,17 @@ class MongoSlots:
             )
         return token if holds(found, lane, token) else None
 
-    def rotate(self, lane: Lane, token: str, hold: timedelta) -> str | None:
+    def rotate(self, lane: AnyLane, token: str, hold: timedelta) -> str | None:
         """See the port."""
         new_token = self._entropy.token()
         found = self._replace(lane, token, new_token, hold)
         return new_token if holds(found, lane, new_token) else None
 
-    def extend(self, lane: Lane, token: str, hold: timedelta) -> bool:
+    def extend(self, lane: AnyLane, token: str, hold: timedelta) -> bool:
         """See the port."""
         return holds(self._replace(lane, token, token, hold), lane, token)
 
-    def give_back(self, lane: Lane, token: str) -> bool:
+    def give_back(self, lane: AnyLane, token: str) -> bool:
         """See the port."""
         with translated():
             before = slots_of(self._database, lane).find_one_and_update(
@@ -73,7 +72,7 @@ class MongoSlots:
         slots = None if before is None else before[lane.value]
         return isinstance(slots, list) and len(slots) >= _cap(lane, self._limits)
 
-    def _replace(self, lane: Lane, token: str, new_token: str, hold: timedelta) -> dict[str, Any] | None:
+    def _replace(self, lane: AnyLane, token: str, new_token: str, hold: timedelta) -> dict[str, Any] | None:
         with translated():
             return slots_of(self._database, lane).find_one_and_update(
                 {"_id": self._tenant, f"{lane.value}.token": token},
@@ -82,14 +81,15 @@ class MongoSlots:
             )
 
 
-def slots_of(database: Database[dict[str, Any]], lane: Lane) -> Collection[dict[str, Any]]:
+def slots_of(database: Database[dict[str, Any]], lane: AnyLane) -> Collection[dict[str, Any]]:
     """Return the collection that stores a lane's slots."""
-    return database.get_collection(_COLLECTIONS[lane], write_concern=_PRIMARY_ACK, read_concern=_LOCAL)
+    name = "trigger_cursors" if lane is Lane.DRAIN else "tenant_slots"
+    return database.get_collection(name, write_concern=_PRIMARY_ACK, read_concern=_LOCAL)
 
 
 def take_slots(
     database: Database[dict[str, Any]],
-    lane: Lane,
+    lane: AnyLane,
     tenants: Sequence[str],
     hold: timedelta,
     limits: Limits,
@@ -116,7 +116,7 @@ def take_slots(
     return taken
 
 
-def acquire_update(tenant_id: str, lane: Lane, token: str, hold: timedelta, limits: Limits) -> list[dict[str, Any]]:
+def acquire_update(tenant_id: str, lane: AnyLane, token: str, hold: timedelta, limits: Limits) -> list[dict[str, Any]]:
     """Return the update that acquires a slot under `token` if one is free and the tenant is not paused."""
     free = {"$lt": [{"$size": f"${lane.value}"}, _cap(lane, limits)]} if hold else True
     return [
@@ -140,7 +140,7 @@ def acquire_update(tenant_id: str, lane: Lane, token: str, hold: timedelta, limi
     ]
 
 
-def replacement(lane: Lane, token: str, fresh: str, hold: timedelta, limits: Limits) -> list[dict[str, Any]]:
+def replacement(lane: AnyLane, token: str, fresh: str, hold: timedelta, limits: Limits) -> list[dict[str, Any]]:
     """Return the update that renews a held slot under a new token.
 
     If the tenant is paused, the slot is released instead, so that it is available on resume.
@@ -154,11 +154,17 @@ def replacement(lane: Lane, token: str, fresh: str, hold: timedelta, limits: Lim
     return [{"$set": {lane.value: {"$cond": [PAUSED, others, renewed]}}}]
 
 
-def _cap(lane: Lane, limits: Limits) -> int:
-    return limits.slice_slots if lane is Lane.SLICE else 1
+def unavailable(lane: AnyLane, limits: Limits) -> dict[str, Any]:
+    """Return an expression for whether the tenant is paused or has no free slot."""
+    live = _live(lane, limits.longest_hold + limits.op_timeout)
+    return {"$or": [PAUSED, {"$gte": [{"$size": live}, _cap(lane, limits)]}]}
 
 
-def _live(lane: Lane, reach: timedelta) -> dict[str, Any]:
+def _cap(lane: AnyLane, limits: Limits) -> int:
+    return 1 if lane is Lane.DRAIN else limits.slice_slots
+
+
+def _live(lane: AnyLane, reach: timedelta) -> dict[str, Any]:
     """Select unexpired slots that end within `reach`, in case the server clock moved backward.
 
     $$NOW is the command's start time, so a delayed command can see valid slots that exceed the longest hold by up to
@@ -182,7 +188,7 @@ def _ahead(duration: timedelta) -> dict[str, Any]:
     return {"$add": ["$$NOW", int(duration.total_seconds() * 1000)]}
 
 
-def holds(document: Mapping[str, Any] | None, lane: Lane, token: str) -> bool:
+def holds(document: Mapping[str, Any] | None, lane: AnyLane, token: str) -> bool:
     """Return whether `token` holds a slot. A malformed slot has no holder and expires normally."""
     slots = None if document is None else document.get(lane.value)
     return isinstance(slots, list) and any(isinstance(slot, dict) and slot.get("token") == token for slot in slots)

@@ -93,4 +93,4 @@ class MongoStore:
     def group(self, tenant_ids: Sequence[str]) -> MongoGroup:
         """See the port."""
         valid = [require_id(tenant_id, "tenant") for tenant_id in tenant_ids]
-        return MongoGroup(self._database, valid, self._limits, self._clock, self._entropy)
+        return MongoGroup(self._database, valid, self._limits, self._clock, self._entropy, self._pauses)

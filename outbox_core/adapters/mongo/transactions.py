@@ -10,6 +10,7 @@ import pymongo
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import Primary
 
+from outbox_core.adapters.mongo.callers_session import transaction_options
 from outbox_core.adapters.mongo.client import database_of
 from outbox_core.adapters.mongo.errors import (
     DRIVER_ERRORS,
@@ -86,11 +87,16 @@ class MongoTransaction:
 
 
 class AdoptedTransaction:
-    """Implements ports.transactions.Transaction over a caller's session and its client."""
+    """Implements ports.transactions.CallersTransaction over a caller's session and its client."""
 
     def __init__(self, database: Database[dict[str, Any]], session: ClientSession) -> None:
         self._database = database
         self._session = session
+        self._options = transaction_options(session)
+
+    def has_ended(self) -> bool:
+        """See the port. New options mean that the session has begun its next transaction."""
+        return not self._session.in_transaction or transaction_options(self._session) is not self._options
 
     @property
     def session(self) -> ClientSession:
@@ -136,7 +142,7 @@ class MongoTransactions:
             raise
 
     @contextmanager
-    def adopt(self, session: object) -> Iterator[Transaction]:
+    def adopt(self, session: object) -> Iterator[AdoptedTransaction]:
         """See the port."""
         # The caller's client may have no timeout.
         with pymongo.timeout(self._limits.op_timeout.total_seconds()):

@@ -6,6 +6,8 @@ import ssl
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
+from kombu.transport.pyamqp import Channel as AMQPChannel
+
 from outbox_core.domain.errors import ConfigurationError
 
 _TIMEOUTS = {"socket_timeout": 5, "socket_connect_timeout": 5}  # Otherwise a publish to a hung broker never returns.
@@ -32,11 +34,14 @@ def connection_settings(url: str) -> dict[str, Any]:
     return {**conf, "broker_url": url}
 
 
-def waiting_in(producer: Any, queue: str) -> int:  # noqa: ANN401 - kombu's producer
+def waiting_in(producer: Any, queue: str) -> int:
     """Return the number of queued messages across all priorities. Broker errors propagate.
 
-    Declares the queue with the same options as the workers, which creates it if it is missing.
+    On Redis, this declares the queue with the same options as the workers, which creates it if it is missing.
     """
+    if isinstance(producer.channel, AMQPChannel):
+        with producer.connection.channel() as channel:  # A missing queue closes the channel.
+            return int(channel.queue_declare(queue=queue, passive=True).message_count)
     found = producer.channel.queue_declare(queue=queue, durable=True, exclusive=False, auto_delete=False)
     return int(found.message_count)
 

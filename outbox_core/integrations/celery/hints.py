@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import json
 import logging
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
@@ -15,8 +14,9 @@ from kombu.connection import Connection
 from kombu.utils.uuid import uuid
 
 from outbox_core.integrations.celery.broker import connection_settings, waiting_in
-from outbox_core.integrations.celery.sender import FLUSH_S, TURN, BackgroundSender, close_quietly
-from outbox_core.ports.slots import Lane
+from outbox_core.integrations.celery.deferred import DeferredHints
+from outbox_core.integrations.celery.sender import FLUSH_S, TASKS, TURN, BackgroundSender, close_quietly
+from outbox_core.ports.slots import AnyLane, Lane
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 QUEUES = {
     "outbox.drain_tenant": "drain",
     TURN: "effects",
+    TASKS: "effects",
     "outbox.run_slice": "effects",
     "outbox.poll_consumer": "lifecycle",
     "outbox.wake_consumers": "lifecycle",
@@ -31,6 +32,7 @@ QUEUES = {
 SHORT_TIMEOUTS = {"socket_timeout": 0.25, "socket_connect_timeout": 0.25, "max_retries": 1, "interval_start": 0}
 """Transport options for the hints' own connection. The application's connection may block for minutes."""
 
+_AMQP_TIMEOUTS = {"read_timeout": 2, "write_timeout": 2, "max_retries": 1, "interval_start": 0}
 _TASKS = {Lane.DRAIN: "outbox.drain_tenant", Lane.SLICE: "outbox.run_slice"}
 _logger = logging.getLogger("tasks.hints")
 
@@ -43,16 +45,33 @@ def hints_to(url: str, expires_s: float) -> BrokerHints:
     options = conf["broker_transport_options"] | SHORT_TIMEOUTS
     return BrokerHints(
         lambda: Connection(url, ssl=tls, transport_options=options),  # type: ignore[no-untyped-call]
-        QUEUES.__getitem__,
+        lambda task, queue: queue or QUEUES[task],
         expires_s,
     )
 
 
-class BrokerHints:
-    """Implements ports.hints.Hints with Celery messages that carry only ids."""
+def connection_of(app: Any) -> Any:
+    """Return a new connection to a Celery app's broker, with short timeouts."""
+    if str(app.conf.broker_write_url).startswith(("redis", "sentinel")):
+        return app.connection_for_write(transport_options=SHORT_TIMEOUTS)
+    return app.connection_for_write(connect_timeout=2, transport_options=_AMQP_TIMEOUTS)
 
-    def __init__(self, connect: Callable[[], Any], queue_of: Callable[[str], str], expires_s: float) -> None:
-        self._producer = partial(_Producer, connect, queue_of, expires_s)
+
+class BrokerHints:
+    """Implements ports.hints.Hints with Celery messages that carry only ids.
+
+    `queue_of` maps a message's task name and the queue of its work ("" for the default) to a broker queue.
+    """
+
+    def __init__(
+        self,
+        connect: Callable[[], Any],
+        queue_of: Callable[[str, str], str],
+        expires_s: float | None,
+        serializer: Callable[[], str] = lambda: "json",
+    ) -> None:
+        self._producer: Callable[[], _Producer] = lambda: _Producer(connect, queue_of, expires_s, serializer())
+        self._deferred = DeferredHints()
         self._background = BackgroundSender(self._producer)
         atexit.register(self._flush_at_exit)
 
@@ -76,11 +95,27 @@ class BrokerHints:
         """See the port."""
         return self._background.offer(_TASKS[Lane.SLICE], {"tenant": tenant_id, "token": token})
 
-    def waiting(self, lane: Lane) -> int:
+    def tasks(self, tenant_id: str, queue: str, token: str | None, seconds: float) -> bool:
+        """See the port."""
+        send = partial(self._background.offer, TASKS, {"tenant": tenant_id, "token": token, "queue": queue})
+        if not seconds:
+            return send()
+        self._deferred.after(seconds, (tenant_id, queue), send)
+        return True
+
+    def when(self, ready: Callable[[], bool], send: Callable[[], object]) -> None:
+        """See the port."""
+        self._deferred.when(ready, send)
+
+    def prune(self) -> None:
+        """Request pruning of the lifecycle streams. It runs only when due, however many workers ask."""
+        self._background.offer("outbox.prune", {})
+
+    def waiting(self, lane: AnyLane) -> int:
         """See the port. Uses a temporary connection, because it is called only once per tick."""
         producer = self._producer()
         try:
-            return producer.waiting(_TASKS[lane])
+            return producer.waiting(_TASKS[lane], "") if isinstance(lane, Lane) else producer.waiting(TASKS, lane.queue)
         except Exception as error:  # noqa: BLE001 - the dispatch that follows handles broker errors
             _logger.info("could not read the broker's queue length: %s", type(error).__name__)
             return 0
@@ -97,13 +132,17 @@ class BrokerHints:
 
     def flush(self, timeout_s: float = FLUSH_S) -> bool:
         """Wait for every hint to be sent or dropped before the process exits. Best effort."""
+        self._deferred.send_ready()
         return self._background.flush(timeout_s)
 
 
 class _Producer:
     """Implements Sender with version 2 of Celery's message protocol."""
 
-    def __init__(self, connect: Callable[[], Any], queue_of: Callable[[str], str], expires_s: float) -> None:
+    def __init__(
+        self, connect: Callable[[], Any], queue_of: Callable[[str, str], str], expires_s: float | None, serializer: str
+    ) -> None:
+        self._serializer = serializer
         self._connection = connect()
         self._queue_of = cache(queue_of)
         self._expires_s = expires_s
@@ -111,21 +150,20 @@ class _Producer:
 
     def send(self, task: str, arguments: Mapping[str, object]) -> None:
         """See Sender. Nothing is declared: the queue is addressed by its name, which survives an emptied broker."""
-        expires = datetime.now(UTC) + timedelta(seconds=self._expires_s)  # noqa: TID251 - Celery uses local time
+        expires = self._expires_s and (datetime.now(UTC) + timedelta(seconds=self._expires_s)).isoformat()
         self._producer.publish(
-            json.dumps([[], arguments, {}]),
-            headers={"lang": "py", "task": task, "id": uuid(), "expires": expires.isoformat()},
-            content_type="application/json",
-            content_encoding="utf-8",
-            routing_key=self._queue_of(task),
+            [[], arguments, {}],
+            headers={"lang": "py", "task": task, "id": uuid(), "expires": expires},
+            serializer=self._serializer,
+            routing_key=self._queue_of(task, str(arguments.get("queue", ""))),
             expiration=self._expires_s,
             retry=True,  # The broker may have closed an idle connection.
             retry_policy={"max_retries": 1, "interval_start": 0, "interval_step": 0.2, "interval_max": 0.2},
         )
 
-    def waiting(self, task: str) -> int:
+    def waiting(self, task: str, queue: str) -> int:
         """Return how many messages wait in the queue of this task, within a bounded time, or raise."""
-        return waiting_in(self._producer, self._queue_of(task))
+        return waiting_in(self._producer, self._queue_of(task, queue))
 
     def close(self) -> None:
         """See Sender."""

@@ -26,9 +26,9 @@ PAUSE_S = 1.0
 
 FLUSH_S = 1.0
 
-TURN = "outbox.run_turn"
+TURN, TASKS = "outbox.run_turn", "outbox.run_tasks"
 MIN_WINDOW_S, MAX_WINDOW_S = 0.01, 0.08
-"""The least time between two messages for new events; tenants that append meanwhile share the next one.
+"""The least time between two messages for new work; tenants that add some meanwhile share the next one.
 
 The window doubles while appends keep arriving within it, and is reset when one passes without any.
 """
@@ -57,7 +57,7 @@ class BackgroundSender:
 
     _changed: threading.Condition
     _queued: deque[tuple[str, Mapping[str, object]]]
-    _tenants: dict[object, None]
+    _tenants: dict[tuple[str, object, object], None]
     _next_turn_at: float
     _window_s: float
     _thread: threading.Thread | None
@@ -78,15 +78,16 @@ class BackgroundSender:
 
         `delay_s` lets a message for new events wait that long, up to MAX_WINDOW_S.
         """
-        shared = task == TURN and arguments.get("token") is None
+        shared = task in {TURN, TASKS} and arguments.get("token") is None
+        key = task, arguments.get("queue"), arguments.get("tenant")
         with self._changed:
-            if arguments["tenant"] in self._tenants if shared else (task, arguments) in self._queued:
+            if key in self._tenants if shared else (task, arguments) in self._queued:
                 return True
             if self._backlog >= self._capacity or time.monotonic() < self._paused_until:
                 self.dropped += 1
                 return False
             if shared:
-                self._add_tenant(arguments["tenant"], delay_s)
+                self._add_tenant(key, delay_s)
                 if 1 < len(self._tenants) < MAX_SHARED_TENANTS:
                     return True  # The thread is already waiting to send them.
             else:
@@ -106,27 +107,35 @@ class BackgroundSender:
     def _backlog(self) -> int:
         return len(self._queued) + len(self._tenants)
 
-    def _add_tenant(self, tenant: object, delay_s: float) -> None:
+    def _add_tenant(self, key: tuple[str, object, object], delay_s: float) -> None:
         if not self._tenants:
             now = time.monotonic()
             self._window_s = min(2 * self._window_s, MAX_WINDOW_S) if now < self._next_turn_at else MIN_WINDOW_S
             if delay_s:
                 self._next_turn_at = now + min(delay_s, MAX_WINDOW_S)
-        self._tenants[tenant] = None
+        self._tenants[key] = None
 
     def _next(self) -> tuple[str, Mapping[str, object]]:
         """Wait for the next message to send. The caller holds the lock."""
         while True:
             remaining = self._next_turn_at - time.monotonic()
             if self._tenants and (remaining <= 0 or len(self._tenants) >= MAX_SHARED_TENANTS):
-                first, *others = list(self._tenants)[:MAX_SHARED_TENANTS]
-                self._tenants = dict.fromkeys(list(self._tenants)[MAX_SHARED_TENANTS:])
                 self._next_turn_at = time.monotonic() + self._window_s
-                # Workers of release 0.1.0 ignore `others`, whose events then wait for a tick.
-                return TURN, {"tenant": first, "token": None, **({"others": others} if others else {})}
+                self._queue_shared()
             if self._queued:
                 return self._queued.popleft()
             self._changed.wait(remaining if self._tenants else None)
+
+    def _queue_shared(self) -> None:
+        """Queue one message per task and queue for the first MAX_SHARED_TENANTS waiting tenants."""
+        groups: dict[tuple[str, object], list[object]] = {}
+        for task, queue, tenant in list(self._tenants)[:MAX_SHARED_TENANTS]:
+            del self._tenants[task, queue, tenant]
+            groups.setdefault((task, queue), []).append(tenant)
+        for (task, queue), (first, *others) in groups.items():
+            # Workers of release 0.1.0 ignore `others`, whose events then wait for a tick.
+            optional = {name: value for name, value in (("others", others), ("queue", queue)) if value}
+            self._queued.append((task, {"tenant": first, "token": None, **optional}))
 
     def _reset(self) -> None:
         self._changed = threading.Condition()

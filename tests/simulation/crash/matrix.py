@@ -31,6 +31,10 @@ _TEMPLATE = "TEMPLATE"
 READS = frozenset(
     {
         "group.read",
+        "group.pauses",
+        "group.with_free_slot",
+        "maintenance.due_queues",
+        "maintenance.unfinished_tenants",
         "log.find",
         "log.get",
         "log.read_after",

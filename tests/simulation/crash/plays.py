@@ -116,6 +116,7 @@ class Play:
     watchers: Callable[[Scene], tuple[Watcher, ...]] | None = None
     forgotten: Callable[[Scene], Iterable[tuple[str, str]]] = _nothing_forgotten
     stores: frozenset[str] = BOTH
+    tasks: Callable[[Actor], Any] | None = None
 
     @property
     def mark(self) -> pytest.MarkDecorator:

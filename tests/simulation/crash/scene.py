@@ -68,6 +68,7 @@ class Scene:
         self.play = play
         self.tenant = tenant
         self.executions: list[Execution] = []
+        self.task_runs = []
         self.may_repeat: set[str] = set()
         self.tried: set[str] = set()
         self.acknowledged: set[str] = set()
@@ -211,6 +212,8 @@ class Scene:
 
     def _read(self, collection: str) -> Iterable[Document]:
         """Read also what names another tenant and stands under a key of this one."""
+        if self.play.tasks and collection == "trigger_effects":  # Tasks have no events; the play checks them.
+            return [row for row in self.raw(collection) if row["kind"] != "task"]
         if isinstance(self.harness, MongoHarness):
             return cast("list[Document]", database_reader(self.harness.database, self.tenant)(collection))
         return self.raw(collection)
@@ -240,6 +243,7 @@ class Actor:
             observers=self.observers,
             outlets=Notices(scene.journal, self.faulty),
             hints=self.hints,
+            tasks=scene.play.tasks(self) if scene.play.tasks else {},
         )
 
     def act(self) -> None:

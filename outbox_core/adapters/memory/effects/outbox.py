@@ -11,7 +11,7 @@ from outbox_core.adapters.memory.effects.audit import AuditedRows
 from outbox_core.adapters.memory.effects.dead_letters import DeadRows
 from outbox_core.adapters.memory.effects.pausing import PausedRows
 from outbox_core.adapters.memory.effects.queries import PagingRows
-from outbox_core.adapters.memory.effects.rows import apply_edge, due_time, effect_of, may_take, new_document
+from outbox_core.adapters.memory.effects.rows import apply_edge, count_of, due_time, effect_of, may_take, new_document
 from outbox_core.adapters.memory.transactions import inside
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.claim_order import candidate_limit, select_candidates
@@ -21,9 +21,10 @@ from outbox_core.domain.errors import (
     ClaimLostError,
     EffectNotFoundError,
 )
-from outbox_core.domain.identity import join_key, require_own
+from outbox_core.domain.identity import join_key, require_own, task_key
 from outbox_core.domain.limits import MAX_RESULT_BYTES
 from outbox_core.domain.payload import json_bytes
+from outbox_core.domain.task import NewTask, Revoked
 from outbox_core.ports.effect_outbox import Settled
 
 if TYPE_CHECKING:
@@ -63,17 +64,43 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         with self._database.lock:
             return frozenset(row["_id"] for row in rows if self._database.insert(_EFFECTS, row) is None)
 
-    def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False) -> Claim:
+    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
+        """See the port."""
+        opened = None if transaction is None else inside(transaction)
+        for task in tasks:
+            require_own(self._tenant_id, task.tenant_id, "a task")
+        with self._database.lock:
+            now = self._database.clock.now()
+            self._database.expire(now)
+            for row in (storable_document(task.document(now)) for task in tasks):
+                if self._row(row["_id"], opened) is None:
+                    self._database.put(_EFFECTS, row, opened)
+        return now
+
+    def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
+        """See the port."""
+        revoked = []
+        with self._database.lock:
+            for task_id in sorted(set(task_ids)):
+                row = self._row(task_key(self._tenant_id, task_id))
+                if row is not None and row["state"] in lifecycle.UNFINISHED:
+                    claimed = row["state"] == State.CLAIMED
+                    due = row["not_before"] if claimed else min(row["not_before"], self._database.clock.now())
+                    self._database.put(_EFFECTS, {**row, "revoked": True, "not_before": due})
+                    revoked.append(Revoked(self._tenant_id, task_id, row.get("queue") or "", claimed))
+        return revoked
+
+    def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False, queue: str = "") -> Claim:
         """See the port."""
         values = TransitionValues(claim_id=self._entropy.token(), worker=worker, duration=lease)
         lease_ends = self._clock.monotonic() + lease.total_seconds()
         with self._database.lock:
             now = self._database.clock.now()
             self._database.expire(now)
-            chosen, more = self._candidates(limit, now, values.claim_id, crowded=crowded)
+            chosen, more = self._candidates(limit, self._due(now, queue), values.claim_id, crowded=crowded)
             claimed = [self._claim(row, now, values) for row in chosen]
             effects = sorted(
-                (e for e in claimed if e is not None), key=lambda effect: (effect.due_at, effect.effect_id)
+                (e for e in claimed if e is not None), key=lambda effect: (effect.rank, effect.due_at, effect.effect_id)
             )
             parked = len(claimed) - len(effects) if chosen else self._park_unreachable(now)
         return Claim(
@@ -133,10 +160,10 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
             if not self._move(claim, [effect_id], settlement.edge, settlement.transition_values(), opened):
                 raise ClaimLostError(f"effect {effect_id} is not held by claim {claim.claim_id} any more")
 
-    def is_due(self) -> bool:
+    def is_due(self, queue: str = "") -> bool:
         """See the port."""
         with self._database.lock:
-            return bool(self._due(self._database.clock.now()))
+            return bool(self._due(self._database.clock.now(), queue))
 
     def next_due(self) -> datetime | None:
         """See the port."""
@@ -187,19 +214,20 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         run = self._database.get(_RUNS, effect_id, opened)
         return run if run is not None and run.get("tenant_id") == self._tenant_id else None
 
-    def _due(self, now: datetime) -> Sequence[Document]:
-        """Return the due effects in due order."""
+    def _due(self, now: datetime, queue: str) -> Sequence[Document]:
+        """Return a queue's due effects in order. As in MongoDB, a missing rank sorts first."""
         takes = (lifecycle.CLAIM, lifecycle.RECLAIM)
-        due = [row for row in self._own() if any(may_take(row, edge, now) for edge in takes)]
-        due.sort(key=lambda row: row["not_before"])  # Ties keep creation order.
+        queued = (row for row in self._own() if row.get("queue") == (queue or None))
+        due = [row for row in queued if any(may_take(row, edge, now) for edge in takes)]
+        due.sort(key=lambda row: ("rank" in row, count_of(row, "rank"), row["not_before"]))  # Ties keep creation order.
         return due
 
     def _candidates(
-        self, limit: int, now: datetime, claim_id: str, *, crowded: bool
+        self, limit: int, due: Sequence[Document], claim_id: str, *, crowded: bool
     ) -> tuple[Sequence[Document], bool]:
         """Return the oldest due effects for one claim, and whether more are due."""
         window = candidate_limit(limit, crowded=crowded)
-        candidates = self._due(now)[:window]
+        candidates = due[:window]
         shared = _choose(candidates) if candidates else []
         chosen = select_candidates(shared, limit, claim_id, crowded=crowded and len(candidates) == window)
         return chosen, len(chosen) < len(candidates)

@@ -13,6 +13,7 @@ from outbox_core.domain.effect_lifecycle import LIVE, Attempts, Edge, Fence, Fla
 from outbox_core.domain.errors import InvalidInputError, InvariantError, UnstorableRowError
 from outbox_core.domain.identity import split_key
 from outbox_core.domain.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
+from outbox_core.domain.task import TASK, StoredCall
 
 if TYPE_CHECKING:
     from outbox_core.adapters.memory.database import Document
@@ -37,6 +38,7 @@ def new_document(effect: NewEffect, now: datetime) -> Document:
                 "bot_id": effect.bot_id,
                 "claims": int(effect.again),
                 "due_at": now,
+                "rank": 0,
                 "claim_id": None,
                 "runs_alone": False,
                 "trace": dict(effect.trace),
@@ -83,7 +85,9 @@ def apply_edge(row: Document, edge: Edge, now: datetime, values: TransitionValue
         case Attempts.SPEND:
             moved["attempts"] = count_of(row, "attempts") + 1
         case Attempts.RESET:
-            moved["attempts"] = 0
+            moved = {name: moved[name] for name in moved if name not in {"retries", "revoked"}} | {"attempts": 0}
+    if values.retry is not None:
+        moved |= values.retry.call_fields()
     if edge.fence is Fence.MINT:
         moved.update(
             claim_id=values.claim_id,
@@ -173,6 +177,7 @@ def effect_of(row: Document) -> Effect:
     if key_of(kind, owner, event_id, sub_id) not in {effect_id, None}:
         raise ValueError("the key does not match the effect's kind, tenant, event and subscription")
     created_at = fields.instant("created_at")
+    call = StoredCall(fields.text("message"), fields.text("queue"), fields.count("retries"), row.get("revoked") is True)
     return Effect(
         effect_id=effect_id,
         owner=owner,
@@ -190,4 +195,6 @@ def effect_of(row: Document) -> Effect:
         waiting_since=fields.instant_or_none("waiting_since"),
         consume_marked=row.get("consume_marked") is True,
         trace=fields.carrier("trace"),
+        rank=fields.number("rank") if "rank" in row else 0,
+        call=call if kind == TASK else None,
     )

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 _SINGLE_WINDOW = 16
 """A claim of one effect takes the first free one among this many, so that concurrent claims rarely fail."""
 
+_ORDER = [("rank", 1), ("not_before", 1)]
 _READ_BACK_DELAY = 0.25
 _LINEARIZABLE = ReadConcern("linearizable")
 
@@ -47,14 +48,14 @@ _LINEARIZABLE = ReadConcern("linearizable")
 class ClaimingRows(EffectRows):
     """Claims, renews and releases effects."""
 
-    def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False) -> Claim:
+    def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False, queue: str = "") -> Claim:
         """See the port."""
         claim_id = self._entropy.token()
         window = _SINGLE_WINDOW if limit == 1 else candidate_limit(limit, crowded=crowded)
-        candidates = self._candidates(window)
+        candidates = self._candidates(window, queue)
         read_at = self._clock.monotonic()
         if not candidates:
-            dead_lettered = self._park_unreachable()
+            dead_lettered = 0 if self._others else self._park_unreachable()
             return Claim(
                 claim_id=claim_id,
                 worker=worker,
@@ -74,7 +75,9 @@ class ClaimingRows(EffectRows):
         update = edge_update(edge, TransitionValues(claim_id=claim_id, worker=worker, duration=lease))
         try:
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
-                returned = self._write_claim(self._claim_filter(edge, chosen, now), update, single=limit == 1)
+                # A retry may have moved a candidate to another queue.
+                query = {**self._claim_filter(edge, chosen, now), "queue": queue or None}
+                returned = self._write_claim(query, update, single=limit == 1)
         except TransientError:
             # The write may have been applied or still be in flight. Read back only after its deadline.
             unclear = True
@@ -101,7 +104,7 @@ class ClaimingRows(EffectRows):
             return self._rows.update_many(query, update, hint=BY_ID).modified_count
         # The driver cannot report a write concern error from a raw response.
         found = self._rows.with_options(codec_options=TOLERANT).find_one_and_update(
-            query, update, sort=[("not_before", 1)], hint=BY_ID, return_document=pymongo.ReturnDocument.AFTER
+            query, update, sort=_ORDER, hint=BY_ID, return_document=pymongo.ReturnDocument.AFTER
         )
         if found is None:
             return []
@@ -109,15 +112,15 @@ class ClaimingRows(EffectRows):
         # Only a raw read shows whether a replacement character stands for invalid UTF-8.
         return 1 if "\N{REPLACEMENT CHARACTER}".encode() in encoded else [RawBSONDocument(encoded)]
 
-    def _candidates(self, limit: int) -> list[dict[str, Any]]:
-        """Return due pending and claimed effects in due order, with the server time. Uses the `live` index."""
-        query = {"tenant_id": self._tenant, "state": {"$in": LIVE_STATES}, **DUE}
+    def _candidates(self, limit: int, queue: str) -> list[dict[str, Any]]:
+        """Return a queue's due pending and claimed effects in order, with the server time."""
+        query = {"queue": queue or None, "tenant_id": self._tenants, "state": {"$in": LIVE_STATES}, **DUE}
         fields = {"state": 1, "runs_alone": 1, "now": NOW}
         with translated():
-            return list(self._rows.find(query, fields).sort([("not_before", 1)]).limit(limit).batch_size(limit))
+            return list(self._rows.find(query, fields).sort(_ORDER).hint("queued").limit(limit).batch_size(limit))
 
     def _claim_filter(self, edge: Edge, chosen: Sequence[Any], read_at: datetime) -> dict[str, Any]:
-        found = edge_filter(edge, self._tenant, chosen)
+        found = edge_filter(edge, self._tenants, chosen)
         in_time = {"$lt": [NOW, {"$add": [read_at, int(CLAIM_ARRIVAL.total_seconds() * 1000)]}]}
         return {**found, "$expr": {"$and": [found["$expr"], in_time]}}
 
@@ -159,7 +162,7 @@ class ClaimingRows(EffectRows):
     def _read_back(self, claim_id: str, chosen: Sequence[Any]) -> list[RawBSONDocument]:
         query = {
             "_id": {"$in": list(chosen)},
-            "tenant_id": self._tenant,
+            "tenant_id": self._tenants,
             "claim_id": claim_id,
             "state": State.CLAIMED.value,
         }
@@ -176,11 +179,11 @@ class ClaimingRows(EffectRows):
                 malformed.append((decode_leniently(document).get("_id"), why_invalid(error)))
         for identity, reason in malformed:
             self._park_malformed([identity], reason, claim_id)
-        return sorted(effects, key=lambda effect: (effect.due_at, effect.effect_id)), len(malformed)
+        return sorted(effects, key=lambda effect: (effect.rank, effect.due_at, effect.effect_id)), len(malformed)
 
     def _park_unreachable(self) -> int:
         """Dead-letter effects whose due time is out of range or not a date (E45)."""
-        query = {"tenant_id": self._tenant, "state": {"$in": LIVE_STATES}, **MALFORMED}
+        query = {"tenant_id": self._tenants, "state": {"$in": LIVE_STATES}, **MALFORMED}
         with translated():
             found = [document["_id"] for document in self._rows.find(query, {"_id": 1}).limit(self._limits.claim_batch)]
         return self._park_malformed(found, "not_before: not a date in the supported range", "") if found else 0
@@ -189,15 +192,15 @@ class ClaimingRows(EffectRows):
         edge = lifecycle.PARK_MALFORMED
         with translated():
             dead_lettered = self._rows.update_many(
-                edge_filter(edge, self._tenant, ids, claim_id),
+                edge_filter(edge, self._tenants, ids, claim_id),
                 edge_update(edge, TransitionValues(error=bounded(f"malformed: {reason}"), error_class=MALFORMED_ROW)),
                 hint=BY_ID,
             )
         return dead_lettered.modified_count
 
-    def is_due(self) -> bool:
+    def is_due(self, queue: str = "") -> bool:
         """See the port."""
-        return bool(self._candidates(1))
+        return bool(self._candidates(1, queue))
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
         """See the port."""

@@ -14,6 +14,7 @@ from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.identity import split_key
 from outbox_core.domain.limits import MAX_RESULT_BYTES
 from outbox_core.domain.payload import json_bytes
+from outbox_core.domain.task import TASK, StoredCall
 
 if TYPE_CHECKING:
     from outbox_core.domain.effect import Claim, NewEffect, RunRecord
@@ -37,6 +38,11 @@ class EffectDocument(StoredDocument):
     waiting_since: datetime | None = None
     consume_marked: bool = False
     trace: dict[str, str] | None = None
+    rank: int = 0
+    queue: Text = ""
+    message: str = ""
+    retries: int = Field(default=0, ge=0)
+    revoked: bool = False
 
 
 def decode_effect(document: dict[str, Any]) -> Effect:
@@ -67,6 +73,8 @@ def decode_effect(document: dict[str, Any]) -> Effect:
         waiting_since=stored.waiting_since,
         consume_marked=stored.consume_marked,
         trace=stored.trace or {},
+        rank=stored.rank,
+        call=StoredCall(stored.message, stored.queue, stored.retries, stored.revoked) if kind == TASK else None,
     )
 
 
@@ -88,6 +96,7 @@ def new_row_document(effect: NewEffect, now: datetime) -> dict[str, Any]:
         "claims": int(effect.again) if initial_lease is None else 1,
         "not_before": now if initial_lease is None else now + initial_lease.lease,
         "due_at": now,
+        "rank": 0,
         "claim_id": None if initial_lease is None else initial_lease.claim_id,
         "runs_alone": False,
         "trace": dict(effect.trace),

@@ -11,6 +11,7 @@ from outbox_core.adapters.mongo.effects.documents import new_row_document
 from outbox_core.adapters.mongo.effects.pausing import PausedRows
 from outbox_core.adapters.mongo.effects.queries import PagingRows, ReadingRows
 from outbox_core.adapters.mongo.effects.settling import SettlingRows
+from outbox_core.adapters.mongo.effects.tasks import TaskRows
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY
 from outbox_core.adapters.mongo.inserts import insert_all
 from outbox_core.domain.errors import (
@@ -28,7 +29,9 @@ if TYPE_CHECKING:
     from outbox_core.domain.effect import NewEffect
 
 
-class MongoEffectOutbox(ClaimingRows, SettlingRows, ReadingRows, AuditedRows, PagingRows, DeadRows, PausedRows):
+class MongoEffectOutbox(
+    ClaimingRows, SettlingRows, ReadingRows, AuditedRows, PagingRows, DeadRows, PausedRows, TaskRows
+):
     """Implements ports.effect_outbox.EffectOutbox. The base classes provide everything except effect creation."""
 
     def check(self, effect: NewEffect) -> None:

@@ -71,6 +71,10 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
     if values.error:
         fields |= {"last_error": {"$literal": values.error}, "error_class": {"$literal": values.error_class}}
         fields["traceback"] = {"$literal": values.traceback} if values.traceback else "$$REMOVE"
+    if values.retry is not None:
+        fields |= {name: {"$literal": value} for name, value in values.retry.call_fields().items()}
+    if edge.attempts is Attempts.RESET:
+        fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE"}
     if edge.remembered:
         fields["history"] = _history(edge, values)
     return [{"$set": fields}]

@@ -1,0 +1,56 @@
+"""The shop's API. Run it from this folder with `uvicorn web:api`, after `pip install fastapi beanie uvicorn`."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+from beanie import Document, PydanticObjectId, init_beanie
+from fastapi import FastAPI, HTTPException
+from pydantic import BaseModel, Field
+from pymongo import AsyncMongoClient
+from pymongo.asynchronous.client_session import AsyncClientSession
+
+from tasks import count_receipt, outbox, send_receipt  # type: ignore[attr-defined] # The tasks.py in this folder.
+
+
+class NewOrder(BaseModel):
+    email: str = Field(max_length=254)
+    total: int = Field(gt=0, lt=10**9)
+
+
+class Order(Document, NewOrder):
+    receipts: int = 0
+
+    class Settings:
+        name = "orders"
+
+
+@asynccontextmanager
+async def connect(api: FastAPI) -> AsyncIterator[None]:
+    async with AsyncMongoClient[Any](outbox.settings.mongo_url.get_secret_value()) as client:
+        await init_beanie(client[outbox.settings.mongo_db], document_models=[Order])
+        api.state.client = client
+        yield
+
+
+api = FastAPI(lifespan=connect)
+
+
+@api.post("/orders", status_code=201)
+async def place_order(new: NewOrder) -> Order:
+    order = Order(**new.model_dump())
+
+    async def save(session: AsyncClientSession) -> None:  # The order and its tasks commit together.
+        await order.insert(session=session)
+        await send_receipt.aapply_async((order.id, order.email), link=count_receipt.si(order.id), session=session)
+
+    async with api.state.client.start_session() as session:
+        await session.with_transaction(save)
+    return order
+
+
+@api.get("/orders/{order_id}")
+async def show_order(order_id: PydanticObjectId) -> Order:
+    if order := await Order.get(order_id):
+        return order
+    raise HTTPException(404, "no such order")

@@ -1,0 +1,134 @@
+"""Crash scenarios for durable tasks, run through Celery's own tracer. Each check lists the exact rows expected."""
+
+from collections import Counter
+from contextvars import ContextVar
+from functools import partial
+from types import SimpleNamespace
+
+from celery import Celery
+
+from outbox_core import Outbox
+from outbox_core.domain.board import Card
+from outbox_core.events.context import assigned
+from outbox_core.events.enqueue import enqueue_tasks
+from outbox_core.events.transaction import run_in_transaction
+from outbox_core.integrations.celery import DurableTask
+from outbox_core.integrations.celery.calls import build_call
+from outbox_core.integrations.celery.running import AppTasks
+from outbox_core.integrations.celery.sending import send_task
+from outbox_core.worker.shared_slice import run_shared_slice
+from tests.simulation.crash.plays import CLAIM, Play
+
+_actor = ContextVar("actor")
+app = Celery("crash", broker="memory://", task_cls=DurableTask, set_as_current=False)
+app.outbox, app.send_task = Outbox.local(bots={}), partial(send_task, app, None)
+
+
+def _step(self, *_args, retries=0, fails=False):
+    actor = _actor.get()
+    actor.faulty.foreign("task.run", actor.scene.task_runs.append)((self.request.id, self.request.retries))
+    if self.transactional:
+        _write_card(actor, self.transaction)
+    if self.request.retries < retries:
+        raise self.retry(countdown=0)
+    if fails:
+        raise OSError("down")
+
+
+def _write_card(actor, transaction):
+    actor.store.cards.put(
+        Card(tenant_id=actor.scene.tenant, card_id=actor.runtime.entropy.token()), transaction.transaction
+    )
+
+
+step = app.task(name="step", bind=True, shared=False)(_step)
+atomic = app.task(name="atomic", bind=True, shared=False, transactional=True)(_step)
+
+
+@app.task(name="errback", bind=True, shared=False)
+def errback(self, _task_id):
+    _step(self)
+
+
+_TASKS = AppTasks(app)
+
+
+def _tasks(actor):
+    def run(claimed):
+        with assigned(_actor, actor):
+            return _TASKS.get(claimed.effect.bot_id).run(claimed)
+
+    return dict.fromkeys(("step", "atomic", "errback"), SimpleNamespace(run=run))
+
+
+def _call(scene, task=step, kwargs=None, **options):
+    return [build_call(task, scene.tenant, (), kwargs, {"task_id": "first", **options})]
+
+
+def _stored(*args, **options):
+    return lambda scene: scene.store.effects.enqueue(_call(scene, *args, **options))
+
+
+def _ends_with(*expected, cards=0):
+    def check(scene):
+        rows = scene.raw("trigger_effects")
+        if (found := sorted((row.get("outcome", row["state"]), row["retries"]) for row in rows)) != sorted(expected):
+            yield f"the tasks ended as {found}"
+        runs = Counter(scene.task_runs)
+        ran = [row for row in rows if row.get("outcome") != "revoked"]
+        if runs.keys() != {(row["event_id"], retry) for row in ran for retry in range(row["retries"] + 1)}:
+            yield f"the runs {runs} do not match the rows"
+        if runs.total() > len(runs) + 1:
+            yield f"one fault repeated more than one run: {runs}"
+        if len(scene.raw("board_cards")) != cards:
+            yield "a transaction's write was lost or repeated"
+
+    return check
+
+
+def _in_transaction(scene, actor):
+    def body(transaction):
+        enqueue_tasks(actor.faulty, actor.runtime, _call(scene), transaction)
+        _write_card(actor, transaction)
+
+    run_in_transaction(actor.store, actor.runtime, body)
+
+
+def _both_or_neither(scene):
+    return (_ends_with(DONE, cards=1) if scene.raw("board_cards") else _ends_with())(scene)
+
+
+def _run(scene, actor):
+    run_shared_slice(actor.faulty, actor.runtime, [scene.tenant, "idle"])
+
+
+def _enqueue_and_run(scene, actor):
+    enqueue_tasks(actor.faulty, actor.runtime, _call(scene))
+    _run(scene, actor)
+
+
+def _revoke(scene, actor):
+    actor.faulty.maintenance.unfinished_tenants()
+    actor.store.effects.revoke(["first"])
+    actor.faulty.maintenance.due_queues()
+    _run(scene, actor)
+
+
+def _play(name, prepare, check, act=_run, **more):
+    claims = CLAIM if act is _run else ""
+    fixed = {"rules": lambda _: (), "tasks": _tasks, "promises": ("T02", "T04"), "claims": claims}
+    return Play(name=name, prepare=prepare, act=act, check=check, **fixed, **more)
+
+
+DONE = ("delivered", 0)
+_REPEATED = {"sent_again": True, "must_be_sent": True}
+OF_TASKS = (
+    _play("task call", lambda _: None, _ends_with(DONE), _enqueue_and_run, **_REPEATED),
+    _play("task call in a transaction", lambda _: None, _both_or_neither, _in_transaction),
+    _play("task retry", _stored(step, {"retries": 2}), _ends_with(("delivered", 2))),
+    _play("task chain and link", _stored(chain=[step.s(), step.s()], link=step.s()), _ends_with(*[DONE] * 4)),
+    _play("task error link", _stored(step, {"fails": True}, link_error=errback.s()), _ends_with(DONE, ("failed", 0))),
+    _play("transactional task", _stored(atomic, chain=[step.s()]), _ends_with(DONE, DONE, cards=1)),
+    _play("transactional task retry", _stored(atomic, {"retries": 1}), _ends_with(("delivered", 1), cards=1)),
+    _play("task revocation", _stored(countdown=600), _ends_with(("revoked", 0)), _revoke, **_REPEATED),
+)
