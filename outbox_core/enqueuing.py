@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from outbox_core.adapters.mongo.async_session import in_thread
 from outbox_core.dispatch import hint_queue
 from outbox_core.domain.errors import InvalidInputError
-from outbox_core.domain.identity import Id, as_id, is_event_id
-from outbox_core.events.context import current_transaction
-from outbox_core.events.enqueue import TaskBlock, current_batch, enqueue_tasks
+from outbox_core.domain.identity import Id, as_id, is_event_id, task_key
+from outbox_core.domain.pause import ALL_TENANTS
+from outbox_core.events.enqueue import TaskBlock, current_batch, enqueue_tasks, transaction_of
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class Enqueuing(Wiring):
 
     def enqueue(self, task: NewTask, session: object = None) -> None:
         """Store a call that `DurableTask` has built, in the current batch and transaction if there are any."""
-        within, batch = current_transaction.get() if session is None else session, current_batch.get()
+        within, batch = transaction_of(session), current_batch.get()
         if batch is None or not batch.add(self._store_tasks, task, within):
             self._store_tasks([task], within)
 
@@ -54,6 +54,9 @@ class Enqueuing(Wiring):
         valid = [task_id for task_id in map(as_id, task_ids) if is_event_id(task_id)]
         if not valid:
             return []
+        # First, for the steps of a chain that are not stored yet.
+        scope = ALL_TENANTS if tenant is None else self.tenant(tenant).tenant_id
+        self.store.maintenance.remember_revoked([task_key(scope, task_id) for task_id in valid])
         tenants = self.store.maintenance.unfinished_tenants() if tenant is None else [as_id(tenant)]
         size = max(1, _KEYS_PER_REVOKE // len(valid))
         groups = (self.store.group(tenants[start : start + size]) for start in range(0, len(tenants), size))

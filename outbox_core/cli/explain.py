@@ -19,6 +19,7 @@ from outbox_core.domain.explanation import (
     SubscriptionExplanation,
     Verdict,
 )
+from outbox_core.domain.task import TASK
 from outbox_core.inspection.explain import MOST, Explanation
 from outbox_core.inspection.history import moment
 
@@ -237,7 +238,9 @@ def _effect_lines(found: EffectExplanation) -> Iterator[str]:
     )
     if found.rule is not None:
         yield f"subscription {_format_verdict(found.rule)}"
-    if found.event is None:
+    if found.row is not None and found.row.kind == TASK:
+        yield f"a call of the task {found.row.bot_id}; its retries use no attempts"
+    elif found.event is None:
         yield "its event is not in the log"
     else:
         yield f"event {found.event.event_id}, seq {found.event.seq}: {_event_summary(found.event)}; {found.event.text}"

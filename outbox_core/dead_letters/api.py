@@ -18,7 +18,7 @@ from outbox_core.domain.dead_letter import (
     tenant_of,
 )
 from outbox_core.domain.errors import InvalidInputError
-from outbox_core.domain.identity import require_id
+from outbox_core.domain.identity import TASKS, require_id
 from outbox_core.domain.observer import forbid_in_observer
 from outbox_core.domain.settling import DEFAULT_RATE, SettleReport, Settling, require_rate
 
@@ -211,7 +211,7 @@ def dead_filter(
     """Build a filter. Raises InvalidInputError for invalid or conflicting terms."""
     kinds = _kinds(kind)
     for name, text in (("bot", bot), ("subscription", subscription), ("consumer", consumer)):
-        if text is not None:
+        if text is not None and (name, text) != ("subscription", TASKS):
             require_id(text, name)
     if consumer and (bot or subscription):
         raise InvalidInputError("consumer: cannot be combined with bot or subscription; use one or the other")

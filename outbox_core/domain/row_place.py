@@ -13,7 +13,7 @@ BY_EVENT = "events"
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
-_CURSOR_PATTERN = re.compile(r"([a-z]+)@(-?[0-9]{1,18})\.([0-9]{1,9})(?:@([A-Za-z0-9._-]{1,64}))?", re.ASCII)
+_CURSOR_PATTERN = re.compile(r"([a-z]+)@(-?[0-9]{1,18})\.([0-9]{1,9})(?:@(#?[A-Za-z0-9._-]{1,64}))?", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.identity import TASKS, fitting_id, is_id, task_key
+from outbox_core.domain.pause import ALL_TENANTS
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Container, Mapping
     from datetime import datetime
 
 TASK = "task"
@@ -28,7 +29,8 @@ class NewTask:
     """A call to be stored. `message` holds its arguments and options, which only the task's handler interprets.
 
     `queue` is "" for the default queue. Within a tenant and queue, a lower `rank` runs first. `due` is a time or a
-    delay. `may_exist` is false if the id was generated for this call.
+    delay. `may_exist` is false if the id was generated for this call. A task that `follows` another may have been
+    revoked before it is stored.
     """
 
     tenant_id: str
@@ -40,6 +42,7 @@ class NewTask:
     retries: int = 0
     due: datetime | timedelta = timedelta(0)
     may_exist: bool = True
+    follows: bool = False
     trace: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def delay(self, now: datetime) -> timedelta:
@@ -50,7 +53,11 @@ class NewTask:
         """Return the stored fields that a retry replaces."""
         return {"message": self.message, "queue": self.queue or None, "rank": self.rank, "retries": self.retries}
 
-    def document(self, now: datetime) -> dict[str, Any]:
+    def revocation_keys(self) -> list[str]:
+        """Return the keys under which an earlier revocation of a follow-on task is remembered."""
+        return [task_key(scope, self.task_id) for scope in (self.tenant_id, ALL_TENANTS)] if self.follows else []
+
+    def document(self, now: datetime, revocations: Container[object] = ()) -> dict[str, Any]:
         """Return the effect document. Release 0.1.0 would dead-letter one without `seq`, `event_id` or `attributes`."""
         return {
             "_id": task_key(self.tenant_id, self.task_id),
@@ -69,6 +76,7 @@ class NewTask:
             "created_at": now,
             "updated_at": now,
             **self.call_fields(),
+            **({"revoked": True} if any(key in revocations for key in self.revocation_keys()) else {}),
         }
 
 

@@ -16,7 +16,7 @@ _T = TypeVar("_T")
 
 current_tenant: ContextVar[str] = ContextVar("outbox_tenant", default=DEFAULT_TENANT)
 current_transaction: ContextVar[object] = ContextVar("outbox_transaction", default=None)
-"""An OutboxTransaction, a caller's session or None."""
+"""An OutboxTransaction, a list that holds a caller's session, or None."""
 
 
 @contextmanager

@@ -46,6 +46,14 @@ def enqueue_tasks(store: Store, runtime: Runtime, tasks: Sequence[NewTask], with
         hint_when(runtime, transaction.has_ended, partial(hint_tasks, runtime, tasks, now))
 
 
+def transaction_of(session: object) -> object:
+    """Return the session if there is one, and otherwise the current transaction or None."""
+    if session is not None:
+        return session
+    current = current_transaction.get()
+    return next(iter(current), None) if isinstance(current, list) else current
+
+
 class TaskBlock:
     """The context manager of `Outbox.using` and `Outbox.batch`.
 
@@ -82,8 +90,12 @@ class TaskBlock:
                 raise
 
     def __enter__(self) -> None:
-        self._within = current_transaction.get() if self._session is None else self._session
-        self._stack.enter_context(assigned(current_transaction, self._within))
+        self._within = transaction_of(self._session)
+        if self._session is not None:
+            # Emptied at the end, because an asyncio task created in the block keeps a copy of the context.
+            holder = [self._session]
+            self._stack.enter_context(assigned(current_transaction, holder))
+            self._stack.callback(holder.clear)
         if self._buffered or self._awaited:
             self._open = True
             self._stack.enter_context(assigned(current_batch, self))

@@ -72,6 +72,10 @@ def explain(  # noqa: PLR0913 - one keyword per target
     if subscription is not None:
         return explain_subscription(store, limits, pauses, subscription, limit=limit or 100)
     effect_id = str(effect) if task is None else task_key(store.tenant_id, str(task))
+    if task is not None and not store.effects.rows([effect_id]):
+        raise EffectNotFoundError(
+            f"tenant {store.tenant_id} has no task {task!r:.200}; a chain's step is stored when the previous one ends"
+        )
     return explain_effect(store, limits, pauses, effect_id, data=data)
 
 

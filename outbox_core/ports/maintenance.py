@@ -41,6 +41,10 @@ class Maintenance(Protocol):
         """Return tenants with a pending, claimed or paused effect."""
         ...
 
+    def remember_revoked(self, keys: Sequence[str]) -> None:
+        """Store revocations for at least RUN_TTL; see `NewTask.revocation_keys`."""
+        ...
+
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         """Return unflagged tenants whose counter is ahead of their cursor, and the last tenant scanned.
 

@@ -46,7 +46,8 @@ NAMED_EDGES = {
     "outbox_core/domain/payload.py": (1, "converting a bot's result: the bot has succeeded"),
     "outbox_core/cli/host_app.py": (1, "importing the application: the command ends with one line"),
     "outbox_core/execution/event_loop.py": (1, "a coroutine's error is passed to the thread that waits for it"),
-    "outbox_core/integrations/celery/running.py": (4, "a task's routers, decoders, result backend and handlers"),
+    "outbox_core/integrations/celery/running.py": (3, "a task's routers, decoders and result backend"),
+    "outbox_core/integrations/celery/attempt.py": (2, "a task's handlers and result backend"),
     "outbox_core/integrations/celery/ticks.py": (1, "a look into a queue: beat sends as it would without one"),
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
     "outbox_core/integrations/celery/sender.py": (2, "sending a hint and closing after a failure; a tick covers it"),
@@ -162,6 +163,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "tenants",  # As above.
         "unfinished_tenants",  # As above.
         "due_queues",  # As above, and queue names.
+        "remember_revoked",  # Celery revokes by task id, without a tenant.
         "lagging_tenants",  # As above.
         "take_slots",  # One slot of each tenant that is named.
         "due_consumers",  # Names of tenants and consumers alone.

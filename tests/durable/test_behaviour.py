@@ -6,7 +6,7 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 
 import pytest
-from celery import chain, group, signals
+from celery import Celery, chain, group, signals
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded
 
 from tests.durable.deployment import deployment
@@ -169,3 +169,9 @@ def test_eager_mode_runs_in_the_caller(shop, monkeypatch):
     assert result.result <= time.time()
     assert shop.row(result) is None
     assert (shop.add.s(1, 1) | shop.flaky.s()).delay().get() == [0, 1]
+
+
+def test_a_message_from_another_client_runs_and_retries(shop):
+    with Celery(broker=shop.app.conf.broker_url, set_as_current=False) as other:
+        sent = other.send_task("flaky", (1,), link=shop.ordinary.si(0))
+    assert shop.app.AsyncResult(sent.id).get(30) == [0]

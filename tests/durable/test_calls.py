@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from contextlib import closing, suppress
+from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -65,11 +66,18 @@ def test_a_batch_writes_in_chunks_and_keeps_its_calls_after_an_error(app, echo, 
     assert len(rows()) == 1_005
 
 
-def test_an_object_id_arrives_as_one(app, work):
-    seen, given = [], {"ids": [ObjectId()]}
-    app.task(name="keep")(lambda value, _=None: seen.append(value)).delay(given)
+def test_a_copied_context_does_not_keep_the_session(app, echo, session, rows):
+    with session.start_transaction(), app.outbox.using(session):
+        context = copy_context()
+    context.run(echo.delay)
+    assert len(rows()) == 1
+
+
+def test_an_object_id_arrives_as_one_even_with_extended_results(app, work):
+    app.conf.result_extended, given = True, {"ids": [ObjectId()]}
+    result = app.task(name="same")(lambda value: value == given).delay(given)
     work()
-    assert seen == [given]
+    assert (result.get(1), result.args) == (True, [{"ids": [str(given["ids"][0])]}])
 
 
 @pytest.mark.parametrize(
@@ -89,6 +97,7 @@ def test_an_object_id_arrives_as_one(app, work):
         ({"queue": "a\nb"}, "queue"),
         ({"serializer": "pickle"}, "stored as JSON"),
         ({"routing_key": "feed.import"}, "routed by queue"),
+        ({"headers": {"expires": "never"}}, "headers"),
         ({"contdown": 5}, "contdown"),
         ({"link": "echo"}, "must be a signature"),
         ({"session": "text"}, "session"),
@@ -108,6 +117,7 @@ def test_what_cannot_be_durable_is_refused(app, echo, rows, session):
         ((echo.s() | echo.s() | plain.s()).delay, "plain is not durable"),
         (echo.s().on_error(group(echo.s(), plain.s())).delay, "plain is not durable"),
         ((echo.s() | echo.s().set(tenant="other")).delay, "inherits tenant"),
+        ((echo.s() | echo.s().set(countdown="soon")).delay, "countdown"),
         (echo.map([1]).delay, "use a group"),
         (echo.chunks([(1,)], 1).delay, "use a group"),
         (lambda: echo.replace(echo.s()), "replace"),

@@ -6,6 +6,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 import pytest
+from celery import group
 from celery.exceptions import Reject
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -116,6 +117,8 @@ def test_pausing_one_task_leaves_the_others(app, outbox, echo, work, tenant):
     paused, other = [echo.delay() for _ in range(300)], app.task(name="other")(lambda: 1).delay()
     work()
     assert (other.state, outbox.tenant("default").effects.counts()["paused"]) == ("SUCCESS", 300)
+    cursor = list_effects(outbox.tenant("default"), state="paused", limit=299).next_after
+    assert len(list_effects(outbox.tenant("default"), state="paused", after=cursor).rows) == 1
     assert "bot echo was paused" in outbox.explain("default", task=paused[0].id).verdict
     assert outbox.resume_bot("echo", tenant=tenant, **OPERATOR).rows == 300
     work()
@@ -199,11 +202,54 @@ def test_special_exceptions(app, kit, error, state, attempts):
     assert [(ran.state, ran.attempts) for ran in kit.drain_and_run_all()] == [(state, attempts)]
 
 
-@pytest.mark.filterwarnings("ignore:Exception raised outside body")
-def test_a_failing_result_backend_neither_repeats_a_task_nor_breaks_its_chain(app, kit, echo, monkeypatch):
+@pytest.mark.parametrize(("divisor", "follow_on"), [(1, "link"), (0, "link_error")])
+def test_a_failing_result_backend_does_not_change_which_tasks_run(app, kit, monkeypatch, divisor, follow_on):
     monkeypatch.setattr(app.backend, "store_result", lambda *_, **__: 1 / 0)
-    (echo.s() | echo.s()).delay()
-    assert [(ran.delivered, ran.claims) for ran in kit.run_to_the_end()] == [(True, 1)] * 2
+    links = {name: app.task(name=name)(lambda _: None).s() for name in ("link", "link_error")}
+    app.task(name="divide", track_started=True)(lambda: 1 / divisor).apply_async(**links)
+    ran = [(one.bot_id, one.delivered, one.claims) for one in kit.run_to_the_end()]
+    assert ran == [("divide", bool(divisor), 1), (follow_on, True, 1)]
+
+
+def test_chains_and_groups_can_be_called_repeatedly(kit, echo):
+    for canvas in (echo.s() | echo.s(), group(echo.s(), echo.s() | echo.s()), echo.s() | group(echo.s(), echo.s())):
+        counts = [(canvas.delay(), len(kit.run_to_the_end()))[1] for _ in range(2)]
+        assert counts[0] == counts[1] > 1
+
+
+@pytest.mark.promise("T05")
+def test_a_later_step_of_a_chain_can_be_revoked(outbox, echo, work):
+    (echo.s() | echo.s() | echo.s()).delay().parent.revoke()
+    work()
+    assert outbox.tenant("default").effects.counts() == {"done:delivered": 1, "done:revoked": 1}
+
+
+def test_a_retry_that_does_not_raise_holds_back_the_chain(app, kit, echo):
+    @app.task(name="quiet", bind=True)
+    def quiet(self):
+        if not self.request.retries:
+            app.outbox.run_in_transaction("other", lambda _: self.retry(throw=False))
+        return self.request.retries
+
+    result = (quiet.s() | echo.s()).delay()
+    kit.run_to_the_end()
+    assert result.get(1) == [1]
+
+
+def test_an_async_error_link_sees_a_cancelled_task(app, kit):
+    errors = []
+
+    @app.task(name="cancelled")
+    async def cancelled():
+        raise asyncio.CancelledError
+
+    @app.task(name="errback")
+    async def errback(_request, error, _traceback):
+        errors.append(str(error))
+
+    cancelled.apply_async(link_error=errback.s())
+    kit.run_to_the_end()
+    assert errors == ["the task was cancelled"]
 
 
 def test_a_damaged_call_or_an_unusable_result_becomes_a_dead_letter(app, echo, work, mongo_harness):

@@ -80,6 +80,12 @@ class MemoryMaintenance:
             rows = self._database.documents("trigger_effects").values()
             return sorted({row["tenant_id"] for row in rows if row.get("state") in UNFINISHED})
 
+    def remember_revoked(self, keys: Sequence[str]) -> None:
+        """See the port."""
+        with self._database.lock:
+            for key in keys:
+                self._database.put("revocations", {"_id": key, "at": self._database.clock.now()})
+
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         """See the port."""
         with self._database.lock:

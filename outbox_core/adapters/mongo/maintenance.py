@@ -7,6 +7,7 @@ from itertools import product
 from typing import TYPE_CHECKING, Any
 
 from bson.datetime_ms import DatetimeMS
+from pymongo import UpdateOne
 from pymongo.errors import DuplicateKeyError
 
 from outbox_core.adapters.mongo.client import TOLERANT
@@ -125,6 +126,12 @@ class MongoMaintenance:
         with translated():
             found = self._tolerant("trigger_effects").aggregate(pipeline, hint=index)
             return sorted(one["_id"] for one in found if isinstance(one["_id"], str))
+
+    def remember_revoked(self, keys: Sequence[str]) -> None:
+        """See the port."""
+        writes = [UpdateOne({"_id": key}, {"$currentDate": {"at": True}}, upsert=True) for key in keys]
+        with translated():
+            self._database["revocations"].bulk_write(writes)
 
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         """See the port."""

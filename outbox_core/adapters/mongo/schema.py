@@ -288,6 +288,11 @@ _QUEUES = (
             ),
         ),
     ),
+    Collection(
+        name="revocations",
+        indexes=(_index("revocation_ttl", "at", expireAfterSeconds=int(RUN_TTL.total_seconds())),),
+        of_tenant=False,
+    ),
 )
 
 STEPS = (

@@ -37,6 +37,7 @@ _SUPPORTED = frozenset({
     "task_id", "tenant", "countdown", "eta", "expires", "retries", "headers", "time_limit", "soft_time_limit",
     "queue", "exchange", "routing_key", "priority", "serializer", "add_to_parent", "result_cls", "task_type",
 })  # fmt: skip
+_RESERVED_HEADERS = frozenset({*_FOLLOW_ONS.values(), "chord", "delivery_info", "expires", "timelimit"})
 _MAX_SECONDS = timedelta(days=36_500).total_seconds()
 _MAX_PRIORITY = 255
 MAX_QUEUE_CHARS = 200
@@ -59,6 +60,15 @@ _encode = _Encoder(separators=(",", ":")).encode
 decode_message = json.JSONDecoder(object_hook=_decode_object).decode
 
 
+def without_object_ids(value: Any) -> Any:
+    """Return decoded arguments with each ObjectId as a string, which Celery's own serializer accepts."""
+    if isinstance(value, dict):
+        return {key: without_object_ids(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [without_object_ids(item) for item in value]
+    return str(value) if isinstance(value, ObjectId) else value
+
+
 def build_call(task: DurableTask, tenant: object, args: Any, kwargs: Any, options: Mapping[str, Any]) -> NewTask:
     """Validate and serialize a call, sending `before_task_publish`. Raises InvalidInputError naming the task."""
     try:
@@ -72,7 +82,6 @@ def _build(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Map
         raise InvalidInputError("args must be a list or tuple, and kwargs a dict")
     options = _routed(task, tenant_id, args, kwargs, given)
     task_id = as_id(options["task_id"]) if "task_id" in options else uuid()
-    require_event_id(task_id, "task_id")
     due = _due(options)
     request = _request(options, due)
     embedded = {field: maybe_list(options[name]) for name, field in _FOLLOW_ONS.items() if options.get(name)}
@@ -118,9 +127,11 @@ def _routed(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Ma
         raise InvalidInputError(f"queue {queue.name!r:.80} is a broadcast queue or has an invalid name; use another")
     for name in sorted(options.keys() - _SUPPORTED - set(options.get("stamped_headers", ()))):
         if options[name]:
-            raise InvalidInputError(f"the option {name!r} cannot be honoured durably; remove it, or use base=Task")
+            raise InvalidInputError(f"the option {name!r} is unknown or cannot be made durable; correct or remove it")
     if (serializer := options.get("serializer", task.serializer)) != "json":
         raise InvalidInputError(f"arguments are stored as JSON, not {serializer}; set serializer='json' on the task")
+    if "task_id" in options:
+        require_event_id(as_id(options["task_id"]), "task_id")
     if task.rate_limit:
         raise InvalidInputError("rate_limit cannot be honoured durably; remove it, or use base=Task")
     for name in _FOLLOW_ONS.keys() & options.keys():
@@ -148,7 +159,8 @@ def _check_follow_on(app: Any, tenant_id: str, given: Any) -> None:
         for member in (*members, *(one for name in _FOLLOW_ONS for one in maybe_list(options.get(name)) or ())):
             _check_follow_on(app, tenant_id, member)
     elif is_durable(task := app.tasks.get(signature["task"])):
-        _routed(task, tenant_id, signature["args"], signature["kwargs"], options)
+        routed = _routed(task, tenant_id, signature["args"], signature["kwargs"], options)
+        _request(routed, _due(routed))
     else:
         raise InvalidInputError(f"follow-on task {signature['task']} is not durable; give it base=DurableTask")
 
@@ -169,10 +181,13 @@ def _request(options: Mapping[str, Any], due: datetime | timedelta) -> dict[str,
             raise InvalidInputError("a time limit must be above 0")
         request["timelimit"] = limits
     if "priority" in options:
-        request["delivery_info"] = {"priority": options["priority"]}
+        request["delivery_info"] = {"priority": _count("priority", options["priority"], _MAX_PRIORITY)}
     if stamped := options.get("stamped_headers"):
         request["stamps"] = {name: options.get(name) for name in stamped}
-    return {**request, **options.get("headers", {})}
+    headers = options.get("headers", {})
+    if not isinstance(headers, Mapping) or not _RESERVED_HEADERS.isdisjoint(headers):
+        raise InvalidInputError(f"headers must be a dict without the keys {', '.join(sorted(_RESERVED_HEADERS))}")
+    return {**request, **headers}
 
 
 def _serialized(message: Mapping[str, Any], max_bytes: int) -> str:
@@ -216,7 +231,6 @@ def _count(name: str, value: object, maximum: int) -> int:
     return int(value)
 
 
-def _rank(app: Any, priority: object) -> int:
+def _rank(app: Any, level: int) -> int:
     """Keep the broker's meaning of a priority: 0 is the most urgent on Redis, and the least urgent elsewhere."""
-    level = _count("priority", priority, _MAX_PRIORITY)
     return level if not level or str(app.conf.broker_write_url).startswith(("redis", "sentinel")) else -level

@@ -11,7 +11,7 @@ import logging
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
-from celery import Celery, Task, signals
+from celery import Celery, Task, _state, signals
 from celery.worker.request import Request
 from kombu.common import Broadcast
 from kombu.entity import Exchange, Queue
@@ -58,6 +58,8 @@ class _Hosted(Installation):
             serializer=lambda: self.app.conf.task_serializer,
         )
         super().__init__(app, settings, hints, self._scope)
+        if app.set_as_current and _state.default_app is None:
+            app.set_default()  # Otherwise `shared_task` finds an unconfigured app in other threads.
         register_tasks(app, self.outbox, _HintTask, accept_late=True)
         self.connect(signals.worker_init, self._consume_hints)
         self.connect(signals.beat_init, self._schedule_ticks)

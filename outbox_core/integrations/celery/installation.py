@@ -18,7 +18,7 @@ from outbox_core.cli.opening import import_from_here
 from outbox_core.domain.errors import ConfigurationError, OutboxError
 from outbox_core.integrations.celery.revoking import extend_control, store_broadcast_revocations
 from outbox_core.integrations.celery.running import AppTasks
-from outbox_core.integrations.celery.sending import send_task
+from outbox_core.integrations.celery.sending import keep_chains_reusable, send_task
 from outbox_core.integrations.celery.stopping import StopFlag
 from outbox_core.ports.hints import NoHints
 
@@ -77,6 +77,7 @@ class Installation:
         app.outbox = self.outbox
         app.send_task = partial(send_task, app, app.send_task)
         extend_control(app)
+        keep_chains_reusable()
 
     def load_handlers(self) -> None:
         """Import and check the bots and observers, in a worker and in each of its pool processes."""

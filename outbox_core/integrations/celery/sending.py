@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from celery import signals
 from celery.backends.rpc import RPCBackend
+from celery.canvas import _chain
 
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.events.context import current_tenant
+from outbox_core.integrations.celery.attempt import current_attempt
 from outbox_core.integrations.celery.calls import build_call, decode_message
-from outbox_core.integrations.celery.running import current_attempt
 from outbox_core.integrations.celery.task import calling_task, is_durable, outbox_of
 
 if TYPE_CHECKING:
@@ -34,7 +36,7 @@ def send_task(
 ) -> Any:
     """Store or publish a call, and return its AsyncResult."""
     task: Any = options.get("task_type") or (app.tasks.get(name) if app.finalized or app.autofinalize else None)
-    if is_durable(task):
+    if is_durable(task) and not _retries_a_message(task, options):
         defaults = {} if "task_type" in options else task._get_exec_options()  # noqa: SLF001 - as apply_async does
         return _store(
             task, args, kwargs, {**defaults, **dict(zip(_POSITIONAL[: len(rest)], rest, strict=True)), **options}
@@ -46,14 +48,20 @@ def send_task(
     return publish(name, args, kwargs, *rest, **options)
 
 
+def _retries_a_message(task: DurableTask, options: dict[str, Any]) -> bool:
+    """A task that came from the broker retries there, because it may be part of an ordinary chain or chord."""
+    return bool(options.get("retries")) and not current_attempt.get() and task.request.id == options.get("task_id", "")
+
+
 def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
-    app, session, tenant = task.app, options.pop("session", None), options.get("tenant")
+    app, session = task.app, options.pop("session", None)
     if parent := calling_task(app):
         _inherit(app, parent.request, options)
     if replies := isinstance(task.backend, RPCBackend) and not options.get("ignore_result"):
         options["reply_to"] = options.get("reply_to") or app.thread_oid
     if attempt := current_attempt.get():
-        options["expires"] = attempt.expiry_of_retry(options)
+        attempt.prepare_retry(task, options)
+    tenant = options.get("tenant")
     call = build_call(task, current_tenant.get() if tenant is None else tenant, args, kwargs, options)
     if replies:  # The reply queue must exist before the task ends. Other backends need no notice of a call.
         with app.producer_or_acquire() as producer:
@@ -77,3 +85,25 @@ def _inherit(app: Any, parent: Any, options: dict[str, Any]) -> None:
     options["parent_id"] = options.get("parent_id") or parent.id
     if options.get("priority") is None and app.conf.task_inherit_parent_priority:
         options["priority"] = (parent.delivery_info or {}).get("priority")
+
+
+@cache
+def keep_chains_reusable() -> None:
+    """Run a copy of each chain that ends in a durable task.
+
+    Celery 5.7 writes the last step's id back to the chain, so a second call would repeat it and lose that step.
+    """
+    original = _chain.run
+
+    def run(chain: Any, /, *args: Any, **options: Any) -> Any:
+        last = chain
+        while last.get("subtask_type") == "chain" and last["kwargs"]["tasks"]:
+            last = last["kwargs"]["tasks"][-1]
+        if not is_durable(chain.app.tasks.get(last["task"])):
+            return original(chain, *args, **options)
+        copy = dict.__new__(type(chain))
+        dict.update(copy, chain, options=dict(chain.options))
+        vars(copy).update(vars(chain))
+        return original(copy, *args, **options)
+
+    _chain.run = run

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from contextvars import ContextVar
 from functools import partial, wraps
@@ -9,6 +10,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from celery import Task
+from celery.app.task import Context
 
 from outbox_core.domain.callbacks import is_async
 from outbox_core.domain.errors import ConfigurationError, InvalidInputError
@@ -126,11 +128,15 @@ def calling_task(app: Any) -> Any:
 def _blocking(task: DurableTask, function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
     def run(*args: Any, **kwargs: Any) -> Any:
-        if task._get_request().called_directly:  # noqa: SLF001 - this thread's request
+        as_errback = bool(args) and isinstance(args[0], Context)
+        if task._get_request().called_directly and not as_errback:  # noqa: SLF001 - this thread's request
             return function(*args, **kwargs)
         with assigned(_async_request, (task, task.request)):
             result = function(*args, **kwargs)
-            return run_coroutine(result) if inspect.iscoroutine(result) else result
+            try:
+                return run_coroutine(result) if inspect.iscoroutine(result) else result
+            except asyncio.CancelledError as error:  # Celery handles only subclasses of Exception.
+                raise RuntimeError("the task was cancelled") from error
 
     return run
 

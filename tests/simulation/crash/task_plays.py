@@ -108,6 +108,7 @@ def _enqueue_and_run(scene, actor):
 
 
 def _revoke(scene, actor):
+    actor.faulty.maintenance.remember_revoked([f"{scene.tenant}|#task|first"])
     actor.faulty.maintenance.unfinished_tenants()
     actor.store.effects.revoke(["first"])
     actor.faulty.maintenance.due_queues()

@@ -72,7 +72,8 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         with self._database.lock:
             now = self._database.clock.now()
             self._database.expire(now)
-            for row in (storable_document(task.document(now)) for task in tasks):
+            revocations = self._database.documents("revocations")
+            for row in (storable_document(task.document(now, revocations)) for task in tasks):
                 if self._row(row["_id"], opened) is None:
                     self._database.put(_EFFECTS, row, opened)
         return now

@@ -44,7 +44,10 @@ class TaskRows(EffectRows):
 
     def _insert_tasks(self, tasks: Sequence[NewTask], now: datetime, session: ClientSession | None) -> None:
         rows = self._rows if session is None else database_of(session.client, self._rows.database.name)[self._rows.name]
-        documents = [task.document(now) for task in tasks]
+        keys = [key for task in tasks for key in task.revocation_keys()]
+        with translated():
+            revocations = self._rows.database["revocations"].distinct("_id", {"_id": {"$in": keys}}) if keys else ()
+        documents = [task.document(now, revocations) for task in tasks]
         if session is not None and any(task.may_exist for task in tasks):
             # A duplicate key would abort the transaction.
             writes = [
