@@ -108,7 +108,7 @@ def test_a_slice_is_killed_only_after_its_time_and_its_longest_bot_and_a_grace()
 WORKER = """
 import json
 from celery import signals
-from types import SimpleNamespace
+from unittest.mock import Mock
 from tasks.app import installation as worker
 from outbox_core.domain.errors import TransientError
 
@@ -127,7 +127,7 @@ class Store:
 worker.app.loader.import_default_modules()
 worker.outbox = Store()
 worker.hints.flush = lambda: calls.append("flush")
-signals.worker_init.send(SimpleNamespace(app=worker.app, hostname="w", time_limit=None, soft_time_limit=None))
+signals.worker_init.send(Mock(app=worker.app, hostname="w", time_limit=None, soft_time_limit=None))
 signals.worker_shutting_down.send(sender=None)
 calls.append(worker.stopping.is_set())
 signals.worker_process_shutdown.send(sender=None)
