@@ -44,10 +44,10 @@ class Pool:
             subprocess.Popen(argv, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         )
 
-    def add_beat(self) -> None:
-        """Start the app's beat."""
-        argv = [sys.executable, "-m", "celery", "-A", self._app, "beat", "-s", str(self._folder / "schedule")]
-        self._supervisor.spawn("beat", argv, log=self._folder / "beat.log", env=self._environment)
+    def add_program(self, command: str, *options: str) -> None:
+        """Start another Celery command of the app."""
+        argv = [sys.executable, "-m", "celery", "-A", self._app, command, *options]
+        self._supervisor.spawn(command, argv, log=self._folder / f"{command}.log", env=self._environment)
 
     def add_worker(self, processes: int) -> None:
         """Start a worker and wait until it is ready."""
@@ -114,7 +114,7 @@ def pool(system: str, folder: Path, workers: tuple[int, ...], tenants: int = 1, 
         started = Pool(system, environment, folder, stack)
         started.servers = servers
         if system != "celery":
-            started.add_beat()
+            started.add_program("beat", "-s", str(folder / "schedule"))
         for processes in workers:
             started.add_worker(processes)
         yield started

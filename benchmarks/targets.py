@@ -93,6 +93,8 @@ TARGETS = (
     Target("commands per tick, 100,000 idle tenants vs none", None, 1, _figure("ticks", "ratio")),
     Target("Jain index of the fairness case", 0.95, None, _figure("fairness", "jain", "median")),
     Target("matching 1,000 subscriptions vs 10, per event", None, 3, _figure("matching", "ratio", "median")),
+    Target("bulk throughput with task events vs without", 0.9, None, _figure("task-events", "ratio", "median")),
+    Target("slowest load of the Outbox tab at 1,000,000 effects, ms", None, 1_000, _figure("pages", "slowest")),
 )
 
 

@@ -217,7 +217,7 @@ def run_stack(folder: Path, source: Path, *, stay: bool) -> bool:
         print(f"Finished in {time.monotonic() - started:.1f} s.", flush=True)
         if stay:
             with suppress(KeyboardInterrupt):
-                print(f"\nFlower is at {stack['flower_url']}. To inspect the results, run:\n")
+                print(f"\nFlower's Outbox tab is at {stack['flower_url']}outbox\nTo inspect the results, run:\n")
                 for name in ("OUTBOX_MONGO_URL", "OUTBOX_BROKER_URL"):
                     print(f"export {name}='{os.environ[name]}'")
                 print(f"{OUTBOX} effects list --tenant {TENANT}\n\nPress Ctrl-C to stop.", flush=True)

@@ -28,6 +28,7 @@ from outbox_core.events.append import append_events, append_in_session, new_even
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.inspection.explain import explain
 from outbox_core.lifecycle.consumers import Consumers
+from outbox_core.operating import Operating
 from outbox_core.pausing.api import Pausing
 from outbox_core.ports.hints import NoHints
 from outbox_core.ports.runtime import RunScope, no_scope
@@ -40,7 +41,7 @@ from outbox_core.subscriptions import add_subscription, update_subscription
 from outbox_core.worker.entry_points import WorkerEntryPoints
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Sequence
     from datetime import datetime
 
     from outbox_core.audit.tenant import Tell
@@ -60,11 +61,10 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("outbox.bootstrap")
 _T = TypeVar("_T")
-_TENANT_PAGE_SIZE = 1_000
 _EVENT_FIELDS = tuple(inspect.signature(new_event).parameters)[1:]
 
 
-class Outbox(WorkerEntryPoints, Enqueuing, Pausing):
+class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing):
     """An outbox on one database.
 
     Thread-safe and fork-safe: each process connects on first use. Any method that uses the store may raise
@@ -266,13 +266,6 @@ class Outbox(WorkerEntryPoints, Enqueuing, Pausing):
     def consumers(self, tenant: Id) -> Consumers:
         """Return the API for a tenant's consumers. Raises InvalidInputError for an invalid id."""
         return Consumers(self.tenant(tenant))
-
-    def tenants(self) -> Iterator[str]:
-        """Yield the id of every tenant that has a log or tasks, in order."""
-        after = ""
-        while page := self.store.maintenance.tenants(after, _TENANT_PAGE_SIZE):
-            yield from page
-            after = page[-1]
 
     def dead_letters(  # noqa: PLR0913 - the terms of a filter
         self,

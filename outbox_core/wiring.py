@@ -23,7 +23,7 @@ from outbox_core.domain.identity import Id, as_id
 from outbox_core.domain.redaction import register_secrets
 from outbox_core.ports.hints import NoHints
 from outbox_core.ports.runtime import RunScope, Runtime, no_scope
-from outbox_core.ports.telemetry import NoSpans
+from outbox_core.ports.telemetry import NoSpans, RunEvents
 from outbox_core.settings import Settings, secrets_of
 
 if TYPE_CHECKING:
@@ -64,6 +64,7 @@ class Wiring:
         outlets: ProcessListeners | None = None,
         scope: RunScope = no_scope,
         tasks: Tasks | None = None,
+        runs: RunEvents | None = None,
         abort: Callable[[], object] = lambda: None,
     ) -> None:
         """Configure the outbox without connecting. Most callers use `from_settings`."""
@@ -78,6 +79,7 @@ class Wiring:
         self._stopping = stopping
         self._scope = scope
         self.tasks: Tasks = tasks or {}
+        self._runs = runs or RunEvents()
         self._abort = abort
         self._substitute: Wiring | None = None
         self._schema_ready = False
@@ -190,6 +192,7 @@ class Wiring:
             scope=self._scope,
             tasks=self.tasks,
             abort=self._abort,
+            runs=self._runs,
         )
         return ProcessResources(store, runtime, meters, database.client.close)
 

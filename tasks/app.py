@@ -126,7 +126,7 @@ host = Host(app)
 hints = CeleryHints(app, settings.limits.tick_expiry.total_seconds())
 installation = _Dedicated(app, settings, hints, host.scope)
 outbox, stopping = installation.outbox, installation.stopping
-registered = register_tasks(app, outbox, WorkerTask, accept_late=False)
+registered = register_tasks(app, outbox, installation.events, WorkerTask, accept_late=False)
 
 
 def slice_hard_limit_s(longest_bot_s: float) -> float:

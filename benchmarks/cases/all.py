@@ -11,6 +11,7 @@ from benchmarks.cases import (
     fairness,
     history,
     latency,
+    monitoring,
     throughput,
     ticks,
     upkeep,
@@ -28,4 +29,5 @@ CASES = (
     *ticks.CASES,
     *fairness.CASES,
     *upkeep.CASES,
+    *monitoring.CASES,
 )

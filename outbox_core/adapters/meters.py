@@ -5,19 +5,22 @@ from __future__ import annotations
 import contextlib
 import logging
 import threading
-from collections import defaultdict
+from collections import defaultdict, deque
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.domain.effect import bounded
+from outbox_core.domain.effect_lifecycle import DONE
 from outbox_core.domain.errors import OutboxError, UnreachableError
-from outbox_core.domain.overview import REST, Raised
+from outbox_core.domain.overview import FAILURES_PER_MINUTE, REST, Failure, Raised
 from outbox_core.domain.throttle import LogThrottle
+from outbox_core.ports.telemetry import Count
 
 if TYPE_CHECKING:
+    from outbox_core.domain.effect import Effect, Settlement
     from outbox_core.ports.metrics import MetricsStore
     from outbox_core.ports.runtime import Clock
-    from outbox_core.ports.telemetry import Alarm, Count
+    from outbox_core.ports.telemetry import Alarm
 
 FLUSH_S = 10.0
 MOST_LABELS = 100
@@ -47,6 +50,8 @@ class StoredMeters:
         self._counts: dict[tuple[str, str], float] = defaultdict(float)
         self._labels: dict[str, set[str]] = defaultdict(set)
         self._alarms: dict[tuple[str, str], Raised] = {}
+        self._done = self._failed = 0
+        self._failures: deque[Failure] = deque(maxlen=FAILURES_PER_MINUTE)
         self._alarm_throttle = LogThrottle(_ALARM_INTERVAL)
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
@@ -61,6 +66,17 @@ class StoredMeters:
                 labels.add(label)
             self._counts[what.value, label] += by
             self._ensure_thread()
+
+    def settled(self, effect: Effect, settlement: Settlement) -> None:
+        """See the port."""
+        edge = settlement.edge
+        self.count(Count.SETTLED, 1, edge.name)
+        with self._lock:
+            if edge is DONE:
+                self._done += 1
+            elif edge.remembered and settlement.error:
+                self._failed += 1
+                self._failures.append(Failure(effect.effect_id, effect.bot_id or effect.kind, settlement.error[:200]))
 
     def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
         """See the port; each condition is stored at most once a minute."""
@@ -78,6 +94,7 @@ class StoredMeters:
             try:
                 self._flush_alarms()
                 self._flush_counts()
+                self._flush_activity()
             except OutboxError as error:
                 _log.info("counts of this process were not stored: %s", error)
 
@@ -103,6 +120,14 @@ class StoredMeters:
                 for key, by in counts.items():
                     self._counts[key] += by
             raise
+
+    def _flush_activity(self) -> None:
+        with self._lock:
+            done, failed, failures = self._done, self._failed, list(self._failures)
+            self._done = self._failed = 0
+            self._failures.clear()
+        if done or failed:
+            self._store.add_activity(done, failed, failures)
 
     def close(self) -> None:
         """Flush and stop the thread. Later counts are buffered until the next `flush` or `close`."""

@@ -141,7 +141,7 @@ class Stack:
             "mongod": self.environment.get("OUTBOX_MONGO_URL", ""),
             "redis": self.environment.get("OUTBOX_BROKER_URL", ""),
             "worker": f"{self._workers} processes",
-            "flower": self.flower_url or "",
+            "flower": f"{self.flower_url}outbox",
         }
         given = [
             Place(what, f"{_without_password(self.environment[variable])} (given by {variable})", None, None)
@@ -294,7 +294,7 @@ class Stack:
 
     def _program_environment(self) -> dict[str, str]:
         inherited = {name: value for name, value in os.environ.items() if name not in self.environment}
-        return {**inherited, "PYTHONUNBUFFERED": "1", **self.client_environment}
+        return {**inherited, "PYTHONUNBUFFERED": "1", "OUTBOX_DEV_FLOWER": "1", **self.client_environment}
 
     def _choose_flower_port(self) -> int:
         if self._requested_flower_port is not None:

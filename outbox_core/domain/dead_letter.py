@@ -28,7 +28,10 @@ AUDIT_DISCARDED = "dead-letter:discarded"
 AUDIT_REMATCHED = "dead-letter:rematched"
 """Audit codes for operator actions on failed effects. Those for deliveries are in `domain.delivery`."""
 
-SETTLED_BY_OPERATORS = (AUDIT_DISCARDED, AUDIT_REMATCHED)
+AUDIT_CANCELLED = "effect:cancelled"
+AUDIT_MADE_DUE = "effect:made-due"
+
+SETTLED_BY_OPERATORS = (AUDIT_CANCELLED, AUDIT_DISCARDED, AUDIT_REMATCHED)
 """Audit codes after which an effect needs no more work."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -33,6 +33,7 @@ DELIVERED = "delivered"
 PROMOTED = "promoted"
 ENQUEUED = "enqueued"
 DISCARDED = "discarded"
+CANCELLED = "cancelled"
 REMATCHED = "rematched"
 
 MALFORMED_ROW = "MalformedRow"

@@ -123,6 +123,8 @@ RESUME = Edge(name="resume", sources=_H, target=State.PENDING, fence=Fence.NONE,
 REPLAY = Edge(name="replay", sources=_F, target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, runs_alone=Flag.CLEAR, done_at=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="O01")  # noqa: E501
 REMATCH = Edge(name="rematch", sources=_F, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O01")  # noqa: E501
 DISCARD = Edge(name="discard", sources=_F, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O01")  # noqa: E501
+CANCEL = Edge(name="cancel", sources=_P + _H, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O12")  # noqa: E501
+RUN_NOW = Edge(name="run_now", sources=_P, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.NOW, remembered=True, promise="O12")  # noqa: E501
 # fmt: on
 
 EDGES = (
@@ -151,6 +153,8 @@ EDGES = (
     REPLAY,
     REMATCH,
     DISCARD,
+    CANCEL,
+    RUN_NOW,
 )
 
 

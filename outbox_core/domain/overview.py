@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from math import isfinite
-from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -16,6 +16,9 @@ REST = "_other"
 """The label that aggregates everything outside the top entries."""
 
 _HIGHEST = 2**63 - 1
+
+ACTIVITY_TTL = timedelta(days=1)
+FAILURES_PER_MINUTE = 10
 
 ALARM_ACTIVE_FOR = timedelta(minutes=15)
 """How long an alarm stays active after its condition last occurred."""
@@ -72,6 +75,33 @@ class Standing(Raised):
     """An active alarm condition. `since` is None if the stored value is invalid."""
 
     since: datetime | None
+
+
+class Failure(NamedTuple):
+    """A failed attempt."""
+
+    effect_id: str
+    bot_id: str
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class Activity:
+    """The successes and failed attempts that workers reported in one minute, with the last few failures."""
+
+    minute: datetime
+    done: int
+    failed: int
+    failures: Sequence[Failure]
+
+
+def activity_of(stored: Mapping[str, Any]) -> Activity:
+    """Decode a stored minute, omitting what is damaged."""
+    listed = stored["failures"] if isinstance(stored.get("failures"), list) else []
+    failures = [Failure(*map(str, one)) for one in listed if isinstance(one, list) and len(one) == len(Failure._fields)]
+    return Activity(
+        stored["minute"], sequence_or_zero(stored.get("done")), sequence_or_zero(stored.get("failed")), failures
+    )
 
 
 def standing_of(alarm: str, stored: Mapping[str, Any]) -> Standing:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -16,6 +17,10 @@ SHORTEST_SECRET = 8
 # The user and password in a URL. A JSON string ends at a quote; a backslash may escape a character.
 _CREDENTIALS = re.compile(r"(?<=://)[^\s/?#\"']+@", re.ASCII)
 _SIGNING_SECRET = re.compile(r"whsec_[A-Za-z0-9+/=]{8,}", re.ASCII)
+_SENSITIVE_KEY = re.compile(
+    r"passw|secret|token|authorization|credential|cookie|(api|access|private).?key", re.IGNORECASE
+)
+_URL_PATH = re.compile(r"\A(https?://[^/?#]*[/?#]).+", re.IGNORECASE | re.DOTALL)
 
 
 class _Known:
@@ -67,3 +72,16 @@ def redact(text: str) -> str:
     if "://" in text:
         text = _CREDENTIALS.sub(REDACTED + "@", text)
     return _SIGNING_SECRET.sub(REDACTED, text) if "whsec_" in text else text
+
+
+def redact_value(value: object, key: object = "") -> object:
+    """Redact a payload for display. Also hides the values of keys such as `password`, and a webhook `url`'s path."""
+    if _SENSITIVE_KEY.search(str(key)):
+        return REDACTED
+    if isinstance(value, Mapping):
+        return {redact(str(name)): redact_value(item, name) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [redact_value(item) for item in value]
+    if isinstance(value, str):
+        return redact(_URL_PATH.sub(rf"\1{REDACTED}", value) if key == "url" else value)
+    return value

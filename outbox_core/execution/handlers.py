@@ -176,7 +176,8 @@ def commit_settlement(
     if follow_ons:
         store.effects.enqueue(follow_ons, transaction.transaction)
     transaction.commit(lambda txn: store.effects.settle_in(txn, state.claim, effect.effect_id, settled))
-    runtime.meters.count(Count.SETTLED, 1, settled.edge.name)
+    runtime.meters.settled(effect, settled)
+    runtime.runs.settled(effect, settled)
     hint_tasks(runtime, [*follow_ons, *([settled.retry] if settled.retry else [])], state.server_now())
 
 
@@ -234,6 +235,7 @@ def running(
 ) -> Iterator[None]:
     """Trace the block, interrupt it after `limit`, and record run metrics even if it fails."""
     started = runtime.clock.monotonic()
+    runtime.runs.started(effect, bot_id)
     token = time_limits.set((limit, soft))
     try:
         with (
@@ -243,6 +245,7 @@ def running(
             yield
     finally:
         time_limits.reset(token)
+        runtime.runs.ended(effect)
         runtime.meters.count(Count.RUNS, 1, bot_id)
         runtime.meters.count(Count.RUN_SECONDS, runtime.clock.monotonic() - started, bot_id)
 

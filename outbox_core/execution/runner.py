@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
@@ -64,7 +63,7 @@ class ClaimRunner:
         dispatch: Callable[[Sequence[str]], object] | None = None,
     ) -> None:
         self._stores = {tenant: store_of(tenant) for tenant in dict.fromkeys(one.tenant_id for one in claim.effects)}
-        self._tenant_of = {effect.effect_id: effect.tenant_id for effect in claim.effects}
+        self._by_id = {effect.effect_id: effect for effect in claim.effects}
         self._effects = effects
         self._runtime = runtime
         self._claim = claim
@@ -206,7 +205,7 @@ class ClaimRunner:
         """Dispatch a slice for each tenant whose effects were released since the last call."""
         released, self._released = self._released, []
         if released:
-            self._dispatch(sorted({self._tenant_of[effect_id] for effect_id in released}))
+            self._dispatch(sorted({self._by_id[effect_id].tenant_id for effect_id in released}))
 
     def _write_settlements(self, deadline: float) -> None:
         """Write pending settlements, retrying until `deadline`. On TransientError they stay pending."""
@@ -228,8 +227,10 @@ class ClaimRunner:
         meters = self._runtime.meters
         if settled.fenced_out:
             meters.count(Count.FENCED_OUT, len(settled.fenced_out))
-        for edge, count in Counter(settlements[effect_id].edge.name for effect_id in settled.owned).items():
-            meters.count(Count.SETTLED, count, edge)
+        for effect_id, settlement in settlements.items():
+            if effect_id in settled.owned:
+                meters.settled(self._by_id[effect_id], settlement)
+                self._runtime.runs.settled(self._by_id[effect_id], settlement)
         self._log_settled(settlements, settled)
         hint_tasks(self._runtime, (one.retry for one in settlements.values() if one.retry), self._state.server_now())
 
@@ -241,8 +242,8 @@ class ClaimRunner:
                 self._warn(effect_id, f"was dead-lettered: {settlement.error}")
 
     def _warn(self, effect_id: str, text: str) -> None:
-        with bound(tenant=self._tenant_of[effect_id], effect_id=effect_id):
-            _log.warning("tenant %s: effect %s %s", self._tenant_of[effect_id], effect_id, text)
+        with bound(tenant=self._by_id[effect_id].tenant_id, effect_id=effect_id):
+            _log.warning("tenant %s: effect %s %s", self._by_id[effect_id].tenant_id, effect_id, text)
 
     def _extend(self, slot: str | None) -> None:
         if slot is not None:

@@ -5,7 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from outbox_core.domain.dead_letter import AUDIT_DISCARDED, AUDIT_REMATCHED, AUDIT_REPLAYED, REPAIRED
+from outbox_core.domain.dead_letter import (
+    AUDIT_CANCELLED,
+    AUDIT_DISCARDED,
+    AUDIT_MADE_DUE,
+    AUDIT_REMATCHED,
+    AUDIT_REPLAYED,
+    REPAIRED,
+)
 from outbox_core.domain.errors import CardNotFoundError, EffectNotFoundError, InvalidInputError
 from outbox_core.domain.explanation import (
     Asked,
@@ -42,6 +49,8 @@ _AUDITED = {
     AUDIT_REPLAYED: "replayed",
     AUDIT_DISCARDED: "discarded",
     AUDIT_REMATCHED: "matched again",
+    AUDIT_CANCELLED: "cancelled",
+    AUDIT_MADE_DUE: "made due",
     REPAIRED: "made again",
 }
 

@@ -26,13 +26,20 @@ OUTCOMES = {
     "revoked": "dropped: the task was revoked",
     "expired": "dropped: the task expired before it started",
     "ignored": "dropped: the task raised Ignore",
+    "cancelled": "cancelled by an operator",
     "discarded": "discarded by an operator",
     "rematched": "its event was replayed and matched again",
 }
 """Descriptions of the outcomes of done effects."""
 
 _FINISHED = {PROJECTION: "its projector finished", TASK: "the task finished"}
-_OPERATORS = {"replay": "replayed", "discard": "discarded", "rematch": "matched again"}
+_OPERATORS = {
+    "replay": "replayed",
+    "discard": "discarded",
+    "rematch": "matched again",
+    "cancel": "cancelled",
+    "run_now": "made due",
+}
 _ENDS = {
     "reclaim": "lease expired; the effect was reclaimed",
     "retry": "failed; retry scheduled",
@@ -158,7 +165,7 @@ def _last_attempt(row: Mapping[str, Any], claim_id: str, now: datetime) -> list[
         case State.CLAIMED:
             ended, ended_at, error = "in hand", None, ""
             text = "holds the lease" if due is not None and due > now else "lease expired without an outcome"
-        case State.DONE if row.get("outcome") in {"discarded", "rematched"}:
+        case State.DONE if row.get("outcome") in {"discarded", "rematched", "cancelled"}:
             return []
         case State.DONE:
             ended = "done" if row.get("outcome") in {"delivered", "promoted", "enqueued"} else "drop"

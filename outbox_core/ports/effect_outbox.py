@@ -217,6 +217,14 @@ class EffectOutbox(Protocol):
         """
         ...
 
+    def cancel(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
+        """Settle a pending or paused effect without running it. Otherwise like `rematched`."""
+        ...
+
+    def run_now(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
+        """Make a pending effect due, unless it already is. Otherwise like `rematched`."""
+        ...
+
     def lay_down(self, sub_ids: Collection[str], limit: int) -> int:
         """Pause these subscriptions' effects among the first `limit` that are due. Return the count.
 

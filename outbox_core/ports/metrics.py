@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.domain.overview import Overview, Raised
+    from outbox_core.domain.overview import Activity, Failure, Overview, Raised
 
 
 class MetricsStore(Protocol):
@@ -18,6 +18,14 @@ class MetricsStore(Protocol):
 
         UnreachableError means that nothing was added. After any other error the write may have applied: do not retry.
         """
+        ...
+
+    def add_activity(self, done: int, failed: int, failures: Sequence[Failure]) -> None:
+        """Add to the activity of the current minute. Do not retry after an error."""
+        ...
+
+    def activity(self) -> Sequence[Activity]:
+        """Return the minutes of the last ACTIVITY_TTL, oldest first."""
         ...
 
     def raised(self, conditions: Iterable[Raised]) -> None:

@@ -10,7 +10,7 @@ from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.throttle import LogThrottle
 from outbox_core.ports.slots import AnyLane, Lane, QueueLane
-from outbox_core.ports.telemetry import NoMeters, NoSpans
+from outbox_core.ports.telemetry import NoMeters, NoSpans, RunEvents
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -190,6 +190,7 @@ class Runtime:
     scope: RunScope = no_scope
     tasks: Tasks = field(default_factory=dict[str, "TaskHandler"])
     abort: Callable[[], object] = _never
+    runs: RunEvents = field(default_factory=RunEvents)
     queue: str = ""
 
     @property

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.ports.maintenance import Maintenance
     from outbox_core.ports.metrics import MetricsStore
     from outbox_core.ports.pauses import Pauses
+    from outbox_core.ports.search import Search
     from outbox_core.ports.slots import Slots
     from outbox_core.ports.subscriptions import Subscriptions
     from outbox_core.ports.transactions import Transactions
@@ -59,6 +60,11 @@ class Store(Protocol):
     @property
     def pauses(self) -> Pauses:
         """The pauses of all tenants."""
+        ...
+
+    @property
+    def search(self) -> Search:
+        """Lookups across tenants."""
         ...
 
     def tenant(self, tenant_id: str) -> TenantStore:

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from outbox_core.domain.effect import Effect
+    from outbox_core.domain.effect import Effect, Settlement
     from outbox_core.domain.event import Event, NewEvent
 
 
@@ -82,6 +82,10 @@ class Meters(Protocol):
         """Raise an alarm for a subject such as a tenant or bot. Repeated calls keep it active."""
         ...
 
+    def settled(self, effect: Effect, settlement: Settlement) -> None:
+        """Count a settlement that was written."""
+        ...
+
 
 class NoMeters:
     """Discard counters and alarms."""
@@ -91,6 +95,22 @@ class NoMeters:
 
     def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
         """Do nothing."""
+
+    def settled(self, effect: Effect, settlement: Settlement) -> None:
+        """Do nothing."""
+
+
+class RunEvents:
+    """Receives the progress of each run, for a monitor. This base class ignores it."""
+
+    def started(self, effect: Effect, name: str) -> None:
+        """The bot, task or projector called `name` has started."""
+
+    def ended(self, effect: Effect, result: str | None = None) -> None:
+        """It has returned or raised. A second call may add a task's result."""
+
+    def settled(self, effect: Effect, settlement: Settlement) -> None:
+        """An effect's settlement was written, whether or not it ran."""
 
 
 class Spans(Protocol):

@@ -58,3 +58,8 @@ def count_it(run: Run, seconds: float = 0) -> None:
 def work_it(run: Run, seconds: float = 0) -> None:  # noqa: ARG001 - a bot's signature
     """Leaves no trace but its row."""
     time.sleep(seconds)
+
+
+@bot("read-it")
+def read_it(_run, path):
+    return Path(path).read_text()

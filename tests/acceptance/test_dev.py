@@ -143,7 +143,8 @@ def test_the_stack_runs_deliveries_stops_whole_and_finds_its_data_again(tmp_path
         rows = cli(environment, "effects", "list", "--tenant", "t")["effects"]
         shown = cli(environment, "effects", "show", "--tenant", "t", rows[0]["effect_id"])["effect"]
         assert (shown["state"], shown["run"]["error"]) == ("done", None)
-        wait_until(lambda: _flower_knows_a_slice(found["flower_url"]), timeout=20, what="Flower shows slices")
+        wait_until(lambda: _names_in_flower(found["flower_url"]) == {shown["bot_id"]}, 20, "Flower shows the bot")
+        assert "(outbox dev)" in httpx.get(found["flower_url"] + "outbox", timeout=30).text
         first.send(signal.SIGTERM)
         assert first.exit_code() == 0, first.errors
         first.await_nothing_left()
@@ -239,9 +240,7 @@ def test_a_second_signal_stops_at_once_and_the_next_start_waits_for_what_a_kill_
         killed.await_nothing_left()
 
 
-def _flower_knows_a_slice(url: str) -> bool:
-    asked = {"draw": "1", "start": "0", "length": "100", "search[value]": "outbox.run_slice"}
+def _names_in_flower(url: str) -> set[str]:
+    asked = {"draw": "1", "start": "0", "length": "100", "search[value]": ""}
     order = {"order[0][column]": "0", "order[0][dir]": "asc", "columns[0][data]": "name"}
-    return "outbox.run_slice" in {
-        task["name"] for task in httpx.get(url + "tasks/datatable", params=asked | order).json()["data"]
-    }
+    return {task["name"] for task in httpx.get(url + "tasks/datatable", params=asked | order).json()["data"]}

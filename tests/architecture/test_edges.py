@@ -13,6 +13,7 @@ from outbox_core.ports.group import TenantGroup
 from outbox_core.ports.maintenance import Maintenance
 from outbox_core.ports.metrics import MetricsStore
 from outbox_core.ports.pauses import Pauses
+from outbox_core.ports.search import Search
 from outbox_core.ports.store import Store
 from tests.harness.faults import port_methods
 
@@ -49,6 +50,8 @@ NAMED_EDGES = {
     "outbox_core/integrations/celery/running.py": (3, "a task's routers, decoders and result backend"),
     "outbox_core/integrations/celery/attempt.py": (2, "a task's handlers and result backend"),
     "outbox_core/integrations/celery/ticks.py": (1, "a look into a queue: beat sends as it would without one"),
+    "outbox_core/integrations/celery/events.py": (2, "publishing task events, and closing after a failure"),
+    "outbox_core/integrations/flower/background.py": (1, "an operator's action: its page shows the error"),
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
     "outbox_core/integrations/celery/sender.py": (2, "sending a hint and closing after a failure; a tick covers it"),
     "outbox_core/integrations/celery/hints.py": (1, "reading a queue's length: dispatch proceeds without it"),
@@ -135,6 +138,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "maintenance",
         "figures",
         "pauses",
+        "search",
         "tenant",
         "group",
     ]
@@ -142,9 +146,12 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
     assert port_methods(TenantGroup) == ("read", "commit", "clear_undrained", "with_free_slot", "pauses")
     assert set(port_methods(MetricsStore)) == {
         "add",  # The counters belong to no tenant.
+        "add_activity",  # As above.
+        "activity",  # Counts, and recent failures for operators.
         "raised",  # As above, the alarms.
         "read",  # Numbers alone.
     }
+    assert port_methods(Search) == ("heads", "locate", "owners")  # Names and times only.
     assert set(port_methods(Pauses)) == {
         "pause",  # What its scope names: of all tenants, a bot alone.
         "resume",  # As above.

@@ -42,6 +42,7 @@ from tests.harness.examples import (
     materialize,
     new_effect,
     run_record,
+    said,
     subscription,
 )
 from tests.harness.faults import PORTS, port_methods
@@ -157,7 +158,7 @@ def _commit_others(acme: TenantStore, victim: Victim) -> bool:
 
 Attack = tuple["Callable[[TenantStore, Victim], object]", object]
 
-_TASK = NewTask(tenant_id="other", task_id="t", bot_id="task", message="{}")
+_TASK = NewTask(tenant_id="other", task_id="t", bot_id="task", message="{}", due=timedelta(days=1))
 _HELD = "other|e2|sub"
 _FAILED = "other|e3|sub"
 _DEAD = "other|#event|other|e9"
@@ -212,6 +213,14 @@ ATTACKS: dict[str, Attack] = {
     ),
     "effects.enqueue": (lambda acme, _: _raises(InvariantError, lambda: acme.effects.enqueue([_TASK])), True),
     "effects.revoke": (lambda acme, _: acme.effects.revoke([_TASK.task_id]), []),
+    "effects.cancel": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel(t, "other|#task|t", said())),
+        False,
+    ),
+    "effects.run_now": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.run_now(t, "other|#task|t", said())),
+        False,
+    ),
     "effects.is_due": (lambda acme, _: acme.effects.is_due(), False),
     "effects.next_due": (lambda acme, _: acme.effects.next_due(), None),
     "effects.get": (lambda acme, _: _raises(EffectNotFoundError, lambda: acme.effects.get(_HELD)), True),

@@ -15,6 +15,7 @@ from tests.fuzz.hostile import as_json, damaged, garbled, json_values, texts
 TASKS = (
     "outbox.run_turn",
     "outbox.run_slice",
+    "outbox.run_tasks",
     "outbox.drain_tenant",
     "outbox.poll_consumer",
     "outbox.wake_consumers",

@@ -19,7 +19,7 @@ from outbox_core.domain.consumer import Start
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import OutboxError
 from outbox_core.domain.observer import Observer
-from outbox_core.domain.overview import Raised
+from outbox_core.domain.overview import Failure, Raised
 from outbox_core.domain.pause import Paused, Scope
 from outbox_core.inspection.explain import explain
 from outbox_core.inspection.listing import list_effects
@@ -51,7 +51,7 @@ NOT_UTF8 = "@@not-utf8@@"
 """What is written as bytes that are no text; a shell cannot, but another driver can."""
 
 VALUES = servers_values | st.just(NOT_UTF8)
-SHARED = {"ticks", "schema_versions", "counters", "alarms"}
+SHARED = {"ticks", "schema_versions", "counters", "alarms", "revocations", "activity"}
 """Collections that belong to no tenant."""
 
 LENIENT = CodecOptions(
@@ -102,6 +102,8 @@ class World:
         harness.store.pauses.resume(Scope(Paused.BOT, ACME, "resting"), said())
         harness.store.figures.add({("settled", "done"): 3.0, ("fenced_out", ""): 1.0})
         harness.store.figures.raised([Raised(alarm=Alarm.DEAD_EVENT, subject=ACME, text="it broke")])
+        harness.store.figures.add_activity(1, 1, [Failure("acme|first|all", "bot", "it broke")])
+        harness.store.maintenance.remember_revoked(["task"])
         self.tick()
 
     def tick(self) -> None:
@@ -165,6 +167,7 @@ class World:
             lambda: store.log.read_before(99, 9),
             lambda: store.log.of_card("c"),
             self.outbox.overview,
+            self.outbox.activity,
             lambda: self.harness.store.figures.add({("settled", "done"): 1.0}),
             *(
                 lambda one=asked: explain(store, self.harness.limits, [], **one)

@@ -79,8 +79,8 @@ class MongoHarness(Harness):
         return now
 
     def advance(self, delta: timedelta) -> None:
-        self.local_clock.advance(delta)
         self._move_times(-delta)
+        self.local_clock.advance(delta)  # Last, because it wakes the heartbeat.
 
     def step_server_clock_back(self, delta: timedelta) -> None:
         self._move_times(delta)

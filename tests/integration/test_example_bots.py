@@ -19,6 +19,7 @@ import outbox_core
 from outbox_core.api import Outbox
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.subscription import Subscription
+from outbox_core.integrations import celery
 from outbox_core.settings import Settings
 from outbox_core.subscriptions import add_subscription
 from tests.waiting import wait_until
@@ -192,7 +193,7 @@ def test_wait_for_target_waits_out_an_outage_with_no_attempt_spent(outbox: Outbo
     assert target.accepted == {row["_id"] for row in rows(outbox)}
 
 
-def test_examples_import_only_names_exported_by_the_package_root() -> None:
+def test_examples_import_only_exported_names() -> None:
     imported: set[str] = set()
     for file in Path(examples.bots.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(file.read_bytes())):
@@ -201,7 +202,7 @@ def test_examples_import_only_names_exported_by_the_package_root() -> None:
                 imported.update(prefix + alias.name for alias in node.names)
     used = {name.removeprefix("outbox_core.") for name in imported if name.startswith("outbox_core.")}
     assert "Outbox" in used
-    assert used <= set(outbox_core.__all__)
+    assert used <= {*outbox_core.__all__, *(f"integrations.celery.{name}" for name in celery.__all__)}
 
 
 def test_print_it_prints_and_is_done(outbox: Outbox, capsys: pytest.CaptureFixture[str]) -> None:

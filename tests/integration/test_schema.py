@@ -223,6 +223,7 @@ def test_running_everything_makes_nothing_that_no_step_made(mongo_harness: Mongo
     assert store.consumers.park(begun(store), told, read=0, attempts=10, failure_class="KeyError")
     mongo_harness.store.pauses.pause(Scope(Paused.TENANT, "acme"), said())
     mongo_harness.store.maintenance.remember_revoked(["*|#task|t"])
+    mongo_harness.store.figures.add_activity(1, 0, [])
     mongo_harness.store.figures.add({("settled", "done"): 1.0})
     mongo_harness.store.figures.raised([Raised(alarm="dead_event", subject="acme", text="it broke")])
     written = {name for name in described(mongo_harness.database) if mongo_harness.raw(name)}

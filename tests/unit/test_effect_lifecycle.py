@@ -45,7 +45,7 @@ def comes_back(edge: Edge) -> set[NotBefore]:
     match edge:
         case lifecycle.RESUME:
             return {NotBefore.KEEP}  # A paused row has its own still.
-        case lifecycle.REPLAY:
+        case lifecycle.REPLAY | lifecycle.RUN_NOW:
             return {NotBefore.NOW}
         case _:
             return {NotBefore.DELAY, NotBefore.GIVEN_BACK}

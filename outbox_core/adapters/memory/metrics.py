@@ -13,9 +13,12 @@ from outbox_core.domain.consumer import LetterState, lag
 from outbox_core.domain.dead_letter import LetterKind, kind_of_row
 from outbox_core.domain.effect_lifecycle import LIVE, State
 from outbox_core.domain.overview import (
+    ACTIVITY_TTL,
     ALARM_ACTIVE_FOR,
+    FAILURES_PER_MINUTE,
     REST,
     Overview,
+    activity_of,
     first_of,
     is_number,
     latest_ticks,
@@ -26,10 +29,10 @@ from outbox_core.domain.overview import (
 from outbox_core.domain.pause import Paused
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.adapters.memory.database import Document, MemoryDatabase
-    from outbox_core.domain.overview import Raised, Standing
+    from outbox_core.domain.overview import Activity, Failure, Raised, Standing
 
 _JOIN = "|"
 _OPEN_STATES = (*LIVE, State.PAUSED, State.FAILED)
@@ -48,6 +51,21 @@ class MemoryMetricsStore:
                 key = f"{name}{_JOIN}{label}"
                 before = self._database.get("counters", key) or {"_id": key, "value": 0}
                 self._database.put("counters", {**before, "value": before["value"] + by})
+
+    def add_activity(self, done: int, failed: int, failures: Sequence[Failure]) -> None:
+        """See the port."""
+        with self._database.lock:
+            minute = self._database.clock.now().replace(second=0, microsecond=0)
+            before = activity_of(self._database.get("activity", minute.isoformat()) or {"minute": minute})
+            kept = [list(one) for one in (*before.failures, *failures)][-FAILURES_PER_MINUTE:]
+            counts = {"done": before.done + done, "failed": before.failed + failed}
+            self._database.put("activity", {"_id": minute.isoformat(), "minute": minute, **counts, "failures": kept})
+
+    def activity(self) -> Sequence[Activity]:
+        """See the port."""
+        with self._database.lock:
+            since = self._database.clock.now() - ACTIVITY_TTL
+            return [activity_of(one) for one in self._all("activity") if one["minute"] > since]
 
     def raised(self, conditions: Iterable[Raised]) -> None:
         """See the port."""

@@ -17,6 +17,7 @@ from outbox_core.adapters.memory.lifecycle.stream import MemoryLifecycleStream
 from outbox_core.adapters.memory.maintenance import MemoryMaintenance
 from outbox_core.adapters.memory.metrics import MemoryMetricsStore
 from outbox_core.adapters.memory.pauses import MemoryPauses
+from outbox_core.adapters.memory.search import MemorySearch
 from outbox_core.adapters.memory.slots import MemorySlots
 from outbox_core.adapters.memory.subscriptions import MemorySubscriptions
 from outbox_core.adapters.memory.transactions import MemoryTransactions
@@ -73,6 +74,11 @@ class MemoryStore:
     def pauses(self) -> MemoryPauses:
         """See the port."""
         return self._pauses
+
+    @property
+    def search(self) -> MemorySearch:
+        """See the port."""
+        return MemorySearch(self.database)
 
     def tenant(self, tenant_id: str) -> TenantStore:
         """See the port."""

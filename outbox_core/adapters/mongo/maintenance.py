@@ -12,6 +12,7 @@ from pymongo.errors import DuplicateKeyError
 
 from outbox_core.adapters.mongo.client import TOLERANT
 from outbox_core.adapters.mongo.clock import server_now
+from outbox_core.adapters.mongo.effects.rows import STATE_INDEX
 from outbox_core.adapters.mongo.effects.transitions import LAST_DATE, NOW
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.mongo.lifecycle.due import due_consumers
@@ -33,8 +34,6 @@ if TYPE_CHECKING:
     from outbox_core.domain.limits import Limits
     from outbox_core.ports.runtime import Entropy
     from outbox_core.ports.slots import AnyLane
-
-_INDEX = {**dict.fromkeys(LIVE, "live"), State.PAUSED: "paused", State.DONE: "done", State.FAILED: "dead"}
 
 
 class MongoMaintenance:
@@ -116,7 +115,7 @@ class MongoMaintenance:
             tenant
             for state in states
             for tenant in self._distinct(
-                "tenant_id", {"tenant_id": {"$gt": after}, "state": state.value}, _INDEX[state]
+                "tenant_id", {"tenant_id": {"$gt": after}, "state": state.value}, STATE_INDEX[state]
             )
         }
 

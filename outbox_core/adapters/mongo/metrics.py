@@ -10,6 +10,7 @@ from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError, PyMongoError
 
 from outbox_core.adapters.mongo.client import TOLERANT
+from outbox_core.adapters.mongo.clock import estimated_now, server_now
 from outbox_core.adapters.mongo.effects.transitions import FIRST_DATE, NOW
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.adapters.mongo.lifecycle.rows import CURSORS, LETTERS
@@ -20,9 +21,12 @@ from outbox_core.domain.dead_letter import LetterKind
 from outbox_core.domain.effect import DEAD_EVENT
 from outbox_core.domain.effect_lifecycle import LIVE, State
 from outbox_core.domain.overview import (
+    ACTIVITY_TTL,
     ALARM_ACTIVE_FOR,
+    FAILURES_PER_MINUTE,
     REST,
     Overview,
+    activity_of,
     first_of,
     is_number,
     latest_ticks,
@@ -38,7 +42,7 @@ if TYPE_CHECKING:
     from pymongo.collection import Collection
     from pymongo.database import Database
 
-    from outbox_core.domain.overview import Raised, Standing
+    from outbox_core.domain.overview import Activity, Failure, Raised, Standing
 
 _K = TypeVar("_K")
 _READ_S = 60.0
@@ -68,6 +72,23 @@ class MongoMetricsStore:
             ],
         )
 
+    def add_activity(self, done: int, failed: int, failures: Sequence[Failure]) -> None:
+        """See the port."""
+        minute = estimated_now(self._database).replace(second=0, microsecond=0)
+        update = {
+            "$set": {"minute": minute},
+            "$inc": {"done": done, "failed": failed},
+            "$push": {"failures": {"$each": failures, "$slice": -FAILURES_PER_MINUTE}},
+        }
+        _write(self._of("activity"), [UpdateOne({"_id": minute.isoformat()}, update, upsert=True)])
+
+    def activity(self) -> Sequence[Activity]:
+        """See the port."""
+        now = server_now(self._database)
+        with translated():
+            found = self._of("activity").find({"minute": {"$gt": now - ACTIVITY_TTL, "$lte": now}}).sort("minute")
+            return [activity_of(one) for one in found if isinstance(one["minute"], datetime)]
+
     def raised(self, conditions: Iterable[Raised]) -> None:
         """See the port."""
         _write(self._of("alarms"), [_raising(one) for one in conditions])
@@ -86,7 +107,7 @@ class MongoMetricsStore:
             alarms, conditions = self._standing(top)
             lags = first_of(((key, behind) for key, (behind, _) in consumers.items()), top, (REST, REST))
             return Overview(
-                now=self._now(),
+                now=server_now(self._database),
                 rows=self._rows(top),
                 oldest_due=oldest_due,
                 due_tenants=due_tenants,
@@ -106,10 +127,6 @@ class MongoMetricsStore:
                 conditions=conditions,
                 counts=self._counts(),
             )
-
-    def _now(self) -> datetime:
-        now: datetime = self._database.aggregate([{"$documents": [{"now": NOW}]}]).next()["now"]
-        return now
 
     def _rows(self, top: int) -> dict[tuple[str, str], int]:
         counted: dict[tuple[str, str], int] = {}

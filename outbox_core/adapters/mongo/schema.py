@@ -22,6 +22,7 @@ from outbox_core.domain.effect_lifecycle import LIVE, State
 from outbox_core.domain.errors import ConfigurationError
 from outbox_core.domain.event import BOARD
 from outbox_core.domain.limits import ALARM_TTL, DONE_TTL, RUN_TTL
+from outbox_core.domain.overview import ACTIVITY_TTL
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -295,6 +296,15 @@ _QUEUES = (
     ),
 )
 
+_ACTIVITY = (
+    Collection(
+        name="activity",
+        # The charts.
+        indexes=(_index("activity_ttl", "minute", expireAfterSeconds=int(ACTIVITY_TTL.total_seconds())),),
+        of_tenant=False,
+    ),
+)
+
 STEPS = (
     Step(number=1, name="log", collections=_LOG),
     Step(number=2, name="drain", collections=_DRAIN),
@@ -305,6 +315,7 @@ STEPS = (
     Step(number=7, name="lifecycle", collections=_LIFECYCLE),
     Step(number=8, name="operators", collections=_OPERATORS),
     Step(number=9, name="queues", collections=_QUEUES),
+    Step(number=10, name="activity", collections=_ACTIVITY),
 )
 
 

@@ -19,6 +19,7 @@ from outbox_core.adapters.mongo.maintenance import MongoMaintenance
 from outbox_core.adapters.mongo.metrics import MongoMetricsStore
 from outbox_core.adapters.mongo.pauses import MongoPauses
 from outbox_core.adapters.mongo.rule_sets import RuleSets
+from outbox_core.adapters.mongo.search import MongoSearch
 from outbox_core.adapters.mongo.slots import MongoSlots
 from outbox_core.adapters.mongo.subscriptions import MongoSubscriptions
 from outbox_core.adapters.mongo.transactions import MongoTransactions
@@ -67,6 +68,11 @@ class MongoStore:
     def pauses(self) -> MongoPauses:
         """See the port."""
         return self._pauses
+
+    @property
+    def search(self) -> MongoSearch:
+        """See the port."""
+        return MongoSearch(self._database)
 
     def tenant(self, tenant_id: str) -> TenantStore:
         """See the port."""

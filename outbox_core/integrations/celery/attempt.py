@@ -88,9 +88,10 @@ class Attempt:
         try:
             _tolerate_errors(self._task.backend)
             with assigned(current_attempt, self), assigned(around_body, (self._task, self._around_body)):
-                info = tracer(request["id"], request["args"], request["kwargs"], request).info
+                traced = tracer(request["id"], request["args"], request["kwargs"], request)
+            outbox_of(self._task).runtime.runs.ended(self._run.effect, traced.retstr)
             if self._outcome is None:  # `before_start` raised.
-                self._outcome = self._outcome_of(info.retval)
+                self._outcome = self._outcome_of(traced.info.retval)
         except BaseException as error:
             reraise_shutdown(error)
             _logger.exception("task %s[%s] raised outside Celery's error handling", self._task.name, request["id"])

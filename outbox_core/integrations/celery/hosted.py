@@ -60,7 +60,7 @@ class _Hosted(Installation):
         super().__init__(app, settings, hints, self._scope)
         if app.set_as_current and _state.default_app is None:
             app.set_default()  # Otherwise `shared_task` finds an unconfigured app in other threads.
-        register_tasks(app, self.outbox, _HintTask, accept_late=True)
+        register_tasks(app, self.outbox, self.events, _HintTask, accept_late=True)
         self.connect(signals.worker_init, self._consume_hints)
         self.connect(signals.beat_init, self._schedule_ticks)
 

@@ -16,10 +16,12 @@ from outbox_core.bots import load_bots, observers, registry
 from outbox_core.cli.group import report_error
 from outbox_core.cli.opening import import_from_here
 from outbox_core.domain.errors import ConfigurationError, OutboxError
+from outbox_core.integrations.celery.events import TaskEvents
 from outbox_core.integrations.celery.revoking import extend_control, store_broadcast_revocations
 from outbox_core.integrations.celery.running import AppTasks
 from outbox_core.integrations.celery.sending import keep_chains_reusable, send_task
 from outbox_core.integrations.celery.stopping import StopFlag
+from outbox_core.integrations.flower import extend_flower
 from outbox_core.ports.hints import NoHints
 
 if TYPE_CHECKING:
@@ -43,6 +45,7 @@ class Installation:
         self.stopping = StopFlag()
         self.in_worker = False
         self._tasks = AppTasks(app)
+        self.events = TaskEvents(self._tasks)
         self.outbox = Outbox(
             settings,
             hints=hints if settings.hints else NoHints(),
@@ -51,8 +54,10 @@ class Installation:
             scope=scope,
             tasks=self._tasks,
             abort=self._abort,
+            runs=self.events,
         )
         self._attach(app)
+        extend_flower()
         self.connect(signals.worker_init, self._on_worker_init)
         self.connect(signals.worker_process_init, self._on_process_init)
         self.connect(signals.worker_ready, self._on_ready)
@@ -97,6 +102,7 @@ class Installation:
             return
         os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit])
         self._start()
+        signals.task_received.connect(TaskEvents.tell_pool)
         store_broadcast_revocations(self.settings)
         try:
             for step in self.outbox.ensure_schema():
@@ -132,6 +138,7 @@ class Installation:
     def _flush(self, _sender: object) -> None:
         """Send what is buffered. A pool process exits without running atexit handlers."""
         self.hints.flush()
+        self.events.flush()
         self.outbox.flush_spans()
         self.outbox.flush_meters()
 

@@ -15,12 +15,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.api import Outbox
+    from outbox_core.integrations.celery.events import TaskEvents
 
 _logger = logging.getLogger("outbox.bootstrap")
 _TICKS = ("drain_tick", "sweep_tick", "repair_undrained", "consumers_tick", "prune")
 
 
-def register_tasks(app: Any, outbox: Outbox, base: type, *, accept_late: bool) -> dict[str, Any]:
+def register_tasks(app: Any, outbox: Outbox, events: TaskEvents, base: type, *, accept_late: bool) -> dict[str, Any]:
     """Register the tasks without finalizing the app, and return them by name without the `outbox.` prefix.
 
     With `accept_late`, a hint whose slot has expired asks for a new one. Prefetched behind long tasks, every hint could
@@ -59,8 +60,10 @@ def register_tasks(app: Any, outbox: Outbox, base: type, *, accept_late: bool) -
 
     hints = (drain_tenant, run_turn, run_slice, run_tasks, poll_consumer, wake_consumers)
     functions = {**{one.__name__: one for one in hints}, **{name: _tick(outbox, name) for name in _TICKS}}
+    # A monitor sees the tasks and bots that these run, instead of the hints and ticks themselves.
+    options = {"send_events": False, "before_start": lambda task, *_: events.follow_worker(task.request)}
     return {
-        name: app.task(name=f"outbox.{name}", base=base, shared=False, throws=(OutboxError,))(function)
+        name: app.task(name=f"outbox.{name}", base=base, shared=False, throws=(OutboxError,), **options)(function)
         for name, function in functions.items()
     }
 

@@ -50,7 +50,8 @@ def send_task(
 
 def _retries_a_message(task: DurableTask, options: dict[str, Any]) -> bool:
     """A task that came from the broker retries there, because it may be part of an ordinary chain or chord."""
-    return bool(options.get("retries")) and not current_attempt.get() and task.request.id == options.get("task_id", "")
+    retry = options.get("retries") and options.get("task_id")
+    return bool(retry) and not current_attempt.get() and task.request.id == retry
 
 
 def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:

@@ -11,12 +11,13 @@ from outbox_core import Outbox
 from outbox_core.domain.board import Card
 from outbox_core.events.context import assigned
 from outbox_core.events.enqueue import enqueue_tasks
-from outbox_core.events.transaction import run_in_transaction
+from outbox_core.events.transaction import retry_transaction, run_in_transaction
 from outbox_core.integrations.celery import DurableTask
 from outbox_core.integrations.celery.calls import build_call
 from outbox_core.integrations.celery.running import AppTasks
 from outbox_core.integrations.celery.sending import send_task
 from outbox_core.worker.shared_slice import run_shared_slice
+from tests.harness.examples import said
 from tests.simulation.crash.plays import CLAIM, Play
 
 _actor = ContextVar("actor")
@@ -75,7 +76,7 @@ def _ends_with(*expected, cards=0):
         if (found := sorted((row.get("outcome", row["state"]), row["retries"]) for row in rows)) != sorted(expected):
             yield f"the tasks ended as {found}"
         runs = Counter(scene.task_runs)
-        ran = [row for row in rows if row.get("outcome") != "revoked"]
+        ran = [row for row in rows if row.get("outcome") not in {"revoked", "cancelled"}]
         if runs.keys() != {(row["event_id"], retry) for row in ran for retry in range(row["retries"] + 1)}:
             yield f"the runs {runs} do not match the rows"
         if runs.total() > len(runs) + 1:
@@ -115,6 +116,24 @@ def _revoke(scene, actor):
     _run(scene, actor)
 
 
+def _by_operator(change):
+    def act(scene, actor):
+        request, write = said(operation="same"), getattr(actor.store.effects, change)
+        retry_transaction(
+            actor.store, actor.runtime, lambda t: write(t.transaction, f"{scene.tenant}|#task|first", request)
+        )
+        _run(scene, actor)
+
+    return act
+
+
+def _audited_with_the_change(scene):
+    (row,), audits = scene.raw("trigger_effects"), [one["code"] for one in scene.raw("run_audit")]
+    if not len(audits) == sum("by" in entry for entry in row.get("history", ())) <= 1:
+        yield f"the audit {audits} does not match {row}"
+    yield from _ends_with(("cancelled", 0) if audits == ["effect:cancelled"] else DONE)(scene)
+
+
 def _play(name, prepare, check, act=_run, **more):
     claims = CLAIM if act is _run else ""
     fixed = {"rules": lambda _: (), "tasks": _tasks, "promises": ("T02", "T04"), "claims": claims}
@@ -132,4 +151,8 @@ OF_TASKS = (
     _play("transactional task", _stored(atomic, chain=[step.s()]), _ends_with(DONE, DONE, cards=1)),
     _play("transactional task retry", _stored(atomic, {"retries": 1}), _ends_with(("delivered", 1), cards=1)),
     _play("task revocation", _stored(countdown=600), _ends_with(("revoked", 0)), _revoke, **_REPEATED),
+    *(
+        _play(f"task {one}", _stored(countdown=600), _audited_with_the_change, _by_operator(one))
+        for one in ("cancel", "run_now")
+    ),
 )

@@ -13,7 +13,9 @@ from outbox_core.adapters.memory.effects.rows import apply_edge, may_take
 from outbox_core.adapters.memory.transactions import inside
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.dead_letter import (
+    AUDIT_CANCELLED,
     AUDIT_DISCARDED,
+    AUDIT_MADE_DUE,
     AUDIT_REMATCHED,
     AUDIT_REPLAYED,
     LetterGroup,
@@ -22,7 +24,7 @@ from outbox_core.domain.dead_letter import (
     order_of,
     settled_detail,
 )
-from outbox_core.domain.effect import DISCARDED, REMATCHED, TransitionValues
+from outbox_core.domain.effect import CANCELLED, DISCARDED, REMATCHED, TransitionValues
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.identity import join_key
 
@@ -38,7 +40,7 @@ _EFFECTS = "trigger_effects"
 
 
 class DeadRows:
-    """Operations on a tenant's dead-lettered effects."""
+    """Operators' reads and audited changes of a tenant's dead-lettered and waiting effects."""
 
     _database: MemoryDatabase
     _tenant_id: str
@@ -72,7 +74,7 @@ class DeadRows:
     ) -> frozenset[str]:
         """See the port."""
         only, edge = frozenset({LetterKind.EFFECT}), lifecycle.REPLAY
-        return self._settle_dead(transaction, effect_ids, said, edge, AUDIT_REPLAYED, only=only, upto=upto)
+        return self._audited(transaction, effect_ids, said, edge, AUDIT_REPLAYED, only=only, upto=upto)
 
     def discard(
         self,
@@ -84,16 +86,24 @@ class DeadRows:
     ) -> frozenset[str]:
         """See the port."""
         edge = lifecycle.DISCARD
-        return self._settle_dead(transaction, effect_ids, said, edge, AUDIT_DISCARDED, outcome=DISCARDED, upto=upto)
+        return self._audited(transaction, effect_ids, said, edge, AUDIT_DISCARDED, outcome=DISCARDED, upto=upto)
 
     def rematched(self, transaction: Transaction, effect_id: str, said: OperatorRequest, rows: int) -> bool:
         """See the port."""
         only, edge, told = frozenset({LetterKind.EVENT}), lifecycle.REMATCH, {"rows": rows}
-        return effect_id in self._settle_dead(
+        return effect_id in self._audited(
             transaction, [effect_id], said, edge, AUDIT_REMATCHED, only=only, outcome=REMATCHED, told=told
         )
 
-    def _settle_dead(  # noqa: PLR0913 - shared by replay, discard and rematched
+    def cancel(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
+        """See the port."""
+        return bool(self._audited(transaction, [effect_id], said, lifecycle.CANCEL, AUDIT_CANCELLED, outcome=CANCELLED))
+
+    def run_now(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
+        """See the port."""
+        return bool(self._audited(transaction, [effect_id], said, lifecycle.RUN_NOW, AUDIT_MADE_DUE))
+
+    def _audited(  # noqa: PLR0913 - shared by all operator actions
         self,
         transaction: Transaction,
         effect_ids: Iterable[Any],
@@ -122,6 +132,7 @@ class DeadRows:
                     continue
                 if (
                     kind_of_row(row) not in only
+                    or (edge is lifecycle.RUN_NOW and not is_after(row.get("not_before"), now))
                     or not may_take(row, edge, now)
                     or is_after(row.get("updated_at"), upto)
                 ):

@@ -14,13 +14,15 @@ from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.mongo.transactions import session_of
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.dead_letter import (
+    AUDIT_CANCELLED,
     AUDIT_DISCARDED,
+    AUDIT_MADE_DUE,
     AUDIT_REMATCHED,
     AUDIT_REPLAYED,
     LetterKind,
     settled_detail,
 )
-from outbox_core.domain.effect import DEAD_EVENT, DISCARDED, REMATCHED, TransitionValues
+from outbox_core.domain.effect import CANCELLED, DEAD_EVENT, DISCARDED, REMATCHED, TransitionValues
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import ContentionError
 from outbox_core.domain.identity import join_key
@@ -39,7 +41,7 @@ _EVENT: dict[str, Any] = {"kind": DEAD_EVENT}
 
 
 class DeadRows(EffectRows):
-    """Operations on a tenant's dead-lettered effects."""
+    """Operators' reads and audited changes of a tenant's dead-lettered and waiting effects."""
 
     def dead(self, asked: DeadFilter, *, after: Place | None = None, limit: int = 100) -> Sequence[Mapping[str, Any]]:
         """See the port."""
@@ -70,7 +72,7 @@ class DeadRows(EffectRows):
     ) -> frozenset[str]:
         """See the port."""
         only = {**_NO_EVENT, **_parked_by(upto)}
-        return self._settle_dead(transaction, effect_ids, said, lifecycle.REPLAY, AUDIT_REPLAYED, only=only)
+        return self._audited(transaction, effect_ids, said, lifecycle.REPLAY, AUDIT_REPLAYED, only=only)
 
     def discard(
         self,
@@ -82,12 +84,12 @@ class DeadRows(EffectRows):
     ) -> frozenset[str]:
         """See the port."""
         edge, only = lifecycle.DISCARD, _parked_by(upto)
-        return self._settle_dead(transaction, effect_ids, said, edge, AUDIT_DISCARDED, only=only, outcome=DISCARDED)
+        return self._audited(transaction, effect_ids, said, edge, AUDIT_DISCARDED, only=only, outcome=DISCARDED)
 
     def rematched(self, transaction: Transaction, effect_id: str, said: OperatorRequest, rows: int) -> bool:
         """See the port."""
         edge, extra_detail = lifecycle.REMATCH, {"rows": rows}
-        return effect_id in self._settle_dead(
+        return effect_id in self._audited(
             transaction,
             [effect_id],
             said,
@@ -98,7 +100,24 @@ class DeadRows(EffectRows):
             extra_detail=extra_detail,
         )
 
-    def _settle_dead(  # noqa: PLR0913 - shared by replay, discard and rematched
+    def cancel(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
+        """See the port."""
+        return bool(self._audited(transaction, [effect_id], said, lifecycle.CANCEL, AUDIT_CANCELLED, outcome=CANCELLED))
+
+    def run_now(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
+        """See the port."""
+        return bool(
+            self._audited(
+                transaction,
+                [effect_id],
+                said,
+                lifecycle.RUN_NOW,
+                AUDIT_MADE_DUE,
+                only={"$expr": {"$gt": ["$not_before", NOW]}},
+            )
+        )
+
+    def _audited(  # noqa: PLR0913 - shared by all operator actions
         self,
         transaction: Transaction,
         effect_ids: Iterable[Any],

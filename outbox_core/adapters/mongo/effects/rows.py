@@ -10,7 +10,7 @@ from outbox_core.adapters.mongo.effects.transitions import (
     edge_update,
 )
 from outbox_core.adapters.mongo.errors import translated
-from outbox_core.domain.effect_lifecycle import LIVE
+from outbox_core.domain.effect_lifecycle import LIVE, State
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -27,6 +27,7 @@ BY_ID = [("_id", 1)]
 """Hint for all writes by id. Without it, the planner picks the `live` index and scans every live effect."""
 
 LIVE_STATES = [state.value for state in LIVE]
+STATE_INDEX = {**dict.fromkeys(LIVE, "live"), State.PAUSED: "paused", State.DONE: "done", State.FAILED: "dead"}
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 # Batch reads set batch_size, because the default first batch of 101 documents would require a second command.

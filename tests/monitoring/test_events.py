@@ -1,0 +1,62 @@
+"""What Flower's own pages learn about tasks and bots."""
+
+from collections import Counter
+from dataclasses import replace
+
+import httpx
+import pytest
+from celery import Celery
+
+from outbox_core.domain.effect_lifecycle import FAIL
+from outbox_core.integrations.celery.events import SUCCESS_BURST, TaskEvents
+from outbox_core.integrations.celery.running import AppTasks
+from tests.durable.deployment import deployment, free_ports
+from tests.harness.examples import by_edge, done, new_effect
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.promise("O14"), pytest.mark.timeout(240)]
+
+
+def test_only_quick_first_successes_are_sampled_and_events_are_batched(twin):
+    events, messages = TaskEvents(AppTasks(Celery(set_as_current=False))), []
+    events._enabled, events._publish = True, messages.append
+    for number in range(1_000):
+        effect = replace(new_effect(number).claimed(twin.now()), claims=1 + (number >= 990))
+        events.started(effect, "bot")
+        events.settled(effect, by_edge(FAIL) if number % 2 else done())
+    events.flush()
+    kinds = Counter(event["type"] for message in messages for event in message)
+    assert (kinds["task-failed"], kinds["task-succeeded"], len(messages)) == (500, SUCCESS_BURST + 5, 8)
+
+
+@pytest.mark.parametrize("rabbit", [False, pytest.param(True, id="rabbitmq", marks=pytest.mark.long)])
+def test_flower_turns_events_on_and_lists_tasks_and_bots_but_no_ticks(tmp_path, mongo_server, rabbit):
+    (port,) = free_ports(1)
+    with (
+        deployment(tmp_path, mongo_server, rabbit=rabbit) as shop,
+        httpx.Client(base_url=f"http://127.0.0.1:{port}") as web,
+    ):
+        worker = shop.worker("-n", "w@test", OUTBOX_BOTS="tests.acceptance.bots", OUTBOX_TEST_FOLDER=str(tmp_path))
+        shop.celery(
+            "flower", "--address=127.0.0.1", f"--port={port}", ready="Connected to", FLOWER_UNAUTHENTICATED_API="1"
+        )
+        wait_until(lambda: "enabled by remote" in worker.log.read_text())
+        shop.app.tasks["outbox.sweep_tick"].delay()
+        shop.app.outbox.subscribe("acme", "s", "note-it")
+        shop.app.outbox.append("acme", type="order", event_id="e")
+        retried, failed = shop.flaky.delay(2), shop.automatic.apply_async(("key",), argsrepr="hidden")
+        expected = {"flaky": "SUCCESS", "automatic": "FAILURE", "note-it": "SUCCESS"}
+
+        def states():
+            return {task["name"]: task["state"] for task in web.get("/api/tasks").json().values()}
+
+        wait_until(lambda: states() == expected)
+        shop.sleep.delay(60)
+        wait_until(lambda: states() == {**expected, "sleep": "STARTED"})
+        tasks = web.get("/api/tasks").json()
+        assert [tasks[retried.id][name] for name in ("retries", "result", "worker")] == [2, "[0, 1]", "w@test"]
+        assert ("in automatic" in tasks[failed.id]["traceback"], tasks[failed.id]["args"]) == (True, "'hidden'")
+        assert tasks["acme|e|s"]["runtime"] > 0
+        (counts,) = web.get("/workers?json=1").json()["data"]
+        assert [counts[f"task-{kind}"] for kind in ("succeeded", "failed", "retried")] == [2, 1, 2]
+        assert [web.get(path, timeout=30).status_code for path in ("/task/acme|e|s", "/outbox")] == [200, 200]
