@@ -34,6 +34,9 @@ class Deployment:
         self.app = build(folder, settings=Settings(mongo_url=mongo_url, mongo_db=self.database.name), **conf)
         if hasattr(self.app, "outbox"):
             stack.callback(self.app.outbox.close)
+        if results := getattr(self.app.backend, "result_consumer", None):
+            # A result that is garbage-collected during a later test would unsubscribe from the stopped server.
+            stack.callback(setattr, results, "cancel_for", lambda _: None)
         (folder / "notes").touch()
         (folder / "beat_schedule.py").write_text("raise SystemExit('imported the wrong module')")
         (folder / "tasks.py").write_text(

@@ -216,7 +216,10 @@ def test_a_worker_of_the_release_passes_over_a_task(deploy):
     shop = deploy()
     shop.app.outbox.ensure_schema()
     result, release = shop.flaky.apply_async((9,), retries=7), extract_release(shop.folder)
-    program = "from outbox_core import Outbox; assert Outbox.from_settings().run_slice('default').claimed == 1"
+    program = (
+        "from outbox_core import Outbox; outbox = Outbox.from_settings()\n"
+        "assert any(outbox.run_slice('default').claimed for _ in range(5))"  # Connecting can use up the first slice.
+    )
     subprocess.run([sys.executable, "-c", program], cwd=release, env=shop.environment, check=True)
     row = shop.row(result)
     assert (row["state"], row["attempts"], row["retries"], row["error_class"]) == ("pending", 0, 7, "Unknown")

@@ -142,6 +142,7 @@ def test_no_message_runs_twice_what_was_settled_publishes_anything_or_reaches_an
         assert here.published == []
         after = {tenant: here.door.harness.raw("trigger_effects", tenant_id=tenant) for tenant in (ACME, OTHER)}
         assert after == before, "a settled row was touched"
+        here.door.harness.advance(2 * here.door.runtime.limits.slot_hold)  # Hints sent meanwhile are not delivered.
         append(here.door.harness.acme, here.door.runtime, "after")
         assert here.deliver(honest("outbox.drain_tenant", tenant=ACME))
         assert here.deliver(honest("outbox.run_slice", tenant=ACME))

@@ -197,7 +197,7 @@ def _moved(document: str, delta_ms: int) -> dict[str, Any]:
 
 def _moved_in_list(field: str, delta_ms: int) -> dict[str, Any]:
     documents = {"$map": {"input": field, "as": "item", "in": _moved("$$item", delta_ms)}}
-    return {"$cond": [{"$isArray": field}, documents, "$$REMOVE"]}
+    return {"$cond": [{"$isArray": field}, documents, field]}
 
 
 def _moved_inside(field: str, delta_ms: int) -> dict[str, Any]:
