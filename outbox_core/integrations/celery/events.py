@@ -109,13 +109,21 @@ class TaskEvents(RunEvents):
     def _run(self) -> None:
         while True:
             time.sleep(FLUSH_S)
-            self.flush()
+            self.flush(hold_s=3 * FLUSH_S)
 
-    def flush(self) -> None:
-        """Publish the settled runs, and announce those that have been running for a while. Never raises."""
+    def flush(self, hold_s: float = 0) -> None:
+        """Publish the settled runs, and announce those that have been running for a while. Never raises.
+
+        The last of several attempts waits `hold_s` from its start. Another process may still have to report an earlier
+        attempt, and Flower would let that retry replace the final state.
+        """
         with self._flushing:
             with self._lock:
-                now, settled, self._settled = time.time(), self._settled, []
+                now, waiting, self._settled = time.time(), self._settled, []
+                settled: list[tuple[_Run, Settlement]] = []
+                for run, settlement in waiting:
+                    last = run.effect.claims > 1 and settlement.edge.target in (State.DONE, State.FAILED)
+                    (self._settled if last and 0 <= now - run.started < hold_s else settled).append((run, settlement))
                 self._allowance = min(SUCCESS_BURST, self._allowance + SUCCESSES_PER_SECOND * FLUSH_S)
                 # A run that was fenced out is never settled here.
                 self._running = {
