@@ -3,7 +3,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 READY := .venv/.ready
 
-.PHONY: setup servers demo demo-crash test test-long chaos mutants bench bench-quick lint format lock
+.PHONY: setup servers postgres demo demo-crash demo-postgres test test-long chaos mutants bench bench-quick lint format lock
 .DELETE_ON_ERROR:
 
 # Without bytecode each of the hundreds of processes that tests start would recompile every module.
@@ -31,6 +31,13 @@ demo: servers
 demo-crash: servers
 	@$(BIN)/python -m benchmarks --cases task-losses --contestants outbox
 
+# Deletes rows of a PostgreSQL table, kills one of two observers, and compares both caches with the table.
+demo-postgres: postgres
+	@$(BIN)/python -m examples.postgres.demo
+
+postgres: $(READY)
+	@$(BIN)/python -m outbox_core.embedded --postgres
+
 # Downloads MongoDB and Valkey on first use, unless they are on PATH.
 servers: $(READY)
 	@$(BIN)/python -m outbox_core.embedded
@@ -39,17 +46,17 @@ servers: $(READY)
 TEST_PROCESSES ?= 4
 PYTEST = $(BIN)/pytest -n $(TEST_PROCESSES)
 
-test: lint servers
+test: lint servers postgres
 	OUTBOX_TEST_LONG= PYTHONHASHSEED=0 $(PYTEST) -m "not long" --dist loadfile --no-loadscope-reorder \
 		--randomly-seed=0 --randomly-dont-reorganize
 
 # Every test, in random order and with random inputs. The seed is printed; SEED=7 repeats a run.
-test-long: lint servers
+test-long: lint servers postgres
 	seed=$(or $(SEED),$$(date +%s)); OUTBOX_TEST_LONG=1 PYTHONHASHSEED=$$seed $(PYTEST) --dist worksteal \
 		--randomly-seed=$$seed --hypothesis-seed=$$seed
 
 # Applies each deliberate fault to a copy of the tree and reports those that no test detects.
-mutants: servers
+mutants: servers postgres
 	$(BIN)/pytest -q tests/mutants/check_catalogue.py
 	@$(BIN)/python -m tests.mutants
 
@@ -81,7 +88,7 @@ format: $(READY)
 
 # Needs uv; a plain `make` never does.
 lock:
-	uv pip compile --universal --generate-hashes --extra embedded --extra otel --extra dev --quiet \
+	uv pip compile --universal --generate-hashes --extra embedded --extra otel --extra postgres --extra dev --quiet \
 		--no-emit-index-url --no-emit-find-links --custom-compile-command "make lock" \
 		pyproject.toml --output-file requirements.lock
 	uv pip compile --universal --generate-hashes --extra otel --constraint requirements.lock --quiet \

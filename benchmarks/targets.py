@@ -95,6 +95,11 @@ TARGETS = (
     Target("matching 1,000 subscriptions vs 10, per event", None, 3, _figure("matching", "ratio", "median")),
     Target("bulk throughput with task events vs without", 0.9, None, _figure("task-events", "ratio", "median")),
     Target("slowest load of the Outbox tab at 1,000,000 effects, ms", None, 1_000, _figure("pages", "slowest")),
+    Target(
+        "PostgreSQL: a deletion vs a bare update and audit insert", None, 2, _figure("postgres", "delete", "median")
+    ),
+    Target("PostgreSQL: batched catch-up vs a bare loop", 0.5, None, _figure("postgres", "batched", "median")),
+    Target("PostgreSQL: peak memory, 100,000 events vs 10,000", None, 1.2, _figure("postgres", "memory")),
 )
 
 

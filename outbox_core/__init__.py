@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.errors import InvalidInputError as InvalidInputError
     from outbox_core.domain.errors import OutboxError as OutboxError
     from outbox_core.domain.errors import RetryLater as RetryLater
+    from outbox_core.domain.errors import RowNotFoundError as RowNotFoundError
     from outbox_core.domain.errors import SubscriptionNotFoundError as SubscriptionNotFoundError
     from outbox_core.domain.errors import TransientError as TransientError
     from outbox_core.domain.errors import UnclearCommitError as UnclearCommitError
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
     from outbox_core.inspection.explain import Explanation as Explanation
     from outbox_core.lifecycle.consumers import Consumers as Consumers
     from outbox_core.lifecycle.hosting import LifecycleConsumer as LifecycleConsumer
+    from outbox_core.lifecycle.rows import Rows as Rows
     from outbox_core.pausing.operations import Resumed as Resumed
     from outbox_core.ports.log_context import log_context as log_context
     from outbox_core.sources.ingest import Ingested as Ingested
@@ -77,7 +79,7 @@ _EXPORTS = {
     "domain.consumer": "PollReport Start",
     "domain.dead_letter": "DeadLetter",
     "domain.errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
-    "DefinitiveError InvalidInputError OutboxError RetryLater "
+    "DefinitiveError InvalidInputError OutboxError RetryLater RowNotFoundError "
     "SubscriptionNotFoundError TransientError UnclearCommitError",
     "domain.event": "Event",
     "domain.forge_delivery": "Ignored",
@@ -95,6 +97,7 @@ _EXPORTS = {
     "inspection.explain": "Explanation",
     "lifecycle.consumers": "Consumers",
     "lifecycle.hosting": "LifecycleConsumer",
+    "lifecycle.rows": "Rows",
     "pausing.operations": "Resumed",
     "ports.log_context": "log_context",
     "sources.ingest": "Ingested",

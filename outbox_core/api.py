@@ -14,12 +14,14 @@ from outbox_core.audit.tenant import audit_tenant
 from outbox_core.boards.api import Boards
 from outbox_core.bots import registry, require_arguments
 from outbox_core.dead_letters.api import DeadLetters, dead_filter, settle_letters, whole_letter
+from outbox_core.dead_letters.sources import BothDatabases, LetterSource
 from outbox_core.domain.callbacks import require_callbacks
 from outbox_core.domain.dead_letter import operator_request
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.event import NewEvent
 from outbox_core.domain.forge_delivery import Ignored
 from outbox_core.domain.identity import Id, as_id, require_id
+from outbox_core.domain.overview import with_consumers
 from outbox_core.domain.payload import to_json
 from outbox_core.domain.settling import DEFAULT_RATE, Settling
 from outbox_core.domain.subscription import DIRECT, Match, Subscription
@@ -28,6 +30,7 @@ from outbox_core.events.append import append_events, append_in_session, new_even
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.inspection.explain import explain
 from outbox_core.lifecycle.consumers import Consumers
+from outbox_core.lifecycle.rows import Rows
 from outbox_core.operating import Operating
 from outbox_core.pausing.api import Pausing
 from outbox_core.ports.hints import NoHints
@@ -128,7 +131,8 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing):
         """
         if top < 1:
             raise InvalidInputError(f"top must be at least 1, not {top}")
-        return self.store.figures.read(top)
+        first, *others = (database.figures.read(top) for database in self.databases)
+        return with_consumers(first, others[0]) if others else first
 
     def append(self, tenant: Id, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as new_event
         """Append one event, given as the keywords of `events.append.new_event`.
@@ -265,7 +269,15 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing):
 
     def consumers(self, tenant: Id) -> Consumers:
         """Return the API for a tenant's consumers. Raises InvalidInputError for an invalid id."""
-        return Consumers(self.tenant(tenant))
+        return Consumers(self.lifecycle.tenant(as_id(tenant)))
+
+    def rows(self, tenant: Id = "default") -> Rows:
+        """Return the API that deletes and restores a tenant's rows in the table OUTBOX_POSTGRES_TABLE."""
+        return Rows(self.postgres.writer, tenant, self.runtime.writer)
+
+    @property
+    def _letters(self) -> LetterSource:
+        return BothDatabases(self.store, self.lifecycle) if len(self.databases) > 1 else self.lifecycle
 
     def dead_letters(  # noqa: PLR0913 - the terms of a filter
         self,
@@ -294,11 +306,11 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing):
             since=since,
             until=until,
         )
-        return DeadLetters(self.store, self.runtime, as_id(tenant), query)
+        return DeadLetters(self._letters, self.runtime, as_id(tenant), query)
 
     def dead_letter(self, letter_id: str) -> WholeLetter:
         """Return a dead letter in full, even if it was replayed or discarded. Raises LetterNotFoundError."""
-        return whole_letter(self.store, letter_id)
+        return whole_letter(self._letters, letter_id)
 
     def replay_letters(
         self,
@@ -310,7 +322,9 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing):
     ) -> SettleReport:
         """Replay dead letters by id; see `DeadLetters.replay`. Raises LetterNotFoundError before any write."""
         settling, request = Settling.REPLAY, {"by": by, "why": why}
-        return settle_letters(self.store, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping)
+        return settle_letters(
+            self._letters, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping
+        )
 
     def discard_letters(
         self,
@@ -322,7 +336,9 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing):
     ) -> SettleReport:
         """Discard dead letters by id; see `DeadLetters.discard`. Raises LetterNotFoundError before any write."""
         settling, request = Settling.DISCARD, {"by": by, "why": why}
-        return settle_letters(self.store, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping)
+        return settle_letters(
+            self._letters, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping
+        )
 
     def explain(  # noqa: PLR0913 - one keyword per kind of target
         self,

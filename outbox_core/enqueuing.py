@@ -52,7 +52,7 @@ class Enqueuing(Wiring):
     def revoke(self, *task_ids: Id, tenant: Id | None = None) -> Sequence[Revoked]:
         """Revoke unfinished tasks of one tenant, or of any, and return them. A claimed task may still run once."""
         valid = [task_id for task_id in map(as_id, task_ids) if is_event_id(task_id)]
-        if not valid:
+        if not valid or self._process.store is None:
             return []
         # First, for the steps of a chain that are not stored yet.
         scope = ALL_TENANTS if tenant is None else self.tenant(tenant).tenant_id

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +19,7 @@ from outbox_core.ports.search import OWNED
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.domain.overview import Activity
@@ -38,10 +39,12 @@ class Operating(Wiring):
         """Yield the tenants with events or tasks in order, or those `having` "subscriptions" or "consumers"."""
         if having not in (None, *OWNED):
             raise InvalidInputError(f"having: {having!r:.40} must be one of {', '.join(OWNED)}")
-        search, maintenance = self.store.search, self.store.maintenance
-        while (
-            page := search.owners(having, after, _TENANT_PAGE) if having else maintenance.tenants(after, _TENANT_PAGE)
-        ):
+        read: Callable[[str, int], Sequence[str]]
+        if having == "consumers" and self._process.postgres:
+            read = self.postgres.maintenance.consumer_tenants
+        else:
+            read = partial(self.store.search.owners, having) if having else self.store.maintenance.tenants
+        while page := read(after, _TENANT_PAGE):
             yield from page
             after = page[-1]
 

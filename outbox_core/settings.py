@@ -103,6 +103,22 @@ def _mongo_url(value: object) -> object:
     return value
 
 
+def _postgres_url(value: object) -> object:
+    """Also accept SQLAlchemy's form, which names a driver."""
+    if (text := _secret_text(value)) is None:
+        return value
+    url, found = re.subn(r"^postgres(ql)?(\+\w+)?://", "postgresql://", text)
+    if not found:
+        raise ValueError("must begin with postgresql://, for example postgresql://user@host:5432/database")
+    return url
+
+
+def _sql_name(value: object) -> object:
+    if isinstance(value, str) and not value.isprintable():
+        raise ValueError(f"{_safe_repr(value)} is not the name of a table or column")
+    return value
+
+
 def _broker_url(value: object) -> object:
     text = _secret_text(value)
     if text is not None:
@@ -187,9 +203,9 @@ def _secret_text(value: object) -> str | None:
     return value if isinstance(value, str) else None
 
 
-def _database(value: object) -> object:
+def _database(value: object, *, kind: str = "database") -> object:
     if isinstance(value, str) and _DATABASE.fullmatch(value) is None:
-        raise ValueError(f"{_safe_repr(value)} is not a valid database name; use up to 63 of A-Z a-z 0-9 _ -")
+        raise ValueError(f"{_safe_repr(value)} is not a valid {kind} name; use up to 63 of A-Z a-z 0-9 _ -")
     return value
 
 
@@ -236,6 +252,13 @@ class Settings(BaseSettings):
     mongo_url: Annotated[SecretStr, BeforeValidator(_mongo_url)] = SecretStr("mongodb://127.0.0.1:27017/")
     mongo_db: Annotated[str, BeforeValidator(_database)] = "outbox"
     broker_url: Annotated[SecretStr, BeforeValidator(_broker_url)] = SecretStr("redis://127.0.0.1:6379/0")
+    postgres_url: Annotated[SecretStr | None, BeforeValidator(_postgres_url)] = None
+    postgres_schema: Annotated[str, BeforeValidator(partial(_database, kind="schema"))] = "outbox"
+    postgres_table: Annotated[str, BeforeValidator(_sql_name)] = ""
+    postgres_id_column: Annotated[str, BeforeValidator(_sql_name)] = "id"
+    postgres_tenant_column: Annotated[str, BeforeValidator(_sql_name)] = "tenant_id"
+    postgres_deleted_at_column: Annotated[str, BeforeValidator(_sql_name)] = "deleted_at"
+    postgres_notify: Annotated[bool, BeforeValidator(_switch)] = True
     bots: Annotated[tuple[str, ...], NoDecode, BeforeValidator(_modules)] = ()
     hints: Annotated[bool, BeforeValidator(_switch)] = True
     github_secret: Annotated[SecretStr | None, BeforeValidator(_github_secret)] = None
@@ -244,6 +267,11 @@ class Settings(BaseSettings):
     log_format: Annotated[str, _one_of("plain", "console", "json")] = "plain"
     traces: Annotated[str, _one_of("off", "app", "env")] = "off"
     limits: InstanceOf[Limits] = Field(default_factory=Limits)
+
+    @property
+    def uses_mongo(self) -> bool:
+        """False if PostgreSQL is the only configured database."""
+        return self.postgres_url is None or "mongo_url" in self.model_fields_set
 
 
 def load_settings() -> Settings:
@@ -293,7 +321,7 @@ def _secret_options(url: str) -> Iterator[str]:
 
 def secrets_of(settings: Settings) -> Iterator[str]:
     """Yield every secret in the settings and the OTEL_* headers, in both encoded and decoded forms."""
-    for url in (settings.mongo_url, settings.broker_url):
+    for url in filter(None, (settings.mongo_url, settings.broker_url, settings.postgres_url)):
         text = url.get_secret_value()
         for secret in (*map(_password, text.split(";")), *_secret_options(text)):
             yield from (secret, unquote(secret), unquote_plus(secret))

@@ -29,8 +29,10 @@ from outbox_core.settings import Settings, secrets_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from outbox_core.adapters.postgres.store import PostgresStore
     from outbox_core.domain.lifecycle_event import LifecycleEvent
     from outbox_core.ports.hints import Hints
+    from outbox_core.ports.lifecycle import LifecycleDatabase
     from outbox_core.ports.store import Store, TenantStore
     from outbox_core.ports.tasks import Tasks
     from outbox_core.ports.telemetry import Spans
@@ -40,15 +42,18 @@ if TYPE_CHECKING:
 class ProcessResources:
     """The resources that cannot be shared across a fork, such as the connection and the worker name."""
 
-    store: Store
+    store: Store | None
     runtime: Runtime
     meters: StoredMeters
     disconnect: Callable[[], None]
+    postgres: PostgresStore | None = None
 
     def close(self) -> None:
         """Flush the metrics and close the connection."""
         self.meters.close()
         self.disconnect()
+        if self.postgres is not None:
+            self.postgres.database.close()
 
 
 class Wiring:
@@ -82,7 +87,7 @@ class Wiring:
         self._runs = runs or RunEvents()
         self._abort = abort
         self._substitute: Wiring | None = None
-        self._schema_ready = False
+        self._schema_ready: set[type] = set()
         self._inherited: list[ProcessResources] = []
         self._opened: ProcessResources | None = None
         self._lock = threading.Lock()
@@ -96,7 +101,28 @@ class Wiring:
     @property
     def store(self) -> Store:
         """The store, for reading effects, subscriptions and counts through per-tenant handles."""
-        return self._process.store
+        if (store := self._process.store) is None:
+            raise ConfigurationError(
+                "this needs MongoDB, because PostgreSQL holds only consumers: set OUTBOX_MONGO_URL"
+            )
+        return store
+
+    @property
+    def postgres(self) -> PostgresStore:
+        """The PostgreSQL store. Raises ConfigurationError if there is none."""
+        if (postgres := self._process.postgres) is None:
+            raise ConfigurationError("this needs PostgreSQL: set OUTBOX_POSTGRES_URL")
+        return postgres
+
+    @property
+    def lifecycle(self) -> LifecycleDatabase:
+        """The database of the consumers: PostgreSQL if it is configured, otherwise MongoDB."""
+        return self._process.postgres or self.store
+
+    @property
+    def databases(self) -> Sequence[Store | PostgresStore]:
+        """The configured databases, MongoDB first."""
+        return [one for one in (self._process.store, self._process.postgres) if one is not None]
 
     @property
     def runtime(self) -> Runtime:
@@ -105,7 +131,7 @@ class Wiring:
 
     def tenant(self, tenant: Id) -> TenantStore:
         """Return one tenant's store. Raises InvalidInputError for an invalid id."""
-        return self._process.store.tenant(as_id(tenant))
+        return self.store.tenant(as_id(tenant))
 
     def close(self) -> None:
         """Close this process's connection. The next use reconnects."""
@@ -121,6 +147,12 @@ class Wiring:
         observe other processes.
         """
         return self._listeners.listen(listener)
+
+    def watch_lifecycle(self, wake: Callable[[str | None], object]) -> Callable[[], None]:
+        """Call `wake` with a tenant that may have new lifecycle events, or None for any. Returns an undo function."""
+        if self._settings.postgres_url and self._settings.postgres_notify and self._process.postgres:
+            return self.postgres.listener.watch(wake)
+        return self.listen(lambda event: wake(event.tenant_id))
 
     def flush_meters(self) -> None:
         """Write this process's buffered metrics, if it has connected."""
@@ -139,14 +171,22 @@ class Wiring:
 
         Raises ConfigurationError if the database is unsuitable.
         """
-        applied = self.store.maintenance.ensure_schema()
-        self._schema_ready = True
-        return applied
+        return [step for database in self.databases for step in self._migrate(database)]
 
-    def require_schema(self) -> None:
-        """Call `ensure_schema` unless it has already succeeded. Nothing may be processed without its indexes."""
-        if not self._schema_ready:
-            self.ensure_schema()
+    def pending_schema(self) -> Sequence[str]:
+        """Return the schema steps that are not applied yet."""
+        return [step for database in self.databases for step in database.maintenance.pending_schema()]
+
+    def require_schema(self, *, lifecycle: bool = False) -> None:
+        """Ensure the schema of the effects' or the consumers' database, unless that has already succeeded."""
+        database = self.lifecycle if lifecycle else self.databases[0]
+        if type(database) not in self._schema_ready:
+            self._migrate(database)
+
+    def _migrate(self, database: LifecycleDatabase) -> Sequence[str]:
+        applied = database.maintenance.ensure_schema()
+        self._schema_ready.add(type(database))
+        return applied
 
     @contextmanager
     def redirected(self, substitute: Wiring) -> Iterator[None]:
@@ -170,9 +210,13 @@ class Wiring:
     def _open(self) -> ProcessResources:
         settings, clock, entropy = self._settings, SystemClock(), SystemEntropy()
         spans = _spans(settings.traces)
-        database = connect(settings.mongo_url.get_secret_value(), settings.mongo_db, settings.limits)
-        store = MongoStore(database, settings.limits, clock, entropy)
-        meters = StoredMeters(store.figures, clock)
+        postgres, store, disconnect = _postgres(settings), None, lambda: None
+        if postgres is None or settings.uses_mongo:
+            database = connect(settings.mongo_url.get_secret_value(), settings.mongo_db, settings.limits)
+            store, disconnect = MongoStore(database, settings.limits, clock, entropy), database.client.close
+            meters = StoredMeters(store.figures, clock)
+        else:
+            meters = StoredMeters(postgres.figures, clock)
         runtime = Runtime(
             clock=clock,
             entropy=entropy,
@@ -194,7 +238,7 @@ class Wiring:
             abort=self._abort,
             runs=self._runs,
         )
-        return ProcessResources(store, runtime, meters, database.client.close)
+        return ProcessResources(store, runtime, meters, disconnect, postgres)
 
     def _reset_after_fork(self) -> None:
         """Replace the lock, which another thread may have held, and stop using the parent's connection."""
@@ -203,6 +247,20 @@ class Wiring:
             # Keep a reference, because closing it would write to the parent's sockets.
             self._inherited.append(self._opened)
             self._opened = None
+
+
+def _postgres(settings: Settings) -> PostgresStore | None:
+    if settings.postgres_url is None:
+        return None
+    try:
+        from outbox_core.adapters.postgres.store import PostgresStore  # noqa: PLC0415 - an optional dependency
+    except ImportError:
+        raise ConfigurationError("OUTBOX_POSTGRES_URL needs psycopg: pip install 'effect-outbox[postgres]'") from None
+    url, table = settings.postgres_url.get_secret_value(), settings.postgres_table
+    columns = settings.postgres_id_column, settings.postgres_tenant_column, settings.postgres_deleted_at_column
+    return PostgresStore(
+        url, settings.postgres_schema, (table, *columns), settings.limits, notify=settings.postgres_notify
+    )
 
 
 def _spans(traces: str) -> Spans:

@@ -23,7 +23,7 @@ from outbox_core.ports.telemetry import Alarm, NoMeters
 from tasks.app import settings
 
 if TYPE_CHECKING:
-    from outbox_core.ports.maintenance import Maintenance
+    from outbox_core.ports.maintenance import LifecycleMaintenance
     from outbox_core.ports.telemetry import Meters
 
 TOLERATED_SHARE = 0.1
@@ -54,10 +54,10 @@ def check_in_background(why: str) -> None:
 def _look() -> None:
     # Use a separate, short-lived connection: the process may fork, and its main connection may be in use.
     with closing(Outbox.from_settings(settings)) as outbox:
-        compare(outbox.store.maintenance, outbox.runtime.meters)
+        compare(outbox.databases[0].maintenance, outbox.runtime.meters)
 
 
-def compare(maintenance: Maintenance, meters: Meters = _NO_METERS) -> None:
+def compare(maintenance: LifecycleMaintenance, meters: Meters = _NO_METERS) -> None:
     """Raise an alarm if the clock is skewed, logging at most once an hour. Skipped if the database is unavailable."""
     before = datetime.now(UTC)
     try:

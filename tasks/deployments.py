@@ -38,7 +38,7 @@ def _check() -> None:
             closing(Outbox.from_settings(settings)) as outbox,
             app.connection_for_write(transport_options={"max_retries": 1}) as connection,
         ):
-            if connection.transport.driver_type != "redis" or not (own := outbox.store.maintenance.identity()):
+            if connection.transport.driver_type != "redis" or not (own := outbox.databases[0].maintenance.identity()):
                 return
             for other in _announce(connection.default_channel.client, own):
                 outbox.runtime.meters.alarm(Alarm.SHARED_BROKER, other, "its workers use the same broker database")

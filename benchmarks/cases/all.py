@@ -12,6 +12,7 @@ from benchmarks.cases import (
     history,
     latency,
     monitoring,
+    postgres,
     throughput,
     ticks,
     upkeep,
@@ -30,4 +31,5 @@ CASES = (
     *fairness.CASES,
     *upkeep.CASES,
     *monitoring.CASES,
+    *postgres.CASES,
 )

@@ -29,9 +29,9 @@ def audit_options(command: _Command) -> _Command:
     return command
 
 
-@click.group(short_help="Manage consumers of card deletions and restores.")
+@click.group(short_help="Manage consumers of deletions and restores.")
 def consumers() -> None:
-    """Manage consumers of card deletions and restores.
+    """Manage consumers of deletions and restores.
 
     A tenant's lifecycle stream records every committed deletion and restore. A consumer passes these events to an
     observer, a handler of yours, and stores its own position (cursor) in the stream.
@@ -61,7 +61,7 @@ def register(*, tenant: str, consumer_id: str, start: str, by: str, as_json: boo
       "heartbeat_at", "registered_at", "retired_at", "paused_at",
       "next_poll_at"}}
     """  # noqa: D301 - click's no-wrap marker
-    with opened() as outbox:
+    with opened(lifecycle=True) as outbox:
         stored = outbox.consumers(tenant).register(consumer_id, start=start, by=by)
     if as_json:
         print_json({"consumer": consumer_document(stored)})
@@ -82,7 +82,7 @@ def list_consumers(*, tenant: str, with_retired: bool, as_json: bool) -> None:
     JSON: {"consumers": [same as `register`, with "lag" and
       "waiting_since", ...]}
     """  # noqa: D301 - click's no-wrap marker
-    with opened() as outbox:
+    with opened(lifecycle=True) as outbox:
         found, state = outbox.consumers(tenant).all(), outbox.consumers(tenant).state()
     shown = [consumer for consumer in found if with_retired or consumer.retired_at is None]
     if as_json:
@@ -119,7 +119,7 @@ def show(*, tenant: str, consumer_id: str, as_json: bool) -> None:
     \b
     JSON: {"consumer": same as `list`}
     """  # noqa: D301 - click's no-wrap marker
-    with opened() as outbox:
+    with opened(lifecycle=True) as outbox:
         found, state = outbox.consumers(tenant).get(consumer_id), outbox.consumers(tenant).state()
     document = _with_lag(found, state.lags, state.waiting_since)
     if as_json:
@@ -141,7 +141,7 @@ def lag(*, tenant: str, as_json: bool) -> None:
       "why", "lags": {CONSUMER: events}, "waiting_since": {CONSUMER: time}}
     "head" is the newest sequence number, "floor" the oldest retained one.
     """  # noqa: D301 - click's no-wrap marker
-    with opened() as outbox:
+    with opened(lifecycle=True) as outbox:
         state = outbox.consumers(tenant).state()
     prunable = state.prunable
     if as_json:
@@ -184,7 +184,7 @@ def retire(*, tenant: str, consumer_id: str, by: str, why: str, as_json: bool) -
     \b
     JSON: {"consumer_id", "changed": true or false}
     """  # noqa: D301 - click's no-wrap marker
-    with opened() as outbox:
+    with opened(lifecycle=True) as outbox:
         changed = outbox.consumers(tenant).retire(consumer_id, by=by, why=why)
     print_changed({"consumer_id": consumer_id}, f"{consumer_id} is retired", changed=changed, as_json=as_json)
 
@@ -206,7 +206,7 @@ def reconcile(*, tenant: str, consumer_id: str, skip: bool, by: str, why: str, a
     JSON: {"consumer_id", "head": the new cursor with --skip, else null}
     """  # noqa: D301 - click's no-wrap marker
     head: int | None = None
-    with opened() as outbox:
+    with opened(lifecycle=True) as outbox:
         if skip:
             head = outbox.consumers(tenant).skip(consumer_id, by=by, why=why)
         else:

@@ -77,7 +77,7 @@ class FilterOptions:
 
     def fixed(self, outbox: Outbox) -> FilterOptions:
         """Return a copy with absolute times and `until` capped at the current time."""
-        now = outbox.store.maintenance.now()
+        now = max(database.maintenance.now() for database in outbox.databases)
         since, until = parse_time("--since", self.since, now), parse_time("--until", self.until, now)
         # `until` is exclusive; include the current millisecond.
         ends = now + _ONE_MS
@@ -87,7 +87,7 @@ class FilterOptions:
 
     def letters(self, outbox: Outbox) -> DeadLetters:
         """Return the matching dead letters. Raises InvalidInputError for an invalid value."""
-        now = outbox.store.maintenance.now()
+        now = max(database.maintenance.now() for database in outbox.databases)
         return outbox.dead_letters(
             self.tenant,
             kind=self.kind,

@@ -23,20 +23,23 @@ if TYPE_CHECKING:
 
 
 @contextlib.contextmanager
-def opened(*, needs_schema: bool = True) -> Iterator[Outbox]:
+def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Outbox]:
     """Yield the configured outbox and close it afterwards. Under `celery -A APP`, use the app's, which sends hints.
 
     Raises ConfigurationError for invalid settings or an outdated schema: idempotency depends on the indexes, and a
-    database without them is usually the wrong one. Raises UnreachableError if MongoDB does not respond.
+    database without them is usually the wrong one. Raises UnreachableError if it does not respond. Of two databases,
+    `lifecycle` checks that of the consumers.
     """
     import_from_here()
     outbox = _celery_outbox() or Outbox.from_settings()
     set_up_logs(outbox.settings.log_format)
     try:
-        if needs_schema and outbox.store.maintenance.pending_schema():
+        if needs_schema and (outbox.lifecycle if lifecycle else outbox.databases[0]).maintenance.pending_schema():
             raise ConfigurationError("the database schema is not up to date: run `outbox schema` first")
         yield outbox
     except UnreachableError as error:
+        if "OUTBOX_POSTGRES_URL" in str(error):
+            raise
         advice = (
             "check OUTBOX_MONGO_URL"
             if os.environ.get("OUTBOX_MONGO_URL")

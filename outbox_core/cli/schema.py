@@ -9,19 +9,25 @@ from outbox_core.cli.opening import opened
 from outbox_core.cli.output import json_option, print_json, say
 
 
-@click.command(short_help="Create or update collections and indexes.")
+@click.command(short_help="Create or update collections, tables and indexes.")
 @click.option("--check", is_flag=True, help="Only list pending migrations; exit with 1 if there are any.")
+@click.option("--sql", is_flag=True, help="Only print the PostgreSQL migrations as a script, without connecting.")
 @json_option
 @click.pass_context
-def schema(ctx: click.Context, *, check: bool, as_json: bool) -> None:
-    """Create or update collections and indexes by applying pending migrations. Safe to run repeatedly.
+def schema(ctx: click.Context, *, check: bool, sql: bool, as_json: bool) -> None:
+    """Create or update collections, tables and indexes by applying pending migrations. Safe to run repeatedly.
 
     \b
     JSON: {"applied": [NAME, ...], "pending": [NAME, ...]}
     """  # noqa: D301 - click's no-wrap marker
+    if sql and (check or as_json):
+        raise click.UsageError("--sql cannot be combined with --check or --json")
     with opened(needs_schema=False) as outbox:
+        if sql:
+            click.echo(outbox.postgres.schema_sql())
+            return
         applied = [] if check else list(outbox.ensure_schema())
-        pending = list(outbox.store.maintenance.pending_schema()) if check else []
+        pending = list(outbox.pending_schema()) if check else []
     if as_json:
         print_json({"applied": applied, "pending": pending})
     elif check:

@@ -21,13 +21,14 @@ from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.identity import TASKS, require_id
 from outbox_core.domain.observer import forbid_in_observer
 from outbox_core.domain.settling import DEFAULT_RATE, SettleReport, Settling, require_rate
+from outbox_core.ports.store import TenantStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+    from outbox_core.dead_letters.sources import LetterSource
     from outbox_core.domain.dead_letter import DeadLetter, LetterGroup, Place
     from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import Store
 
 _TENANT_PAGE = 100
 _LETTER_PAGE = 500
@@ -49,7 +50,7 @@ class DeadLetters:
     Any call may raise TransientError and is safe to retry. `by` (who) and `why` are written to the audit log.
     """
 
-    def __init__(self, store: Store, runtime: Runtime, tenant: str | None, asked: DeadFilter) -> None:
+    def __init__(self, store: LetterSource, runtime: Runtime, tenant: str | None, asked: DeadFilter) -> None:
         """See `Outbox.dead_letters`."""
         self._store = store
         self._runtime = runtime
@@ -176,7 +177,8 @@ class DeadLetters:
 
     def _count(self, tenant: str) -> Mapping[LetterGroup, int]:
         store = self._store.tenant(tenant)
-        return {**store.effects.dead_counts(self._filter), **store.consumers.dead_counts(self._filter)}
+        effects = store.effects.dead_counts(self._filter) if isinstance(store, TenantStore) else {}
+        return {**effects, **store.consumers.dead_counts(self._filter)}
 
     def _tenants(self, first: str) -> Iterator[str]:
         """Yield the selected tenants, starting at `first`."""
@@ -232,7 +234,7 @@ def dead_filter(
 
 
 def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
-    store: Store,
+    store: LetterSource,
     runtime: Runtime,
     settling: Settling,
     letter_ids: Sequence[str],
@@ -260,7 +262,7 @@ def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
     return report
 
 
-def whole_letter(store: Store, letter_id: str) -> WholeLetter:
+def whole_letter(store: LetterSource, letter_id: str) -> WholeLetter:
     """Return a dead letter by id. Raises LetterNotFoundError, or InvalidInputError for a malformed id."""
     if not isinstance(letter_id, str):
         raise InvalidInputError(f"{letter_id!r:.80} is not a valid dead letter id; pass a string")

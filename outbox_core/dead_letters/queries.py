@@ -11,13 +11,14 @@ from outbox_core.domain.dead_letter import delivery_of, order_of
 from outbox_core.domain.effect_lifecycle import EDGES, State
 from outbox_core.domain.errors import EffectNotFoundError, LetterNotFoundError
 from outbox_core.domain.letter_reading import NEVER, letter_of_delivery, letter_of_row
+from outbox_core.ports.store import TenantStore
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.domain.consumer import DeliveryLetter
     from outbox_core.domain.dead_letter import DeadFilter, DeadLetter, Place
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.ports.lifecycle import LifecycleStore
 
 _DEAD_LETTER_EDGES = frozenset(edge.name for edge in EDGES if edge.target is State.FAILED)
 
@@ -31,14 +32,14 @@ class LetterPage:
 
 
 def list_dead_letters(
-    store: TenantStore, asked: DeadFilter, *, after: Place | None = None, limit: int = 100
+    store: LifecycleStore, asked: DeadFilter, *, after: Place | None = None, limit: int = 100
 ) -> LetterPage:
     """Return up to `limit` dead letters following `after`, oldest first.
 
     Reads are indexed, so the cost is proportional to the page size. Dead letters settled during pagination are omitted,
     and new ones appear at the end.
     """
-    rows = store.effects.dead(asked, after=after, limit=limit)
+    rows = store.effects.dead(asked, after=after, limit=limit) if isinstance(store, TenantStore) else ()
     deliveries = store.consumers.dead(asked, after=after, limit=limit)
     found = [letter_of_row(store.tenant_id, row) for row in rows]
     found += [letter_of_delivery(store.tenant_id, delivery) for delivery in deliveries]
@@ -66,7 +67,7 @@ class WholeLetter:
     delivery: DeliveryLetter | None = None
 
 
-def show_dead_letter(store: TenantStore, letter_id: str) -> WholeLetter:
+def show_dead_letter(store: LifecycleStore, letter_id: str) -> WholeLetter:
     """Return a dead letter by id, even if it has been settled.
 
     Raises LetterNotFoundError if it does not exist, has expired, or is an effect that was never dead-lettered.
@@ -74,10 +75,13 @@ def show_dead_letter(store: TenantStore, letter_id: str) -> WholeLetter:
     delivery_key = delivery_of(letter_id)
     if delivery_key is not None:
         return _delivery(store, *delivery_key)
+    missing = LetterNotFoundError(f"tenant {store.tenant_id} has no dead letter {letter_id[:200]!r}")
+    if not isinstance(store, TenantStore):
+        raise missing
     try:
         row = store.effects.get(letter_id)
     except EffectNotFoundError:
-        raise LetterNotFoundError(f"tenant {store.tenant_id} has no dead letter {letter_id[:200]!r}") from None
+        raise missing from None
     if row.get("state") != State.FAILED and not _was_dead(row):
         raise LetterNotFoundError(f"{letter_id[:200]!r} is {row.get('state')}, and never was a dead letter")
     parked_at = row.get("updated_at")
@@ -96,7 +100,7 @@ def _was_dead(row: Mapping[str, Any]) -> bool:
     return any(isinstance(entry, dict) and entry.get("edge") in _DEAD_LETTER_EDGES for entry in entries)
 
 
-def _delivery(store: TenantStore, consumer_id: str, event_id: str) -> WholeLetter:
+def _delivery(store: LifecycleStore, consumer_id: str, event_id: str) -> WholeLetter:
     found = store.consumers.letter(consumer_id, event_id)
     document = {
         "consumer_id": consumer_id,

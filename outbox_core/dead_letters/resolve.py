@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from outbox_core.dead_letters.queries import list_dead_letters
 from outbox_core.dispatch import dispatch_slice
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.domain.dead_letter import DeadLetter, OperatorRequest
+    from outbox_core.ports.lifecycle import LifecycleStore
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import TenantStore
 
@@ -56,7 +57,7 @@ class RateLimiter:
 
 
 def settle_dead_letters(
-    store: TenantStore,
+    store: LifecycleStore,
     runtime: Runtime,
     settling: Settling,
     said: OperatorRequest,
@@ -85,7 +86,7 @@ def settle_dead_letters(
 
 
 def _pages(
-    store: TenantStore, runtime: Runtime, letters: DeadFilter | Sequence[DeadLetter], size: int
+    store: LifecycleStore, runtime: Runtime, letters: DeadFilter | Sequence[DeadLetter], size: int
 ) -> Iterator[Sequence[DeadLetter]]:
     if not isinstance(letters, DeadFilter):
         for start in range(0, len(letters), size):
@@ -104,8 +105,8 @@ def _pages(
 class _PageSettler:
     """Settles pages of dead letters under one operation id."""
 
-    def __init__(self, store: TenantStore, runtime: Runtime, settling: Settling, request: OperatorRequest) -> None:
-        self._store = store
+    def __init__(self, store: LifecycleStore, runtime: Runtime, settling: Settling, request: OperatorRequest) -> None:
+        self._store = cast("TenantStore", store)  # Any other store has only deliveries.
         self._runtime = runtime
         self._settling = settling
         self._request = request

@@ -20,7 +20,8 @@ class BotTransaction(Protocol):
     """What a transactional bot may do inside its transaction.
 
     `session` is MongoDB's ClientSession, which must be passed to every write, and `database` is its database. They are
-    the only driver objects that the ports expose. Both are None with the in-memory store.
+    the only driver objects that the ports expose. Both are None with the in-memory store. For an observer on
+    PostgreSQL, `session` is the psycopg connection.
     """
 
     @property

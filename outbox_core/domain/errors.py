@@ -60,6 +60,10 @@ class CardNotFoundError(DefinitiveError):
     """The card does not exist, or is deleted."""
 
 
+class RowNotFoundError(DefinitiveError):
+    """The tenant has no row with this id in the application's table."""
+
+
 class BoardNotFoundError(DefinitiveError):
     """The board or column does not exist."""
 

@@ -73,6 +73,11 @@ class Reconciliation:
     why: str
     cards: Iterator[Card]
 
+    @property
+    def ids(self) -> Iterator[str]:
+        """The ids of the live cards or PostgreSQL rows. Reading them consumes `cards`."""
+        return (card.card_id for card in self.cards)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Observer:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from math import isfinite
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard, TypeVar
@@ -93,6 +93,28 @@ class Activity:
     done: int
     failed: int
     failures: Sequence[Failure]
+
+
+def with_consumers(effects: Overview, consumers: Overview) -> Overview:
+    """Combine the overview of the effects' database with that of a separate database for the consumers."""
+
+    def summed(first: Mapping[_K, int], second: Mapping[_K, int]) -> dict[_K, int]:
+        return {key: first.get(key, 0) + second.get(key, 0) for key in (*first, *second)}
+
+    return replace(
+        effects,
+        dead=summed(effects.dead, consumers.dead),
+        dead_by_class=summed(effects.dead_by_class, consumers.dead_by_class),
+        ticks_overdue={**effects.ticks_overdue, **consumers.ticks_overdue},
+        paused=summed(effects.paused, consumers.paused),
+        oldest_pause=max(effects.oldest_pause, consumers.oldest_pause),
+        lags=summed(effects.lags, consumers.lags),
+        waiting={**effects.waiting, **consumers.waiting},
+        consumers_stopped=effects.consumers_stopped + consumers.consumers_stopped,
+        schema_steps_pending=effects.schema_steps_pending + consumers.schema_steps_pending,
+        alarms=summed(effects.alarms, consumers.alarms),
+        conditions=[*effects.conditions, *consumers.conditions],
+    )
 
 
 def activity_of(stored: Mapping[str, Any]) -> Activity:

@@ -19,6 +19,7 @@ MONGODB_BUILDS = {"6.0": "6.0.16", "7.0": "7.0.34", "8.0": "8.0.23"}
 """The pinned conda-forge version of each release series."""
 
 VALKEY_BUILD = "9.1.0"
+POSTGRES_BUILD = "18.6"
 
 _VERSION_TIMEOUT_S = 30
 _EXIT_NOT_LOADED = 127
@@ -61,6 +62,26 @@ def find_redis() -> Path:
         raise EmbeddedServerError(
             f"no valkey-server or redis-server found: {error}. Install Valkey or Redis and put it on PATH, "
             "or set OUTBOX_BROKER_URL"
+        ) from error
+
+
+def find_postgres() -> Path:
+    """Return the postgres program, which is next to initdb.
+
+    Raises:
+        EmbeddedServerError: none is installed and the download failed.
+    """
+    debian = [
+        path
+        for series in ("1[5-9]", "[2-9][0-9]")
+        for path in Path("/usr/lib/postgresql").glob(f"{series}/bin/postgres")
+    ]
+    installed = shutil.which("postgres") or max(debian, default=None)
+    try:
+        return Path(installed or cached_package("postgresql", POSTGRES_BUILD) / "postgres").resolve()
+    except EmbeddedServerError as error:
+        raise EmbeddedServerError(
+            f"no postgres found: {error}. Install PostgreSQL 15 or newer and put it on PATH"
         ) from error
 
 

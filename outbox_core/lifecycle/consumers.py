@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.ports.lifecycle import LifecycleStore
 
 _MAX_BY_CHARS = 200
 _MAX_WHY_CHARS = 300
@@ -43,7 +43,7 @@ class Consumers:
     changes if a call raises InvalidInputError, ConsumerNotFoundError, ConsumerRetiredError or LetterNotFoundError.
     """
 
-    def __init__(self, store: TenantStore) -> None:
+    def __init__(self, store: LifecycleStore) -> None:
         self._store = store
 
     def register(self, consumer_id: str, *, start: str, by: str = "") -> Consumer:
@@ -86,17 +86,17 @@ class Consumers:
     def retire(self, consumer_id: str, *, by: str = "", why: str = "") -> bool:
         """Retire a consumer. Return False if it is already retired (L14)."""
         forbid_in_observer("retire a consumer")
-        return self._store.consumers.retire(consumer_id, *_audit_fields(by, why))
+        return self._store.consumers.retire(consumer_id, *audit_fields(by, why))
 
     def reconcile(self, consumer_id: str, *, by: str = "", why: str = "") -> None:
         """Have the consumer reconcile at its next poll."""
         forbid_in_observer("have a consumer reconcile")
-        self._store.consumers.require_reconcile(consumer_id, *_audit_fields(by, why))
+        self._store.consumers.require_reconcile(consumer_id, *audit_fields(by, why))
 
     def skip(self, consumer_id: str, *, by: str = "", why: str = "") -> int:
         """Move the cursor to the head without reconciling, and return the head. Skipped events are never delivered."""
         forbid_in_observer("skip events")
-        return self._store.consumers.skip(consumer_id, *_audit_fields(by, why))
+        return self._store.consumers.skip(consumer_id, *audit_fields(by, why))
 
     def letters(
         self, *, consumer_id: str | None = None, state: str | None = None, after: str = "", limit: int = 100
@@ -116,15 +116,16 @@ class Consumers:
     def replay(self, consumer_id: str, event_id: str, *, by: str = "", why: str = "") -> bool:
         """Redeliver one dead letter at the consumer's next poll. Return False if this is already requested."""
         forbid_in_observer("replay a dead letter")
-        return self._store.consumers.ask_replay(consumer_id, event_id, *_audit_fields(by, why))
+        return self._store.consumers.ask_replay(consumer_id, event_id, *audit_fields(by, why))
 
     def resolve(self, consumer_id: str, event_id: str, *, by: str = "", why: str = "") -> bool:
         """Settle a dead letter without delivering it. Return False if it is already settled."""
         forbid_in_observer("resolve a dead letter")
-        return self._store.consumers.resolve(consumer_id, event_id, *_audit_fields(by, why))
+        return self._store.consumers.resolve(consumer_id, event_id, *audit_fields(by, why))
 
 
-def _audit_fields(by: str, why: str) -> tuple[str, str]:
+def audit_fields(by: str, why: str) -> tuple[str, str]:
+    """Validate who makes a change and why."""
     return _text(by, "by", _MAX_BY_CHARS), _text(why, "why", _MAX_WHY_CHARS)
 
 

@@ -19,12 +19,11 @@ from outbox_core.domain.errors import (
     UnreadableEventError,
 )
 from outbox_core.domain.failures import log_failure, reraise_shutdown, stored_traceback
-from outbox_core.domain.lifecycle_event import LifecycleEvent, UnreadableEvent, superseded
+from outbox_core.domain.lifecycle_event import LifecycleEvent, UnreadableEvent
 from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
 from outbox_core.domain.observer import Observation, observing
-from outbox_core.events.append import tombstone_unused_sequences
-from outbox_core.events.transaction import OutboxTransaction, open_transaction
 from outbox_core.lifecycle.reconcile import reconcile_consumer, why_reconcile
+from outbox_core.lifecycle.transaction import ObserverTransaction, observer_transaction
 from outbox_core.ports.telemetry import Alarm
 
 if TYPE_CHECKING:
@@ -36,9 +35,9 @@ if TYPE_CHECKING:
     from outbox_core.domain.lifecycle_event import StreamEntry
     from outbox_core.domain.observer import Observer
     from outbox_core.lifecycle.heartbeat import ConsumerHeartbeat
+    from outbox_core.ports.lifecycle import LifecycleStore
     from outbox_core.ports.lifecycle_stream import Page
     from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
     from outbox_core.ports.transactions import Transaction
 
 CONTENDED = timedelta(seconds=1)
@@ -58,7 +57,7 @@ class ConsumerPoll:
     """One poll under a consumer's lease. `report` holds the result."""
 
     def __init__(
-        self, store: TenantStore, runtime: Runtime, observer: Observer, lease: Lease, heartbeat: ConsumerHeartbeat
+        self, store: LifecycleStore, runtime: Runtime, observer: Observer, lease: Lease, heartbeat: ConsumerHeartbeat
     ) -> None:
         self.store = store
         self.runtime = runtime
@@ -175,12 +174,12 @@ class ConsumerPoll:
 
     def _observe(self, events: Sequence[LifecycleEvent]) -> bool:
         """Call a non-transactional observer, then acknowledge. A crash in between causes redelivery (L06)."""
-        deletions = self.store.cards.deletions({event.task_id for event in events})
+        superseded = self.store.entities.superseded(events)
         skipped: list[str] = []
         reached, observed = self._after, 0
         failed: tuple[LifecycleEvent, BaseException] | None = None
         for event in events:
-            if superseded(event, deletions.get(event.task_id)):
+            if event.sequence in superseded:
                 skipped.append(event.event_id)
             elif (observed and not self.may_continue(begun=True)) or not self.holds:
                 break
@@ -203,9 +202,9 @@ class ConsumerPoll:
         reached, observed, event = self._after, 0, events[0]
         try:
             with self.transaction() as txn:
-                deletions = self.store.cards.deletions({item.task_id for item in events}, txn.transaction)
+                superseded = self.store.entities.superseded(events, txn.transaction)
                 for event in events:
-                    if superseded(event, deletions.get(event.task_id)):
+                    if event.sequence in superseded:
                         skipped.append(event.event_id)
                     elif observed and not self.may_continue(begun=True):
                         break
@@ -233,17 +232,13 @@ class ConsumerPoll:
         return True
 
     @contextmanager
-    def transaction(self) -> Iterator[OutboxTransaction]:
+    def transaction(self) -> Iterator[ObserverTransaction]:
         """Open a transaction, suspending lease renewals that would conflict with it. Raises LeaseLostError."""
-        unused: list[int] = []
         with self._heartbeat.quiet(self.observer.limit(self.runtime.limits) + TRANSACTIONAL_MARGIN) as held:
             if not held:
                 raise LeaseLostError(f"{self.named}: the lease was lost")
-            try:
-                with open_transaction(self.store, self.runtime, unused) as transaction:
-                    yield transaction
-            finally:
-                tombstone_unused_sequences(self.store, unused)
+            with observer_transaction(self.store, self.runtime) as transaction:
+                yield transaction
 
     def _acknowledging(self, reached: int, skipped: Sequence[str]) -> Callable[[Transaction], None]:
         read = self._cursor
@@ -253,17 +248,17 @@ class ConsumerPoll:
 
     def call(self, event: LifecycleEvent, transaction: BotTransaction | None = None, *, replayed: bool = False) -> None:
         """Call the observer. Propagates its exceptions, and raises BotOverstayedError if it times out."""
-        limit = self.observer.limit(self.runtime.limits)
+        limit, event_id = self.observer.limit(self.runtime.limits), event.event_id
         observation = Observation(
             event=event,
             consumer_id=self.observer.consumer_id,
             own=event.writer_process_id == self.runtime.writer,
-            attempt=1 + self._attempts(event.event_id),
+            attempt=1 + self._attempts(event_id),
             replayed=replayed,
             transaction=transaction,
         )
         with (
-            self.runtime.scope(self.observer.consumer_id, event.event_id),
+            self.runtime.scope(self.observer.consumer_id, event_id),
             observing(self.observer.consumer_id),
             self._heartbeat.call(limit),
             self.runtime.interrupt.limit(limit),

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.domain.consumer import Lease
+    from outbox_core.ports.lifecycle import LifecycleStore
     from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
 
 _log = logging.getLogger("outbox.lifecycle")
 
@@ -26,7 +26,7 @@ class ConsumerHeartbeat(Heartbeat):
     `_held_until` is the monotonic time until which the lease is known to be held. No work starts after it.
     """
 
-    def __init__(self, store: TenantStore, runtime: Runtime, lease: Lease, sent_at: float) -> None:
+    def __init__(self, store: LifecycleStore, runtime: Runtime, lease: Lease, sent_at: float) -> None:
         self._store = store
         self._runtime = runtime
         self._lease = lease

@@ -16,7 +16,6 @@ from outbox_core.lifecycle.poll import observe_lifecycle
 
 if TYPE_CHECKING:
     from outbox_core.api import Outbox
-    from outbox_core.domain.lifecycle_event import LifecycleEvent
 
 _NO_DELAY = timedelta(0)
 _NOTHING_TO_DO = frozenset({Poll.IDLE, Poll.PAUSED, Poll.STOPPED, Poll.RETIRED, Poll.UNREGISTERED})
@@ -64,10 +63,10 @@ class LifecycleConsumer:
 
     def poll_once(self) -> PollReport:
         """Poll for about a second in this thread. Raises TransientError, which is safe to retry."""
-        self._outbox.require_schema()
+        self._outbox.require_schema(lifecycle=True)
         if not self._registered:
             self.register()
-        store, runtime = self._outbox.tenant(self._tenant), self._outbox.runtime
+        store, runtime = self._outbox.lifecycle.tenant(self._tenant), self._outbox.runtime
         report = observe_lifecycle(store, runtime, self._observer)
         # Back off when idle or waiting for an operator, but not after errors or a busy lease (L15).
         self._idle_polls = self._idle_polls + 1 if report.poll in _NOTHING_TO_DO else 0
@@ -77,9 +76,9 @@ class LifecycleConsumer:
         """Poll until another thread calls `stop`, then finish the current poll and return.
 
         Retries while the store is unavailable. Backs off while idle, but polls immediately when this process commits a
-        change.
+        change, or PostgreSQL reports one.
         """
-        unsubscribe = self._outbox.listen(self._on_commit)
+        unsubscribe = self._outbox.watch_lifecycle(self._on_commit)
         try:
             while not self._wait(self._poll()):
                 pass
@@ -108,8 +107,8 @@ class LifecycleConsumer:
             self._woken = True
             self._changed.notify_all()
 
-    def _on_commit(self, event: LifecycleEvent) -> None:
-        if event.tenant_id == self._tenant:
+    def _on_commit(self, tenant_id: str | None) -> None:
+        if tenant_id in (None, self._tenant):
             self.wake()
 
     def _poll(self) -> timedelta:

@@ -21,7 +21,6 @@ from outbox_core.domain.errors import (
     UnreadableEventError,
 )
 from outbox_core.domain.failures import log_failure, reraise_shutdown, stored_traceback
-from outbox_core.domain.lifecycle_event import superseded
 from outbox_core.lifecycle.delivery import CONTENDED, ConsumerPoll, retry_wait
 from outbox_core.lifecycle.heartbeat import ConsumerHeartbeat
 from outbox_core.lifecycle.reconcile import why_reconcile
@@ -32,13 +31,13 @@ if TYPE_CHECKING:
     from outbox_core.domain.consumer import Consumer, ConsumerSnapshot, DeliveryLetter
     from outbox_core.domain.lifecycle_event import LifecycleEvent
     from outbox_core.domain.observer import Observer
+    from outbox_core.ports.lifecycle import LifecycleStore
     from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
 
 _log = logging.getLogger("outbox.lifecycle")
 
 
-def observe_lifecycle(store: TenantStore, runtime: Runtime, observer: Observer) -> PollReport:
+def observe_lifecycle(store: LifecycleStore, runtime: Runtime, observer: Observer) -> PollReport:
     """Poll one consumer for about a second. Return the result and when to poll again.
 
     An idle poll costs one read and no writes. Only one process at a time works under a consumer id (L07). Raises
@@ -50,7 +49,7 @@ def observe_lifecycle(store: TenantStore, runtime: Runtime, observer: Observer) 
     return report
 
 
-def _poll(store: TenantStore, runtime: Runtime, observer: Observer) -> PollReport:
+def _poll(store: LifecycleStore, runtime: Runtime, observer: Observer) -> PollReport:
     snapshot = store.consumers.look(observer.consumer_id)
     report = PollReport(tenant_id=store.tenant_id, consumer_id=observer.consumer_id, poll=Poll.IDLE)
     if snapshot.consumer is None:
@@ -97,7 +96,7 @@ def _skip_reason(consumer: Consumer, snapshot: ConsumerSnapshot, observer: Obser
     return Poll.RETRYING if retry_wait(consumer, snapshot.now) is not None else None
 
 
-def _alarm(store: TenantStore, runtime: Runtime, consumer: Consumer) -> None:
+def _alarm(store: LifecycleStore, runtime: Runtime, consumer: Consumer) -> None:
     message = (
         f"tenant {store.tenant_id}: consumer {consumer.consumer_id} is stopped: {consumer.stopped_for}; "
         "repair its document, or retire the consumer and register it again"
@@ -129,7 +128,7 @@ def _replay(turn: ConsumerPoll, letter: DeliveryLetter) -> Poll:
     consumers, event, event_id = turn.store.consumers, letter.event, letter.event_id
     if event is None:
         return _failed(turn, event_id, UnreadableEventError("the dead letter has no readable event"))
-    if superseded(event, turn.store.cards.deletions([event.task_id]).get(event.task_id)):
+    if turn.store.entities.superseded([event]):
         return _held(consumers.replayed(turn.lease, event_id, why="superseded"))
     try:
         _observe(turn, event)

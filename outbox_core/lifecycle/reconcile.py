@@ -13,20 +13,17 @@ from outbox_core.domain.observer import Reconciliation, observing
 from outbox_core.ports.telemetry import Alarm
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
     from datetime import timedelta
 
-    from outbox_core.domain.board import Card
     from outbox_core.domain.consumer import Consumer, Lease
     from outbox_core.domain.observer import Observer
     from outbox_core.lifecycle.heartbeat import ConsumerHeartbeat
+    from outbox_core.ports.lifecycle import LifecycleStore
     from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
 
 RECONCILING = "#reconcile"
 """Placeholder event id for a failed reconciliation."""
 
-_PAGE = 1_000
 _log = logging.getLogger("outbox.lifecycle")
 
 
@@ -42,7 +39,7 @@ def why_reconcile(consumer: Consumer, head: int) -> str:
 
 
 def reconcile_consumer(
-    store: TenantStore,
+    store: LifecycleStore,
     runtime: Runtime,
     observer: Observer,
     lease: Lease,
@@ -71,7 +68,7 @@ def reconcile_consumer(
             )
         return (Poll.STOPPED if store.consumers.stop(lease, why) else Poll.LOST), None
     reconciliation = Reconciliation(
-        tenant=store.tenant_id, consumer_id=observer.consumer_id, why=why, cards=_live_cards(store)
+        tenant=store.tenant_id, consumer_id=observer.consumer_id, why=why, cards=store.entities.live()
     )
     limit = runtime.limits.max_time_limit
     try:
@@ -96,10 +93,3 @@ def reconcile_consumer(
         return Poll.LOST, None
     _log.info("%s reconciled (%s) and continues after event %d", prefix, why, head)
     return Poll.OBSERVED, None
-
-
-def _live_cards(store: TenantStore) -> Iterator[Card]:
-    after = ""
-    while page := store.cards.live(after=after, limit=_PAGE):
-        yield from page
-        after = page[-1].card_id

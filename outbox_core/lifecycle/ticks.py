@@ -12,8 +12,8 @@ from outbox_core.domain.limits import TICK_SHARE
 from outbox_core.domain.retention import floor_of
 
 if TYPE_CHECKING:
+    from outbox_core.ports.lifecycle import LifecycleDatabase, LifecycleStore
     from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import Store, TenantStore
 
 _MAX_POLLS = 1_000
 
@@ -25,7 +25,7 @@ _MAX_FAILURES = 3
 _log = logging.getLogger("outbox.lifecycle")
 
 
-def dispatch_polls(store: Store, runtime: Runtime) -> int:
+def dispatch_polls(store: LifecycleDatabase, runtime: Runtime) -> int:
     """Dispatch a poll for each due consumer that has an observer in this process. Return the count.
 
     Idle consumers are deferred without a message (L15). Workers with different observers have separate ticks.
@@ -40,7 +40,7 @@ def dispatch_polls(store: Store, runtime: Runtime) -> int:
     return sum(runtime.hints.poll(tenant_id, consumer_id) for tenant_id, consumer_id in due)
 
 
-def wake_consumers(store: TenantStore, runtime: Runtime) -> int:
+def wake_consumers(store: LifecycleStore, runtime: Runtime) -> int:
     """Dispatch a poll for each of a tenant's idle consumers that has new work (L17)."""
     ids = sorted(runtime.observers.ids())
     woken = store.consumers.wake(ids) if ids else ()
@@ -55,7 +55,7 @@ class Pruned:
     letters: int
 
 
-def prune_lifecycle(store: Store, runtime: Runtime) -> Pruned | None:
+def prune_lifecycle(store: LifecycleDatabase, runtime: Runtime) -> Pruned | None:
     """Prune all streams, up to PRUNE_BATCH documents in total. Return None if another tick just did so (L13).
 
     A failing tenant is skipped until the next tick. A consumer that registers concurrently and finds its events pruned
@@ -87,7 +87,7 @@ def prune_lifecycle(store: Store, runtime: Runtime) -> Pruned | None:
     return Pruned(events, letters)
 
 
-def _prune(store: TenantStore, runtime: Runtime, limit: int) -> Pruned:
+def _prune(store: LifecycleStore, runtime: Runtime, limit: int) -> Pruned:
     # Read consumers first, or a cursor that advances in between would be above the head and block pruning.
     consumers = store.consumers.all()
     floor = floor_of(consumers, store.stream.head())

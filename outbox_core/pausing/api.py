@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from outbox_core.domain.callbacks import require_callbacks
 from outbox_core.domain.dead_letter import operator_request
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
     from outbox_core.domain.pause import Pause
     from outbox_core.pausing.operations import Resumed
+    from outbox_core.ports.store import Store
 
 
 class Pausing(Wiring):
@@ -62,17 +63,25 @@ class Pausing(Wiring):
 
     def paused(self) -> Sequence[Pause]:
         """Return all active pauses."""
-        return self.store.pauses.all()
+        store, postgres = self._process.store, self._process.postgres
+        pauses = store.pauses.all() if store else ()
+        if postgres:
+            pauses = [*(one for one in pauses if one.scope.kind is not Paused.CONSUMER), *postgres.pauses()]
+        return sorted(pauses, key=lambda pause: pause.scope.key)
 
     def pause(self, scope: Scope, *, by: str, why: str) -> bool:
         """Pause a scope; see `pausing.operations`."""
         forbid_in_observer("pause")
         request = operator_request(by, why, self.runtime.entropy.token())
-        return pause_work(self.store, self.runtime, scope, request)
+        return pause_work(self._database_of(scope), self.runtime, scope, request)
 
     def resume(self, scope: Scope, *, by: str, why: str, tell: Callable[[int], object] | None = None) -> Resumed:
         """Resume a scope; see `pausing.operations`."""
         forbid_in_observer("resume")
         require_callbacks(tell=tell)
         request = operator_request(by, why, self.runtime.entropy.token())
-        return resume_work(self.store, self.runtime, scope, request, tell=tell)
+        return resume_work(self._database_of(scope), self.runtime, scope, request, tell=tell)
+
+    def _database_of(self, scope: Scope) -> Store:
+        """Pausing a consumer uses only the part of a store that PostgreSQL has too."""
+        return cast("Store", self.lifecycle) if scope.kind is Paused.CONSUMER else self.store

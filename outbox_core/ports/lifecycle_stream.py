@@ -21,20 +21,8 @@ class Page:
     entries: Sequence[StreamEntry]
 
 
-class LifecycleStream(Protocol):
-    """One consistency boundary: lifecycle_sequences and lifecycle_outbox. Every call may raise TransientError.
-
-    An abort rolls back the counter, so sequence numbers follow commit order without gaps. A missing one has therefore
-    been pruned (L04, L12).
-    """
-
-    def append(self, change: LifecycleChange, transaction: Transaction) -> LifecycleEvent:
-        """Store the change in the transaction, with the next sequence number and the server time.
-
-        Raises InvalidInputError for an unknown type (L19) and EventConflictError if the event id exists. Appends are
-        serialized: the later of two concurrent transactions gets ContentionError.
-        """
-        ...
+class StreamReader(Protocol):
+    """The part of `LifecycleStream` that consumers use."""
 
     def head(self) -> int:
         """Return the last majority-committed sequence number, or 0."""
@@ -55,5 +43,21 @@ class LifecycleStream(Protocol):
         """Delete events in order, up to sequence number `up_to`, and return the count.
 
         Stops after `limit` events, or at the first that is younger than `older_than` by server time.
+        """
+        ...
+
+
+class LifecycleStream(StreamReader, Protocol):
+    """One consistency boundary: lifecycle_sequences and lifecycle_outbox. Every call may raise TransientError.
+
+    An abort rolls back the counter, so sequence numbers follow commit order without gaps. A missing one has therefore
+    been pruned (L04, L12).
+    """
+
+    def append(self, change: LifecycleChange, transaction: Transaction) -> LifecycleEvent:
+        """Store the change in the transaction, with the next sequence number and the server time.
+
+        Raises InvalidInputError for an unknown type (L19) and EventConflictError if the event id exists. Appends are
+        serialized: the later of two concurrent transactions gets ContentionError.
         """
         ...

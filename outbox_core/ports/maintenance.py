@@ -11,8 +11,8 @@ if TYPE_CHECKING:
     from outbox_core.ports.slots import AnyLane
 
 
-class Maintenance(Protocol):
-    """Every call may raise TransientError. Pages of tenants are in ascending order after `after`."""
+class LifecycleMaintenance(Protocol):
+    """The part of `Maintenance` that every database provides."""
 
     def now(self) -> datetime:
         """Return the server time, used only to detect clock skew."""
@@ -24,6 +24,45 @@ class Maintenance(Protocol):
         Only one concurrent caller gets True. A stored time more than `interval` plus OP_TIMEOUT ahead counts as due.
         """
         ...
+
+    def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> Sequence[tuple[str, str]]:
+        """Return up to `limit` (tenant, consumer) pairs among `consumer_ids` that are due and have work.
+
+        Skips retired, paused, stopped and leased consumers. Each result is postponed by `hold` so that two ticks do not
+        both dispatch it. Due consumers without work are postponed with jitter, as by an idle poll, so they cost no
+        message (L15). Uses two reads and two writes in total.
+        """
+        ...
+
+    def dead_tenants(self, after: str, limit: int) -> Sequence[str]:
+        """Return tenants with dead letters of any kind, reading one index key per tenant.
+
+        May include tenants whose dead letters all lack a valid timestamp.
+        """
+        ...
+
+    def lifecycle_tenants(self, after: str, limit: int) -> Sequence[str]:
+        """Return tenants that have a lifecycle stream."""
+        ...
+
+    def ensure_schema(self) -> Sequence[str]:
+        """Bring collections, validators and indexes up to date; return the names of the steps applied now.
+
+        Idempotent. Raises ConfigurationError if the server is too old or is not a replica set.
+        """
+        ...
+
+    def identity(self) -> str:
+        """Return a name that distinguishes this database from all others; "" while it has no schema."""
+        ...
+
+    def pending_schema(self) -> Sequence[str]:
+        """Return the names of the steps that are not applied yet."""
+        ...
+
+
+class Maintenance(LifecycleMaintenance, Protocol):
+    """Every call may raise TransientError. Pages of tenants are in ascending order after `after`."""
 
     def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants whose undrained flag is set. Idle tenants add no cost."""
@@ -56,41 +95,6 @@ class Maintenance(Protocol):
         """Take one free slot of each tenant; return the tokens of those that had one."""
         ...
 
-    def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> Sequence[tuple[str, str]]:
-        """Return up to `limit` (tenant, consumer) pairs among `consumer_ids` that are due and have work.
-
-        Skips retired, paused, stopped and leased consumers. Each result is postponed by `hold` so that two ticks do not
-        both dispatch it. Due consumers without work are postponed with jitter, as by an idle poll, so they cost no
-        message (L15). Uses two reads and two writes in total.
-        """
-        ...
-
     def tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants that have a log, a cursor or effects."""
-        ...
-
-    def dead_tenants(self, after: str, limit: int) -> Sequence[str]:
-        """Return tenants with dead letters of any kind, reading one index key per tenant.
-
-        May include tenants whose dead letters all lack a valid timestamp.
-        """
-        ...
-
-    def lifecycle_tenants(self, after: str, limit: int) -> Sequence[str]:
-        """Return tenants that have a lifecycle stream."""
-        ...
-
-    def ensure_schema(self) -> Sequence[str]:
-        """Bring collections, validators and indexes up to date; return the names of the steps applied now.
-
-        Idempotent. Raises ConfigurationError if the server is too old or is not a replica set.
-        """
-        ...
-
-    def identity(self) -> str:
-        """Return a name that distinguishes this database from all others; "" while it has no schema."""
-        ...
-
-    def pending_schema(self) -> Sequence[str]:
-        """Return the names of the steps that are not applied yet."""
         ...

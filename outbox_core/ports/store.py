@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
+from outbox_core.ports.lifecycle import CardEntities
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -42,6 +44,11 @@ class TenantStore:
     consumers: Consumers
     audit: AuditLog
     transactions: Transactions
+
+    @property
+    def entities(self) -> CardEntities:
+        """The cards as consumers see them. With this, the handle is a LifecycleStore."""
+        return CardEntities(self.cards)
 
 
 class Store(Protocol):

@@ -37,8 +37,8 @@ class CallersTransaction(Transaction, Protocol):
         ...
 
 
-class Transactions(Protocol):
-    """Open transactions on a majority snapshot, or join a caller's transaction."""
+class OwnTransactions(Protocol):
+    """Opens transactions."""
 
     def begin(self) -> AbstractContextManager[Transaction]:
         """Open a transaction. Leaving the block without `commit` aborts it.
@@ -47,6 +47,10 @@ class Transactions(Protocol):
         TransientError if no transaction can be opened.
         """
         ...
+
+
+class Transactions(OwnTransactions, Protocol):
+    """Open transactions on a majority snapshot, or join a caller's transaction."""
 
     def adopt(self, session: object) -> AbstractContextManager[CallersTransaction]:
         """Join the open transaction of a caller's session. Leaving the block neither commits nor aborts it.

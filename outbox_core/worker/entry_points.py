@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.drain.tenant import DrainReport
     from outbox_core.execution.slice import SliceReport
     from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.ports.store import Store, TenantStore
     from outbox_core.worker.turn import TurnReport
 
 _logger = logging.getLogger("outbox.bootstrap")
@@ -43,18 +43,20 @@ class WorkerEntryPoints(Wiring):
 
     def drain_tick(self) -> None:
         """Dispatch a drain for every tenant with undrained events."""
-        with self._task_scope("the drain tick"):
-            dispatch_drains(self.store, self._dispatch_runtime)
+        self._effects_tick("the drain tick", dispatch_drains)
 
     def sweep_tick(self) -> None:
         """Dispatch a slice for every tenant with due effects."""
-        with self._task_scope("the sweep tick"):
-            dispatch_slices(self.store, self._dispatch_runtime)
+        self._effects_tick("the sweep tick", dispatch_slices)
 
     def repair_undrained(self) -> None:
         """Restore missing undrained flags (E16)."""
-        with self._task_scope("the repair of undrained flags"):
-            repair_undrained(self.store, self._dispatch_runtime)
+        self._effects_tick("the repair of undrained flags", repair_undrained)
+
+    def _effects_tick(self, description: str, tick: Callable[[Store, Runtime], object]) -> None:
+        if self._process.store is not None:
+            with self._task_scope(description):
+                tick(self.store, self._dispatch_runtime)
 
     def drain_tenant(self, tenant: object, token: object = None) -> DrainReport | None:
         """Drain one tenant for about SLICE_TIME. Returns None for an invalid message or an unavailable slot."""
@@ -93,20 +95,21 @@ class WorkerEntryPoints(Wiring):
 
     def consumers_tick(self) -> None:
         """Dispatch a poll for every consumer that is due and has work."""
-        with self._task_scope("the consumers' tick"):
-            dispatch_polls(self.store, self._dispatch_runtime)
+        with self._task_scope("the consumers' tick", lifecycle=True):
+            dispatch_polls(self.lifecycle, self._dispatch_runtime)
 
     def prune(self) -> None:
         """Delete old lifecycle events that every consumer has acknowledged (L13)."""
         with self._task_scope("the pruning of lifecycle streams"):
-            prune_lifecycle(self.store, self._dispatch_runtime)
+            for database in self.databases:
+                prune_lifecycle(database, self._dispatch_runtime)
 
     def wake_consumers(self, tenant: object) -> None:
         """Dispatch a poll for each of the tenant's idle consumers."""
         message = self._parse_message("wake_consumers", tenant, None)
         if message is not None:
-            with self._task_scope(f"waking the consumers of tenant {message[0].tenant_id}"):
-                wake_consumers(message[0], self._dispatch_runtime)
+            with self._task_scope(f"waking the consumers of tenant {message[0]}", lifecycle=True):
+                wake_consumers(self.lifecycle.tenant(message[0]), self._dispatch_runtime)
 
     def poll_consumer(self, tenant: object, consumer: object) -> PollReport | None:
         """Deliver events to one consumer for about a second, and dispatch another poll if more remain.
@@ -117,10 +120,10 @@ class WorkerEntryPoints(Wiring):
         observer = observers.get(message[1]) if message and message[1] else None
         if message is None or observer is None:
             return None
-        store = message[0]
+        store = self.lifecycle.tenant(message[0])
         description = f"a poll of consumer {observer.consumer_id} of tenant {store.tenant_id}"
         log_fields = {"tenant": store.tenant_id, "consumer": observer.consumer_id, "worker": self.runtime.worker}
-        with bound(**log_fields), self._task_scope(description):
+        with bound(**log_fields), self._task_scope(description, lifecycle=True):
             report = observe_lifecycle(store, self.runtime, observer)
         if report.more:
             self._offers.poll(store.tenant_id, observer.consumer_id)
@@ -138,7 +141,7 @@ class WorkerEntryPoints(Wiring):
         message = self._parse_message(task, tenant, token)
         if message is None:
             return None
-        store, slot = message
+        store, slot = self.tenant(message[0]), message[1]
         with (
             bound(tenant=store.tenant_id, worker=self.runtime.worker),
             self._task_scope(f"{description} of tenant {store.tenant_id}"),
@@ -146,10 +149,10 @@ class WorkerEntryPoints(Wiring):
             return work(store, replace(self._worker_runtime, queue=queue), slot)
 
     @contextmanager
-    def _task_scope(self, description: str) -> Iterator[None]:
+    def _task_scope(self, description: str, *, lifecycle: bool = False) -> Iterator[None]:
         """Require the schema, and log an error in one line before it reaches Celery. A later tick retries."""
         try:
-            self.require_schema()
+            self.require_schema(lifecycle=lifecycle)
             yield
         except OutboxError as error:
             _logger.warning("%s ended early; a later tick will retry: %s", description, error)
@@ -165,9 +168,9 @@ class WorkerEntryPoints(Wiring):
             self._parse_message(task, invalid, None)  # Logs the refusal.
         return list(dict.fromkeys(str(tenant) for tenant in tenants if is_id(tenant)))
 
-    def _parse_message(self, task: str, tenant: object, token: object) -> tuple[TenantStore, str | None] | None:
+    def _parse_message(self, task: str, tenant: object, token: object) -> tuple[str, str | None] | None:
         try:
-            return self.tenant(require_id(tenant, "tenant")), None if token is None else require_id(token, "token")
+            return require_id(tenant, "tenant"), None if token is None else require_id(token, "token")
         except InvalidInputError as error:
             _logger.warning("a message for %s was refused: %s", task, error)
             return None

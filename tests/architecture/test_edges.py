@@ -24,6 +24,7 @@ ROOT = Path(__file__).parents[2]
 ANYTHING = {"Exception", "BaseException"}
 
 NAMED_EDGES = {
+    "outbox_core/adapters/postgres/listener.py": (1, "a failing callback must not end the shared thread"),
     "outbox_core/execution/handlers.py": (4, "a bot, a transactional bot, a projector, and str() of their errors"),
     "outbox_core/drain/planning.py": (1, "normalizing and matching one event: it is counted, then parked"),
     "outbox_core/execution/claim.py": (1, "the heart: a beat that fails must not stop it"),

@@ -21,6 +21,7 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
 CONTRACTS = [contract["id"] for contract in PYPROJECT["tool"]["importlinter"]["contracts"]]
 
 VIOLATIONS = [
+    ("postgres-in-one-place", "outbox_core/lifecycle/violation.py", "import psycopg"),
     ("layers", "outbox_core/domain/violation.py", "import outbox_core.ports"),
     ("layers", "outbox_core/domain/violation.py", "import outbox_core.adapters"),
     ("layers", "outbox_core/ports/violation.py", "import outbox_core.execution"),

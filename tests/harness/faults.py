@@ -53,7 +53,8 @@ if set(PORTS) != {field.name for field in fields(TenantStore)} - {"tenant_id"}:
 
 def port_methods(protocol: type) -> tuple[str, ...]:
     """Return the names of a port's calls."""
-    return tuple(name for name, value in vars(protocol).items() if callable(value) and not name.startswith("_"))
+    members = {name: value for base in protocol.__mro__ for name, value in vars(base).items()}
+    return tuple(name for name, value in members.items() if callable(value) and not name.startswith("_"))
 
 
 # A background shell job ignores Ctrl-C. Tests need it, both for `Death` and to interrupt the programs they start.

@@ -16,6 +16,7 @@ from pydantic import SecretStr
 
 import examples.bots  # Registers the bots.
 import outbox_core
+from outbox_core import embedded
 from outbox_core.api import Outbox
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.subscription import Subscription
@@ -202,7 +203,8 @@ def test_examples_import_only_exported_names() -> None:
                 imported.update(prefix + alias.name for alias in node.names)
     used = {name.removeprefix("outbox_core.") for name in imported if name.startswith("outbox_core.")}
     assert "Outbox" in used
-    assert used <= {*outbox_core.__all__, *(f"integrations.celery.{name}" for name in celery.__all__)}
+    servers = {f"embedded.{name}" for name in embedded.__all__}
+    assert used <= {*outbox_core.__all__, *servers, *(f"integrations.celery.{name}" for name in celery.__all__)}
 
 
 def test_print_it_prints_and_is_done(outbox: Outbox, capsys: pytest.CaptureFixture[str]) -> None:

@@ -214,10 +214,8 @@ class Hosting:
 
     def __init__(self, harness: Harness, runtime: Runtime) -> None:
         self.runtime, self.settings, self._harness = runtime, runtime, harness
-        self.require_schema = lambda: None
+        self.require_schema = lambda **_: None
+        self.lifecycle = harness.store
 
     def consumers(self, tenant: str) -> Consumers:
         return Consumers(self._harness.store.tenant(tenant))
-
-    def tenant(self, tenant: str) -> TenantStore:
-        return self._harness.store.tenant(tenant)

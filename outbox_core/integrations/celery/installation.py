@@ -60,6 +60,7 @@ class Installation:
         extend_flower()
         self.connect(signals.worker_init, self._on_worker_init)
         self.connect(signals.worker_process_init, self._on_process_init)
+        self.connect(signals.beat_init, self._forward_notifications)
         self.connect(signals.worker_ready, self._on_ready)
         self.connect(signals.worker_shutting_down, lambda _: self.stopping.set() if self.in_worker else None)
         self.connect(signals.worker_process_shutdown, self._flush)
@@ -131,9 +132,15 @@ class Installation:
     def _on_ready(self, _consumer: object) -> None:
         if self.in_worker:
             bots = ", ".join(sorted(bot.bot_id for bot in registry)) or "none; set OUTBOX_BOTS"
+            database = self.settings.mongo_db if self.settings.uses_mongo else "PostgreSQL"
             consumers = ", ".join(sorted(observers.ids())) or "none"
-            _logger.info("outbox ready: database %s, bots: %s; observers: %s", self.settings.mongo_db, bots, consumers)
+            _logger.info("outbox ready: database %s, bots: %s; observers: %s", database, bots, consumers)
             self.hints.prune()  # A beat that restarts often may never reach the prune interval.
+
+    def _forward_notifications(self, beat: Any) -> None:
+        """Turn PostgreSQL's notifications into hints. Beat does so because it is one process and does not fork."""
+        if beat.app is self.app and self.settings.postgres_url and self.settings.hints:
+            self.outbox.watch_lifecycle(lambda tenant_id: tenant_id and self.hints.wake(tenant_id))
 
     def _flush(self, _sender: object) -> None:
         """Send what is buffered. A pool process exits without running atexit handlers."""

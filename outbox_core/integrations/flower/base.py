@@ -95,7 +95,8 @@ class Page(BaseHandler):
             text = str(error) or f"It did not respond within {_TIMEOUT_S} seconds."
             missing = isinstance(error, DefinitiveError) and type(error).__name__.endswith("NotFoundError")
             status = HTTPStatus.NOT_FOUND if missing else HTTPStatus.SERVICE_UNAVAILABLE
-            title = "Not found" if missing else "MongoDB is unavailable"
+            database = "The database" if self.outbox.settings.postgres_url else "MongoDB"
+            title = "Not found" if missing else f"{database} is unavailable"
         self.set_status(status)
         self.render("outbox_error.html", title=title, text=text, refresh=5 * (status is HTTPStatus.SERVICE_UNAVAILABLE))
         return None

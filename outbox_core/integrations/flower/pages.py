@@ -35,6 +35,13 @@ class OverviewPage(Page):
 
     template = section = "overview"
 
+    async def get(self) -> None:
+        """Show the consumers instead if the deployment has nothing else."""
+        if self.outbox.settings.uses_mongo:
+            await super().get()
+        else:
+            self.redirect(self.link("consumers"))
+
     def read(self) -> dict[str, Any]:
         """See Page."""
         activity, limits = self.outbox.activity(), self.outbox.settings.limits
