@@ -58,7 +58,6 @@ class EmbeddedPostgres(EmbeddedServer):
             owner = pwd.getpwnam("nobody")[2:4]
             as_user = [sys.executable, "-I", "-c", _AS_USER, *map(str, owner)]
             self.folder.chmod(self.folder.stat().st_mode | 0o011)
-            programs = self._reachable(programs)
         if not self._data.exists():
             # Rename it when complete, so that an interrupted initdb is repeated.
             new = self.folder / "new"
@@ -74,16 +73,6 @@ class EmbeddedPostgres(EmbeddedServer):
             new.rename(self._data)
         settings = [f"--{name}={value}" for name, value in self._parameters.items()]
         return [*as_user, str(programs / "postgres"), "-D", str(self._data), *settings]
-
-    def _reachable(self, programs: Path) -> Path:
-        """Copy a downloaded build out of root's private cache."""
-        if all(folder.stat().st_mode & 0o001 for folder in programs.parents):
-            return programs
-        copy = self.folder / "programs"
-        shutil.rmtree(copy, ignore_errors=True)
-        for part in ("bin", "lib", "share"):
-            shutil.copytree(programs.parent / part, copy / part, symlinks=True)
-        return copy / "bin"
 
     def _port_arguments(self, port: int) -> list[str]:
         return ["-p", str(port)]

@@ -77,8 +77,9 @@ def find_postgres() -> Path:
         for path in Path("/usr/lib/postgresql").glob(f"{series}/bin/postgres")
     ]
     installed = shutil.which("postgres") or max(debian, default=None)
+    cache = "/var/cache" if os.geteuid() == 0 else ""  # The server's user cannot read root's home.
     try:
-        return Path(installed or cached_package("postgresql", POSTGRES_BUILD) / "postgres").resolve()
+        return Path(installed or cached_package("postgresql", POSTGRES_BUILD, cache) / "postgres").resolve()
     except EmbeddedServerError as error:
         raise EmbeddedServerError(
             f"no postgres found: {error}. Install PostgreSQL 15 or newer and put it on PATH"

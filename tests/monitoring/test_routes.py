@@ -248,3 +248,11 @@ def test_without_mongodb_the_tab_says_so_and_flower_works():
             assert (response.status_code, "MongoDB is unavailable" in response.text) == (503, True)
             assert "hunter22" not in response.text
         assert client.get("/tasks").status_code == 200
+
+
+def test_a_confirmation_names_the_bot_and_warns_about_an_unknown_one(app, flower, fail):
+    fail("acme")
+    client, (letter,) = flower(**BASIC), app.outbox.dead_letters()
+    assert "<dd>mail</dd>" in loaded(client, f"/outbox/action?do=discard&id={letter.letter_id}")
+    pages = [loaded(client, f"/outbox/action?do=pause&kind=bot&name={name}") for name in ("typo", "outbox.prune")]
+    assert ["Check its spelling" in page for page in pages] == [True, False]

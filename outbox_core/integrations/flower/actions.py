@@ -8,6 +8,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.bots import registry
 from outbox_core.domain.dead_letter import delivery_of, operator_request
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.identity import TASKS, split_key
@@ -24,7 +25,7 @@ _CONSEQUENCES = {
     "replay": "Replayed work runs again, with a fresh set of attempts.",
     "discard": "Discarded work never runs. This cannot be undone.",
     "cancel": "It will never run, and neither will the rest of its chain. This cannot be undone.",
-    "run": "It becomes due at once.",
+    "run": "It becomes due at once, but still waits for any pause that applies to it.",
     "pause": "Running work finishes. Other work is kept until you resume.",
     "resume": "Waiting work continues, unless another pause applies to it.",
 }
@@ -55,7 +56,21 @@ class ActionPage(Page):
             )
             preview = self.background.count(("preview", *action.target.items()), dry_run)
         variables = {"action": action, "verb": verb, "bulk": bulk, "preview": preview, "rate": DEFAULT_RATE}
+        variables["about"] = self._about(action.target)
         return {**variables, "consequence": _CONSEQUENCES[verb], "refresh": int(bool(bulk) and preview is None)}
+
+    def _about(self, target: dict[str, Any]) -> dict[str, object]:
+        """Describe the target, so that the operator can check that it is the intended one."""
+        if (
+            target.get("kind") == Paused.BOT
+            and target["name"] not in self.capp.tasks
+            and not registry.get(target["name"])
+        ):
+            return {"warning": "Flower has not loaded a task or bot with this name. Check its spelling."}
+        if "id" in target and not delivery_of(target["id"]):
+            for row in self.outbox.find_effects(target["id"]):
+                return {"bot or task": row.get("bot_id") or row.get("kind"), "state": row.get("state")}
+        return {}
 
     async def post(self) -> None:
         """Start the action and show its progress."""

@@ -55,6 +55,7 @@ class OverviewPage(Page):
         backlog.update(overview.undrained)
         backlog.pop(REST, None)
         overdue, hours = overview.ticks_overdue.get("sweep"), 24 if self.given("hours") == "24" else 1
+        failures = {failure.effect_id: (one.minute, failure) for one in activity for failure in one.failures}
         return {
             "overview": overview,
             "totals": totals,
@@ -63,7 +64,7 @@ class OverviewPage(Page):
             "ticks_late": overdue is None or overdue > 3 * limits.sweep_tick,
             "hours": hours,
             "bars": _bars(activity, max([overview.now, *(one.minute for one in activity[-1:])]), hours),
-            "failures": [(one.minute, failure) for one in activity for failure in one.failures][: -_TOP - 1 : -1],
+            "failures": sorted(failures.values(), reverse=True)[:_TOP],
             "refresh": 3 * bool(self.application.options.auto_refresh),
         }
 

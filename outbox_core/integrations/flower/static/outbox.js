@@ -1,3 +1,5 @@
+document.addEventListener("click", (event) => event.target.id === "outbox-back" && history.back());
+
 // Reloads the tab's content every `data-refresh` seconds, keeping the focus and scroll positions.
 (async function () {
   const content = () => document.getElementById("outbox");
