@@ -141,7 +141,7 @@ class FaultyStore:
 
     def _proxy(self, name: str, protocol: type, port: object) -> Any:
         def made(method: str) -> Callable[..., Any]:
-            if method not in vars(protocol):
+            if not hasattr(protocol, method):
                 raise AttributeError(f"{protocol.__name__} has no {method}")
             return self._call(f"{name}.{method}", getattr(port, method))
 

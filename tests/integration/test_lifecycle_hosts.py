@@ -136,7 +136,7 @@ def test_a_thread_that_hosts_a_consumer_outlives_a_fault_that_is_nobodys(
     cache = Observer(consumer_id="cache", function=lambda one: told.append(one.event.task_id), start=Start.BEGINNING)
     consumer = LifecycleConsumer(outbox, "acme", cache)
     consumer.register()
-    ask, faults = outbox.tenant, iter([RuntimeError("no more threads")])
+    ask, faults = outbox.lifecycle.tenant, iter([RuntimeError("no more threads")])
 
     def tenant(name: str) -> Any:
         if (fault := next(faults, None)) is not None:
@@ -144,7 +144,7 @@ def test_a_thread_that_hosts_a_consumer_outlives_a_fault_that_is_nobodys(
         return ask(name)
 
     with monkeypatch.context() as patched, caplog.at_level(logging.ERROR, "outbox.lifecycle"):
-        patched.setattr(outbox, "tenant", tenant)
+        patched.setattr(outbox.lifecycle, "tenant", tenant)
         with consumer:
             wait_until(lambda: caplog.records, 10, "the fault is logged")
             outbox.boards("acme").delete_card("c1")
