@@ -87,6 +87,11 @@ def test_commands_need_no_mongodb(pg, cli):
         pg.outbox.append("acme", type="order")
 
 
+def test_times_are_in_utc_whatever_the_servers_time_zone(pg):
+    park(pg)
+    assert {f"{letter.parked_at:%z}" for letter in pg.outbox.dead_letters()} == {"+0000"}
+
+
 def test_alarms_are_stored(pg):
     pg.outbox.runtime.meters.alarm(Alarm.CONSUMER_STOPPED, "cache", "no reconcile")
     pg.outbox.flush_meters()

@@ -1,7 +1,7 @@
 """Connections, transactions and error translation.
 
 Every statement is sent together with the settings that it needs, including its tenant for row-level security. That
-costs no extra round trip and leaves no state on the connection.
+costs no extra round trip and leaves no tenant on the connection.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class Database:
             ) from None
         # The idle timeout frees the row locks of a frozen process.
         self.preamble = (
-            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL TimeZone = 'UTC';"
+            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;"
             f"SET LOCAL statement_timeout = {timeout_ms};"
             f"SET LOCAL idle_in_transaction_session_timeout = {limits.longest_consumer_lease // _MS};"
             "SET LOCAL outbox.tenant = %(tenant)s;"
@@ -106,8 +106,7 @@ class Database:
         """Open a connection that the caller closes. Raises UnreachableError."""
         try:
             connection = psycopg.connect(autocommit=True, prepare_threshold=None, **self._options)
-            if not str(connection.info.parameter_status("DateStyle")).startswith("ISO"):
-                connection.execute("SET DateStyle = ISO")  # psycopg cannot parse times in another style.
+            connection.execute("SET DateStyle = ISO; SET TimeZone = 'UTC'")  # psycopg decodes times by these.
         except psycopg.Error as error:
             raise UnreachableError(f"{translated(error)}; check OUTBOX_POSTGRES_URL") from error
         return connection
