@@ -138,12 +138,17 @@ class OutboxTransaction:
 
 
 @contextmanager
-def open_transaction(store: TenantStore, runtime: Runtime, unused: list[int]) -> Iterator[OutboxTransaction]:
+def open_transaction(store: TenantStore, runtime: Runtime) -> Iterator[OutboxTransaction]:
     """Begin a transaction that task calls in the block join, with its tenant as their default."""
-    with store.transactions.begin() as opened:
-        transaction = OutboxTransaction(store, runtime, opened, unused)
-        with acting_for(store.tenant_id), assigned(current_transaction, transaction):
-            yield transaction
+    unused_seqs: list[int] = []
+    try:
+        with store.transactions.begin() as opened:
+            transaction = OutboxTransaction(store, runtime, opened, unused_seqs)
+            with acting_for(store.tenant_id), assigned(current_transaction, transaction):
+                yield transaction
+    finally:
+        # Safe after an unclear commit: if the event was stored, the unique index rejects the tombstone.
+        tombstone_unused_sequences(store, unused_seqs)
 
 
 def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
@@ -160,9 +165,8 @@ def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Out
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
     backoff = _INITIAL_BACKOFF_S
     while True:
-        unused_seqs: list[int] = []
         try:
-            with open_transaction(store, runtime, unused_seqs) as outbox_transaction:
+            with open_transaction(store, runtime) as outbox_transaction:
                 result = body(outbox_transaction)
                 # The caller consumes a lazy view of results, but an unstarted function body has written nothing.
                 if not is_lazy_view(result):
@@ -172,9 +176,6 @@ def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Out
         except (ContentionError, EventConflictError) as error:
             if runtime.clock.monotonic() >= deadline:
                 raise ContentionError(f"transaction conflicts lasted longer than OUTBOX_GAP_GRACE: {error}") from error
-        finally:
-            # Safe after an unclear commit: if the event was stored, the unique index rejects the tombstone.
-            tombstone_unused_sequences(store, unused_seqs)
         runtime.clock.sleep(backoff * runtime.entropy.jitter())
         backoff = min(2 * backoff, _MAX_BACKOFF_S)
 

@@ -29,7 +29,6 @@ from outbox_core.domain.failures import log_failure, reraise_shutdown, stored_tr
 from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
 from outbox_core.domain.payload import copy_json, result_as_json
 from outbox_core.domain.projector import Projection
-from outbox_core.events.append import tombstone_unused_sequences
 from outbox_core.events.context import acting_for
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
 from outbox_core.execution.event_loop import run_coroutine, time_limits
@@ -155,12 +154,8 @@ def claim_transaction(
     state.exclude_from_renewal(effect.effect_id)
     if store.effects.renew(state.claim, [effect.effect_id], limit + TRANSACTIONAL_MARGIN) != 1:
         raise ClaimLostError(f"{effect.effect_id}: the claim no longer holds the effect")
-    unused_seqs: list[int] = []
-    try:
-        with open_transaction(store, runtime, unused_seqs) as transaction:
-            yield transaction
-    finally:
-        tombstone_unused_sequences(store, unused_seqs)
+    with open_transaction(store, runtime) as transaction:
+        yield transaction
 
 
 def commit_settlement(

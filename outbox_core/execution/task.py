@@ -130,7 +130,7 @@ def _settle_with(
     """Commit a settlement and new tasks together, retrying while the lease lasts."""
 
     def write() -> None:
-        with open_transaction(store, runtime, []) as transaction:
+        with open_transaction(store, runtime) as transaction:
             commit_settlement(store, runtime, state, transaction, effect, settled, tasks)
 
     retry_transient(runtime.clock, state.lease_ends, write, retry_denied=True)

@@ -6,7 +6,6 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
 from outbox_core.domain.errors import InvalidInputError
-from outbox_core.events.append import tombstone_unused_sequences
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
 from outbox_core.ports.store import TenantStore
 
@@ -46,9 +45,5 @@ def observer_transaction(store: LifecycleStore, runtime: Runtime) -> Iterator[Ob
         with store.transactions.begin() as plain:
             yield PlainTransaction(plain)
         return
-    unused: list[int] = []
-    try:
-        with open_transaction(store, runtime, unused) as transaction:
-            yield transaction
-    finally:
-        tombstone_unused_sequences(store, unused)
+    with open_transaction(store, runtime) as transaction:
+        yield transaction
