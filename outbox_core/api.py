@@ -25,6 +25,7 @@ from outbox_core.domain.overview import with_consumers
 from outbox_core.domain.payload import to_json
 from outbox_core.domain.settling import DEFAULT_RATE, Settling
 from outbox_core.domain.subscription import DIRECT, Match, Subscription
+from outbox_core.domain.task import DEFAULT_TENANT
 from outbox_core.enqueuing import Enqueuing
 from outbox_core.events.append import append_events, append_in_session, new_event
 from outbox_core.events.transaction import run_in_transaction
@@ -271,7 +272,7 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing):
         """Return the API for a tenant's consumers. Raises InvalidInputError for an invalid id."""
         return Consumers(self.lifecycle.tenant(as_id(tenant)))
 
-    def rows(self, tenant: Id = "default") -> Rows:
+    def rows(self, tenant: Id = DEFAULT_TENANT) -> Rows:
         """Return the API that deletes and restores a tenant's rows in the table OUTBOX_POSTGRES_TABLE."""
         return Rows(self.postgres.writer, tenant, self.runtime.writer)
 

@@ -103,7 +103,7 @@ class Wiring:
         """The store, for reading effects, subscriptions and counts through per-tenant handles."""
         if (store := self._process.store) is None:
             raise ConfigurationError(
-                "this needs MongoDB, because PostgreSQL holds only consumers: set OUTBOX_MONGO_URL"
+                "tasks, events and cards are stored in MongoDB, but only PostgreSQL is configured: set OUTBOX_MONGO_URL"
             )
         return store
 
@@ -111,7 +111,7 @@ class Wiring:
     def postgres(self) -> PostgresStore:
         """The PostgreSQL store. Raises ConfigurationError if there is none."""
         if (postgres := self._process.postgres) is None:
-            raise ConfigurationError("this needs PostgreSQL: set OUTBOX_POSTGRES_URL")
+            raise ConfigurationError("PostgreSQL is not configured: set OUTBOX_POSTGRES_URL")
         return postgres
 
     @property

@@ -7,7 +7,7 @@ from outbox_core.embedded import EmbeddedServerError, find_mongod, find_postgres
 
 if __name__ == "__main__":
     parser = ArgumentParser(description=__doc__)
-    parser.add_argument("--postgres", action="store_true", help="PostgreSQL instead of MongoDB and the broker")
+    parser.add_argument("--postgres", action="store_true", help="find PostgreSQL instead of MongoDB and the broker")
     postgres = parser.parse_args().postgres
     try:
         sys.stdout.write(f"{find_postgres()}\n" if postgres else f"{find_mongod()}\n{find_redis()}\n")

@@ -18,6 +18,7 @@ from outbox_core.domain.errors import (
     TransientError,
 )
 from outbox_core.domain.lifecycle_event import event_type
+from outbox_core.domain.task import DEFAULT_TENANT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -84,7 +85,7 @@ class Table:
     def of_tenant(self, tenant_id: str) -> str:
         """Return the condition that the row `t` belongs to `%(row_tenant)s`. Raises InvalidInputError."""
         # Another spelling, such as 007 for 7, would match the same rows but have its own stream.
-        expected = self.tenant.canonical(tenant_id, "tenant") if self.tenant else "default"
+        expected = self.tenant.canonical(tenant_id, "tenant") if self.tenant else DEFAULT_TENANT
         if tenant_id != expected:
             raise InvalidInputError(f"tenant: use {expected!r}, not {tenant_id!r}, for the rows of {self.sql}")
         return f"t.{self.tenant.sql} = %(row_tenant)s" if self.tenant else "true"
