@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.rows import Rows as Rows
     from outbox_core.pausing.operations import Resumed as Resumed
     from outbox_core.ports.log_context import log_context as log_context
+    from outbox_core.schedules.cron import Schedule as Schedule
     from outbox_core.sources.ingest import Ingested as Ingested
     from outbox_core.worker.turn import TurnReport as TurnReport
 
@@ -100,6 +101,7 @@ _EXPORTS = {
     "lifecycle.rows": "Rows",
     "pausing.operations": "Resumed",
     "ports.log_context": "log_context",
+    "schedules.cron": "Schedule",
     "sources.ingest": "Ingested",
     "worker.turn": "TurnReport",
 }

@@ -17,6 +17,7 @@ from outbox_core.dead_letters.api import DeadLetters, dead_filter, settle_letter
 from outbox_core.dead_letters.sources import BothDatabases, LetterSource
 from outbox_core.domain.callbacks import require_callbacks
 from outbox_core.domain.dead_letter import operator_request
+from outbox_core.domain.durations import Duration, as_duration
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.event import NewEvent
 from outbox_core.domain.forge_delivery import Ignored
@@ -36,6 +37,7 @@ from outbox_core.operating import Operating
 from outbox_core.pausing.api import Pausing
 from outbox_core.ports.hints import NoHints
 from outbox_core.ports.runtime import RunScope, no_scope
+from outbox_core.schedules.api import Scheduling
 from outbox_core.settings import Settings, load_settings
 from outbox_core.sources.cloudevents import read_bodies, read_body
 from outbox_core.sources.github import read_delivery
@@ -68,7 +70,7 @@ _T = TypeVar("_T")
 _EVENT_FIELDS = tuple(inspect.signature(new_event).parameters)[1:]
 
 
-class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing):
+class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing, Scheduling):
     """An outbox on one database.
 
     Thread-safe and fork-safe: each process connects on first use. Any method that uses the store may raise
@@ -209,6 +211,7 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing):
         vars: Mapping[str, Any] | None = None,  # noqa: A002 - the subscription field's name
         args_var: str = "",
         created_by: str = "",
+        delay: Duration = 0,
         **match: Sequence[str],
     ) -> Subscription:
         """Create a subscription that launches a bot for matching events appended from now on (E07).
@@ -218,7 +221,7 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing):
 
         `vars` are fixed arguments for the bot, and `args_var` names the argument that receives the event. Mode `board`
         assigns the bot to the card instead of launching it. `consume_labels` are removed from the card before the
-        launch, so the bot launches once each time they are added (E36).
+        launch, so the bot launches once each time they are added (E36). `delay`, such as "10m", counts from the append.
 
         Idempotent, so it can be called on every start. Raises InvalidInputError if a different subscription has the id,
         a term is invalid, or the bot is registered in this process and does not accept the arguments.
@@ -237,6 +240,7 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing):
                 args_var=args_var,
                 origin="app",
                 created_by=created_by,
+                delay=as_duration(delay, "delay"),
             )
         except TypeError:
             raise InvalidInputError(f"match: no such term among {', '.join(terms)}; see Outbox.subscribe") from None
@@ -246,7 +250,7 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing):
     def update_subscription(self, tenant: Id, sub_id: Id, **changes: Any) -> Subscription:  # noqa: ANN401 - as subscribe
         """Change a subscription in place, keeping its queued effects, and return it.
 
-        Takes `bot_id`, `vars`, `args_var`, `repo`, `mode`, `consume_labels` and the match terms of `subscribe`. Each
+        Takes `bot_id`, `vars`, `args_var`, `repo`, `mode`, `consume_labels`, `delay` and the match terms. Each
         replaces that whole field. Queued effects run with the new bot and arguments; those that no longer match are
         dropped. Raises SubscriptionNotFoundError or InvalidInputError, with nothing written.
         """

@@ -13,6 +13,7 @@ from outbox_core.domain.bot import Bot
 from outbox_core.domain.callbacks import is_async, require_synchronous
 from outbox_core.domain.consumer import Start, require_consumer_id
 from outbox_core.domain.errors import ConfigurationError, InvalidInputError
+from outbox_core.domain.flow import NO_FLOW, Flow, RetryPolicy
 from outbox_core.domain.limits import duration_text
 from outbox_core.domain.observer import Observer
 from outbox_core.domain.projector import Projector
@@ -20,6 +21,8 @@ from outbox_core.domain.projector import Projector
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+    from outbox_core.domain.durations import Duration
+    from outbox_core.domain.event import Event
     from outbox_core.domain.limits import Limits
     from outbox_core.domain.observer import Reconciliation
 
@@ -136,19 +139,52 @@ projectors = ProjectorRegistry()
 observers = ObserverRegistry()
 
 
-def bot(
-    bot_id: str, *, transactional: bool = False, time_limit: timedelta | None = None
+def bot(  # noqa: PLR0913 - one keyword per option
+    bot_id: str,
+    *,
+    transactional: bool = False,
+    time_limit: timedelta | None = None,
+    max_attempts: int | None = None,
+    backoff: Duration | Sequence[Duration] | None = None,
+    queue: str = "",
+    priority: int = 0,
+    concurrency: int | None = None,
+    rate_limit: str | float | None = None,
+    per_tenant: bool = False,
+    ordering_key: Callable[[Event], object] | None = None,
+    on_dead_letter: str = "block",
 ) -> Callable[[_Function], _Function]:
     """Register `function(run, **vars)` as a bot. It may be `async def` unless it is transactional.
 
     A transactional bot writes only to the outbox's database, through `run.transaction`, and commits exactly once. Other
-    bots run at least once, with the same `run.effect_id` each time. `time_limit` defaults to EFFECT_TIME_LIMIT. Raises
-    ConfigurationError if the id is taken or the function is unsuitable, and InvalidInputError for an invalid id.
+    bots run at least once, with the same `run.effect_id` each time. `time_limit` defaults to EFFECT_TIME_LIMIT. For
+    the other options, see docs/how-to/flow-control.md. Raises ConfigurationError if the id is taken, an option is
+    invalid or the function is unsuitable, and InvalidInputError for an invalid id.
     """
     _require_name(bot_id, "bot")
+    try:
+        retries = RetryPolicy.parse(max_attempts, backoff)
+        flow = Flow(
+            queue=queue,
+            priority=priority,
+            concurrency=concurrency,
+            rate_limit=rate_limit,
+            per_tenant=per_tenant,
+            ordering_key=ordering_key,
+            on_dead_letter=on_dead_letter,
+        )
+    except InvalidInputError as error:
+        raise ConfigurationError(f"bot {bot_id!r}: {error}") from None
 
     def register(function: _Function) -> _Function:
-        handler = Bot(bot_id=bot_id, function=function, transactional=transactional, time_limit=time_limit)
+        handler = Bot(
+            bot_id=bot_id,
+            function=function,
+            transactional=transactional,
+            time_limit=time_limit,
+            retries=retries,
+            flow=NO_FLOW if flow == NO_FLOW else flow,
+        )
         _require_callable(handler)
         if time_limit is not None and time_limit <= timedelta(0):
             raise ConfigurationError(f"bot {bot_id!r}: time_limit must be above 0")

@@ -6,13 +6,16 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING
 
+from outbox_core.domain.effect_lifecycle import MATERIALIZE
 from outbox_core.domain.errors import OutboxError, TransientError
+from outbox_core.domain.queues import ORDERING, broker_queue
 from outbox_core.ports.slots import AnyLane, Lane
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
     from datetime import datetime, timedelta
 
+    from outbox_core.domain.effect import NewEffect
     from outbox_core.domain.task import NewTask
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store, TenantStore
@@ -90,9 +93,51 @@ def hint_queue(runtime: Runtime, tenant_id: str, queue: str, token: str | None =
 
 def hint_tasks(runtime: Runtime, tasks: Iterable[NewTask], now: datetime) -> None:
     """Send hints for committed tasks that are due soon. The sweep finds the others."""
-    for tenant_id, queue, delay in dict.fromkeys((task.tenant_id, task.queue, task.delay(now)) for task in tasks):
-        if delay.total_seconds() <= _MAX_HINT_DELAY_S:
-            hint_queue(runtime, tenant_id, queue, None, delay.total_seconds())
+    hints: dict[tuple[str, str, float], None] = {}
+    for task in tasks:
+        delay_s = task.delay(now).total_seconds()
+        if task.key:
+            hints[task.tenant_id, broker_queue(task.queue) + ORDERING, 0] = None
+        if delay_s or not task.key:
+            hints[task.tenant_id, task.queue, delay_s] = None
+    _hint_soon(runtime, hints)
+
+
+def hint_effects(store: TenantStore, runtime: Runtime, effects: Collection[NewEffect], now: datetime) -> None:
+    """Send hints for a tenant's new effects that have a queue, limit, delay or ordering key."""
+    hints: dict[tuple[str, str, float], None] = {}
+    for effect in effects:
+        queue = effect.placement.queue if effect.placement else ""
+        if effect.not_before or (queue and effect.birth is MATERIALIZE):
+            hints[effect.tenant_id, queue, max(0.0, ((effect.not_before or now) - now).total_seconds())] = None
+    _hint_soon(runtime, hints)
+    if ordered := [effect.effect_id for effect in effects if effect.placement and effect.placement.key]:
+        unblock(store, runtime, ordered)
+
+
+def _hint_soon(runtime: Runtime, hints: Iterable[tuple[str, str, float]]) -> None:
+    for tenant_id, queue, delay_s in hints:
+        if delay_s <= _MAX_HINT_DELAY_S:
+            hint_queue(runtime, tenant_id, queue, None, delay_s)
+
+
+def unblock(
+    store: TenantStore, runtime: Runtime, effect_ids: Collection[str] = (), *, busy: bool = False
+) -> frozenset[str]:
+    """Pass a tenant's free ordering keys to their next effects. Hints their queues and returns them.
+
+    If `busy`, the runtime's queue has other due effects and needs no hint.
+    """
+    try:
+        unblocked = store.effects.unblock(effect_ids)
+    except OutboxError as error:
+        _log.info("tenant %s: could not unblock ordered effects; the sweep tick will retry: %s", store.tenant_id, error)
+        return frozenset()
+    for queue in unblocked.queues - ({runtime.queue} if busy else set()):
+        hint_queue(runtime, store.tenant_id, queue)
+    if unblocked.more:
+        hint_queue(runtime, store.tenant_id, broker_queue(runtime.queue) + ORDERING)
+    return unblocked.queues
 
 
 def hint_when(runtime: Runtime, ready: Callable[[], bool], send: Callable[[], object]) -> None:

@@ -16,6 +16,7 @@ from outbox_core.adapters.meters import StoredMeters
 from outbox_core.adapters.system import SystemEntropy
 from outbox_core.api import Outbox
 from outbox_core.bots import BotRegistry, ProjectorRegistry, observers, projectors, registry
+from outbox_core.dispatch import unblock
 from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.callbacks import is_async, require_synchronous
@@ -23,6 +24,7 @@ from outbox_core.domain.errors import ConfigurationError, InvariantError, Outbox
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.projector import Projector
 from outbox_core.ports.runtime import Runtime
+from outbox_core.schedules.firing import fire_schedules
 from outbox_core.settings import Settings
 from outbox_core.wiring import ProcessResources
 
@@ -94,7 +96,9 @@ class LocalOutbox(Outbox):
     def _settle_all(self) -> None:
         maintenance, reached = self.store.maintenance, dict[str, int]()
         for _ in range(_MOST_ROUNDS):
-            progressed = False
+            progressed = fire_schedules(self.store, self.runtime) > 0
+            for tenant in maintenance.tenants_to_unblock():
+                unblock(self.tenant(tenant), self.runtime)
             for tenant in sorted({*maintenance.undrained_tenants("", _ALL_TENANTS), *maintenance.due_tenants()}):
                 drained, report = self.drain_tenant(tenant), self.run_slice(tenant)
                 if drained is not None and drained.reached_seq != reached.get(tenant):
@@ -102,7 +106,8 @@ class LocalOutbox(Outbox):
                 progressed = progressed or (report is not None and (report.claimed > 0 or report.more))
             for queue, tenants in maintenance.due_queues().items():
                 for tenant in tenants:
-                    progressed |= self.run_slice(tenant, queue=queue) is not None
+                    report = self.run_slice(tenant, queue=queue)
+                    progressed |= report is not None and (report.claimed > 0 or report.more)
             if not self._turns.run_queued():
                 break
             if not progressed:
@@ -178,6 +183,14 @@ class Turns:
     def slice(self, tenant_id: str, token: str) -> bool:
         """See the port."""
         return self._at_once and self._submit(lambda: self._outbox.run_slice(tenant_id, token))
+
+    def tasks(self, tenant_id: str, queue: str, token: str | None, seconds: float) -> bool:
+        """See the port. Delayed work waits for `settle_all`."""
+        if not self._at_once or seconds:
+            return False
+        if token is None:
+            return self._submit(lambda: self._outbox.run_shared_slice([tenant_id], queue))
+        return self._submit(lambda: self._outbox.run_slice(tenant_id, token, queue))
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - the port's names
         """Decline the hint: a local consumer is polled by its own LifecycleConsumer."""

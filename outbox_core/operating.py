@@ -102,7 +102,7 @@ class Operating(Wiring):
         return self._store_of(effect_id).effects.get(effect_id)
 
     def cancel(self, effect_id: str, *, by: str, why: str) -> bool:
-        """Settle a pending or paused effect without running it, and audit that. Returns False in any other state."""
+        """Settle a pending, paused or blocked effect without running it, and audit that. Otherwise returns False."""
         return self._intervene(effect_id, by, why, cancel=True)
 
     def run_now(self, effect_id: str, *, by: str, why: str) -> bool:

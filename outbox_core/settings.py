@@ -21,31 +21,17 @@ from urllib.parse import unquote, unquote_plus, urlsplit
 from pydantic import BeforeValidator, Field, InstanceOf, SecretStr, ValidationError
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 
+from outbox_core.domain.durations import parse_duration as parse_duration  # noqa: PLC0414 - public since release 0.1.0
 from outbox_core.domain.errors import ConfigurationError
 from outbox_core.domain.identity import is_id
 from outbox_core.domain.limits import Limits
+from outbox_core.domain.redaction import safe_repr
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
 PREFIX = "OUTBOX_"
 
-_UNIT_SECONDS = {
-    name: seconds
-    for names, seconds in {
-        "ms": 0.001,
-        "s sec secs second seconds": 1,
-        "m min mins minute minutes": 60,
-        "h hr hrs hour hours": 3_600,
-        "d day days": 86_400,
-        "w week weeks": 604_800,
-    }.items()
-    for name in names.split()
-}
-_NUMBER = re.compile(r"\d{1,9}(?:\.\d{1,9})?", re.ASCII)
-_DURATION_PART = re.compile(rf"({_NUMBER.pattern})\s*({'|'.join(_UNIT_SECONDS)})(?![a-z])\s*", re.ASCII)
-_DURATION = re.compile(rf"(?:{_DURATION_PART.pattern}){{1,6}}", re.ASCII)
-_MAX_DURATION = timedelta(days=3_650)
 _COUNT = re.compile(r"\d{1,12}", re.ASCII)
 _MODULE = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
 _DATABASE = re.compile(r"[A-Za-z0-9_-]{1,63}", re.ASCII)
@@ -67,30 +53,11 @@ _IGNORED_PREFIXES = ("OUTBOX_TEST_", "OUTBOX_DEV_")
 _SERVICE_LINK = re.compile(r"OUTBOX_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP)(_\w+)?)?)")
 
 
-def parse_duration(text: str) -> timedelta:
-    """Parse "500ms", "5min", "1h30m", "2 days", "1w" or a number of seconds. Raises ValueError otherwise."""
-    normalized = text.strip() + ("s" if _NUMBER.fullmatch(text.strip()) else "")
-    if _DURATION.fullmatch(normalized) is None:
-        raise ValueError(f"{_safe_repr(text)} is not a duration; use for example 500ms, 30s, 10m, 2h or 1d")
-    seconds = sum(float(number) * _UNIT_SECONDS[unit] for number, unit in _DURATION_PART.findall(normalized))
-    if seconds > _MAX_DURATION.total_seconds():
-        raise ValueError(f"{_safe_repr(text)} is longer than ten years; use for example 30s")
-    duration = timedelta(seconds=seconds)
-    if timedelta(0) < duration < timedelta(milliseconds=1):
-        raise ValueError(f"{_safe_repr(text)} is shorter than a millisecond; use for example 500ms")
-    return duration
-
-
 def parse_count(text: str, example: object = 200) -> int:
     """Read a whole number; raise ValueError otherwise."""
     if _COUNT.fullmatch(text.strip()) is None:
-        raise ValueError(f"{_safe_repr(text)} is not a whole number; use for example {example}")
+        raise ValueError(f"{safe_repr(text)} is not a whole number; use for example {example}")
     return int(text)
-
-
-def _safe_repr(text: str) -> str:
-    """Quote a value for an error message, unless it looks like a URL or a secret."""
-    return "the value given" if any(mark in text for mark in ("@", "://", _SECRET_PREFIX)) else repr(text[:40])
 
 
 def _mongo_url(value: object) -> object:
@@ -115,7 +82,7 @@ def _postgres_url(value: object) -> object:
 
 def _sql_name(value: object) -> object:
     if isinstance(value, str) and not value.isprintable():
-        raise ValueError(f"{_safe_repr(value)} is not the name of a table or column")
+        raise ValueError(f"{safe_repr(value)} is not the name of a table or column")
     return value
 
 
@@ -157,7 +124,7 @@ def _webhook_secrets(value: object) -> object:
     for name, secrets in parsed.items():
         by_name[name] = tuple(secrets) if isinstance(secrets, list) else (secrets,)
         if not is_id(name):
-            raise ValueError(f"{_safe_repr(name)} is not a valid secret name; use up to 64 of A-Z a-z 0-9 . _ -")
+            raise ValueError(f"{safe_repr(name)} is not a valid secret name; use up to 64 of A-Z a-z 0-9 . _ -")
         if not by_name[name] or not all(_is_webhook_secret(secret) for secret in by_name[name]):
             raise ValueError(f"{name}: a secret must be whsec_ followed by 24 to 64 random bytes in Base64")
     return by_name
@@ -184,7 +151,7 @@ def _allow_private(value: object) -> object:
     for name in names:
         if not _is_network(name) and (_HOST.fullmatch(name) is None or name.replace(".", "").isdigit()):
             raise ValueError(
-                f"{_safe_repr(name)} is not a host or network; use on, off, or for example 10.0.0.0/8,hooks.internal"
+                f"{safe_repr(name)} is not a host or network; use on, off, or for example 10.0.0.0/8,hooks.internal"
             )
     return names
 
@@ -205,7 +172,7 @@ def _secret_text(value: object) -> str | None:
 
 def _database(value: object, *, kind: str = "database") -> object:
     if isinstance(value, str) and _DATABASE.fullmatch(value) is None:
-        raise ValueError(f"{_safe_repr(value)} is not a valid {kind} name; use up to 63 of A-Z a-z 0-9 _ -")
+        raise ValueError(f"{safe_repr(value)} is not a valid {kind} name; use up to 63 of A-Z a-z 0-9 _ -")
     return value
 
 
@@ -215,7 +182,7 @@ def _modules(value: object) -> object:
     modules = tuple(part.strip() for part in value.split(",") if part.strip())
     for module in modules:
         if _MODULE.fullmatch(module) is None:
-            raise ValueError(f"{_safe_repr(module)} is not a valid module name; use for example shop.bots,billing.bots")
+            raise ValueError(f"{safe_repr(module)} is not a valid module name; use for example shop.bots,billing.bots")
     return modules
 
 
@@ -223,7 +190,7 @@ def _switch(value: object) -> object:
     if not isinstance(value, str):
         return value
     if value.lower() not in _SWITCH:
-        raise ValueError(f"{_safe_repr(value)} is neither on nor off")
+        raise ValueError(f"{safe_repr(value)} is neither on nor off")
     return _SWITCH[value.lower()]
 
 
@@ -232,7 +199,7 @@ def _one_of(*choices: str) -> BeforeValidator:
         if not isinstance(value, str):
             return value
         if value.lower() not in choices:
-            raise ValueError(f"{_safe_repr(value)} is not one of {', '.join(choices)}")
+            raise ValueError(f"{safe_repr(value)} is not one of {', '.join(choices)}")
         return value.lower()
 
     return BeforeValidator(check)

@@ -31,7 +31,7 @@ _PAGE = 1_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ran:
-    """A snapshot of an effect. `state` is pending, claimed, done or failed, and `outcome` is why it is done.
+    """A snapshot of an effect. `state` is pending, claimed, paused, blocked, done or failed, with an `outcome` if done.
 
     `attempts` counts toward the retry limit, while `claims` counts every claim. `error` is the last error, `result` the
     bot's return value, and `due` the time of the next run. `sub_id` and `bot_id` are "" for a projection.
@@ -64,7 +64,7 @@ class Ran:
     @property
     def waits(self) -> bool:
         """Whether it will run again, for example after a failure or RetryLater, or because its bot is unknown."""
-        return self.state in {state.value for state in LIVE}
+        return self.state in (*LIVE, State.BLOCKED)
 
     def __str__(self) -> str:
         error = f", {self.error}" if self.error else ""
@@ -153,7 +153,7 @@ class OutboxTest:
         """Run effects and advance the clock until none is waiting. Returns the effects that were attempted.
 
         Raises AssertionError if an effect is still waiting after `within`, or is due but cannot run, as when its tenant
-        is paused.
+        is paused. Effects that a dead letter blocks are left waiting.
         """
         attempted: dict[str, Ran] = {}
         deadline = self.now + within
@@ -164,14 +164,34 @@ class OutboxTest:
             if not due_times:
                 return list(attempted.values())
             # If nothing ran, the effects that are already due are blocked. Skip to the next future one.
+            due_times += self._permit_times()
             due = min((due_at for due_at in due_times if ran or due_at > self.now), default=None)
             if due is None:
                 raise AssertionError(
                     f"an effect is due but did not run; is its tenant paused?\n{_format_effects(self._all_effects())}"
                 )
+            due = min([due, *self._occurrences()])
             if due > deadline:
                 raise AssertionError(f"still waiting after {within}:\n{_format_effects(self._all_effects())}")
             self.advance(max(due - self.now, timedelta(0)))
+
+    def run_for(self, duration: timedelta) -> list[Ran]:
+        """Advance the clock by `duration`, running each effect and schedule on time. Returns the attempted effects."""
+        attempted: dict[str, Ran] = {}
+        end = self.now + duration
+        while True:
+            attempted |= {effect.effect_id: effect for effect in self.drain_and_run_all()}
+            if timedelta(0) <= end - self.now < timedelta(milliseconds=1):
+                return list(attempted.values())
+            times = [*(effect.due for effect in self._all_effects()), *self._permit_times(), *self._occurrences()]
+            self.advance(min([end, *(at for at in times if at and at > self.now)]) - self.now)
+
+    def _permit_times(self) -> list[datetime]:
+        limiters = (self.outbox.twin.limiters.read(str(key)) for key in self.outbox.twin.database.documents("limiters"))
+        return [self.now + timedelta(seconds=one.wait_s) for one in limiters if one.wait_s]
+
+    def _occurrences(self) -> list[datetime]:
+        return [one["check_at"] for one in self.outbox.twin.database.documents("schedules").values()]
 
     # Queries and assertions
 

@@ -10,7 +10,7 @@ from contextlib import nullcontext
 from typing import Any
 
 from billiard.context import get_spawning_popen
-from celery import Celery, Task
+from celery import Celery, Task, current_app, signals
 from kombu.entity import Queue
 
 from beat_schedule import TICKS
@@ -69,6 +69,13 @@ def _in_spawned_child(conf: dict[str, Any], stop_byte: object) -> Celery:
 
 
 class _Dedicated(Installation):
+    def declare_queues(self, _hostname: object) -> None:
+        """Add the bots' queues before a worker checks `-Q`. Without that option, it consumes them all."""
+        if current_app.main == app.main:
+            super().load_handlers()
+            for name in sorted({bot.flow.queue for bot in registry} - {"", *app.amqp.queues}):
+                app.amqp.queues.add(name, routing_key=name)
+
     def load_handlers(self) -> None:
         """Also find the application's app, and set the limits at which Celery kills a pool process."""
         super().load_handlers()
@@ -125,6 +132,7 @@ app.conf.update(
 host = Host(app)
 hints = CeleryHints(app, settings.limits.tick_expiry.total_seconds())
 installation = _Dedicated(app, settings, hints, host.scope)
+installation.connect(signals.celeryd_init, installation.declare_queues)
 outbox, stopping = installation.outbox, installation.stopping
 registered = register_tasks(app, outbox, installation.events, WorkerTask, accept_late=False)
 

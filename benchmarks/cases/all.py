@@ -9,6 +9,7 @@ from benchmarks.cases import (
     durable,
     everyday,
     fairness,
+    flow,
     history,
     latency,
     monitoring,
@@ -21,6 +22,7 @@ from benchmarks.cases import (
 CASES = (
     *durable.CASES,
     *everyday.CASES,
+    *flow.CASES,
     *commands.CASES,
     *throughput.CASES,
     *latency.CASES,

@@ -133,6 +133,20 @@ groups:
           summary: Two deployments share one broker database.
           runbook: docs/runbook.md#outboxsharedbroker
 
+      - alert: OutboxUnconsumedQueue
+        expr: outbox_alarms{alarm="unconsumed_queue"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A queue has due effects and no worker.
+          runbook: docs/runbook.md#outboxunconsumedqueue
+
+      - alert: OutboxUnreadableSchedule
+        expr: outbox_alarms{alarm="unreadable_schedule"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: A stored schedule is invalid and appends no events.
+          runbook: docs/runbook.md#outboxunreadableschedule
+
       - alert: OutboxPausedLong
         expr: outbox_oldest_pause_seconds > 86400
         for: 5m

@@ -311,3 +311,23 @@ tests:
           - exp_labels: {alarm: 'shared_broker', severity: 'warning'}
             exp_annotations: {summary: 'Two deployments share one broker database.', runbook: docs/runbook.md#outboxsharedbroker}
       - {eval_time: 20m, alertname: OutboxSharedBroker, exp_alerts: []}
+  - interval: 1m
+    input_series:
+      - {series: 'outbox_alarms{alarm="unconsumed_queue"}', values: '1x10 0x20'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OutboxUnconsumedQueue
+        exp_alerts:
+          - exp_labels: {alarm: 'unconsumed_queue', severity: 'warning'}
+            exp_annotations: {summary: 'A queue has due effects and no worker.', runbook: docs/runbook.md#outboxunconsumedqueue}
+      - {eval_time: 20m, alertname: OutboxUnconsumedQueue, exp_alerts: []}
+  - interval: 1m
+    input_series:
+      - {series: 'outbox_alarms{alarm="unreadable_schedule"}', values: '1x10 0x20'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OutboxUnreadableSchedule
+        exp_alerts:
+          - exp_labels: {alarm: 'unreadable_schedule', severity: 'warning'}
+            exp_annotations: {summary: 'A stored schedule is invalid and appends no events.', runbook: docs/runbook.md#outboxunreadableschedule}
+      - {eval_time: 20m, alertname: OutboxUnreadableSchedule, exp_alerts: []}

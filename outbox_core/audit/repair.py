@@ -109,6 +109,7 @@ def _rebuild(row: NewEffect, event: Event, rule: Subscription | str | None) -> N
         trace=event.trace,
         paused=isinstance(rule, Subscription) and rule.paused,
         again=True,
+        not_before=row.not_before,
     )
 
 

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.opening import opened, warn_if_unknown_tenant
+from outbox_core.cli.opening import login, opened, warn_if_unknown_tenant
 from outbox_core.cli.output import (
+    echo,
     instant_text,
     json_option,
     print_json,
@@ -19,6 +20,7 @@ from outbox_core.cli.output import (
 )
 from outbox_core.domain.effect import DELIVERED
 from outbox_core.domain.effect_lifecycle import LIVE, State
+from outbox_core.domain.errors import DefinitiveError
 from outbox_core.inspection.listing import list_effects as list_rows
 
 if TYPE_CHECKING:
@@ -43,7 +45,7 @@ _LISTED = (
 )
 
 
-@click.group(short_help="List and show effects (queued and finished jobs).")
+@click.group(short_help="List, show and cancel effects (queued and finished jobs).")
 def effects() -> None:
     """List and show effects. An effect is a stored job: a durable task's call, or a bot's run for an event."""
 
@@ -119,6 +121,28 @@ def show_effect(*, tenant: str, effect_id: str, as_json: bool) -> None:
     traceback = document.pop("traceback", None)
     print_table(("field", "value"), ((name, _format_value(value)) for name, value in _flat(document)), folds=("value",))
     print_traceback(traceback)
+
+
+@effects.command("cancel")
+@tenant_option
+@click.argument("effect_id")
+@click.option("--why", required=True, metavar="TEXT", help="Reason for the audit log.")
+@click.option("--by", default="", metavar="WHO", help="Your name for the audit log.  [default: login name]")
+@json_option
+def cancel_effect(*, tenant: str, effect_id: str, why: str, by: str, as_json: bool) -> None:
+    """Settle a pending, paused or blocked effect without running it.
+
+    \b
+    JSON: {"effect_id", "changed": true}
+    """  # noqa: D301 - click's no-wrap marker
+    with opened() as outbox:
+        outbox.tenant(tenant).effects.get(effect_id)
+        if not outbox.cancel(effect_id, by=by or login(), why=why):
+            raise DefinitiveError(f"{effect_id} is {outbox.effect(effect_id).get('state')}, so it cannot be cancelled")
+    if as_json:
+        print_json({"effect_id": effect_id, "changed": True})
+    else:
+        echo(f"{effect_id} is cancelled")
 
 
 def _table_row(effect: Mapping[str, Any]) -> tuple[object, ...]:

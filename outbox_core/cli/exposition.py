@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
 from outbox_core.domain.dead_letter import LetterKind
-from outbox_core.domain.effect_lifecycle import LIVE, State
+from outbox_core.domain.effect_lifecycle import UNFINISHED, State
 from outbox_core.domain.overview import REST
 from outbox_core.ports.telemetry import Alarm, Count
 
@@ -43,7 +43,7 @@ def _counts(counts: Mapping[str, int]) -> Samples:
 
 def _rows(overview: Overview) -> Samples:
     """Include zero counts, because a missing series looks like an exporter outage."""
-    states = (*LIVE, State.PAUSED, State.FAILED)
+    states = (*UNFINISHED, State.FAILED)
     present = {state for state, _ in overview.rows}
     samples: dict[tuple[str, ...], float] = {key: float(rows) for key, rows in overview.rows.items()}
     return samples | {(state.value, REST): 0.0 for state in states if state.value not in present}

@@ -24,6 +24,7 @@ _COMMANDS = {
     "schema": "outbox_core.cli.schema:schema",
     "ingest": "outbox_core.cli.ingest:ingest",
     "subscriptions": "outbox_core.cli.subscriptions:subscriptions",
+    "schedules": "outbox_core.cli.schedules:schedules",
     "boards": "outbox_core.cli.boards:boards",
     "cards": "outbox_core.cli.cards:cards",
     "effects": "outbox_core.cli.effects:effects",

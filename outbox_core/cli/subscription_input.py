@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import click
 from pydantic import BaseModel, ConfigDict, Field, StrictBool, StrictStr, ValidationError
 
+from outbox_core.domain.durations import as_duration
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.subscription import DIRECT, Match, Subscription
 from outbox_core.subscriptions import require_storable
@@ -47,6 +48,7 @@ class _SubscriptionInput(_Input):
     args_var: StrictStr = ""
     mode: StrictStr = DIRECT
     consume_labels: _Terms = ()
+    delay: Any = 0
     enabled: StrictBool = True
     origin: StrictStr = "cli"
     created_by: StrictStr = ""
@@ -69,7 +71,7 @@ def from_options(tenant: str, given: Mapping[str, Any]) -> Subscription:
             vars=parse_vars(given["pairs"]),
             consume_labels=given["consume_labels"],
             enabled=not given["disabled"],
-            **{name: given[name] for name in ("repo", "args_var", "mode", "origin", "created_by")},
+            **{name: given[name] for name in ("repo", "args_var", "mode", "delay", "origin", "created_by")},
         ),
     )
 
@@ -109,6 +111,7 @@ def _subscription(tenant: str, given: _SubscriptionInput) -> Subscription:
         consume_labels=given.consume_labels,
         vars=given.vars,
         args_var=given.args_var,
+        delay=as_duration(given.delay, "delay"),
         enabled=given.enabled,
         origin=given.origin,
         created_by=given.created_by,

@@ -13,6 +13,7 @@ from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.output import echo, json_option, print_json, print_table, tenant_option
 from outbox_core.cli.subscription_input import from_file, from_options, parse_vars
 from outbox_core.domain.errors import InvalidInputError, SubscriptionNotFoundError
+from outbox_core.domain.limits import duration_text
 from outbox_core.domain.subscription import DIRECT, Match
 from outbox_core.sources.reach import unmatchable_terms
 from outbox_core.subscriptions import add_subscription, enable_subscription, update_subscription
@@ -43,7 +44,7 @@ def _subscription_options(command: _Command) -> _Command:
     """Add the options that `add` and `update` share."""
     options = (
         click.option("--bot", "bot_id", metavar="BOT", help="Bot (handler) to run for each matching event."),
-        _terms("--source", "sources", "Match this source: board, forge (GitHub), app, cloudevents."),
+        _terms("--source", "sources", "Match this source: board, forge (GitHub), app, cloudevents, schedule."),
         _terms("--type", "types", "Match this event type, such as issues or pull_request."),
         _terms("--action", "actions", "Match this action, such as opened."),
         _terms("--state", "subject_states", "Match this issue state or card column, such as closed."),
@@ -67,6 +68,7 @@ def _subscription_options(command: _Command) -> _Command:
             "consume_labels",
             "Remove this label from the card, once, before running. Must also be a --label.",
         ),
+        click.option("--delay", default="0", metavar="DURATION", help="Run this long after the event, such as 10m."),
         click.option("--allow-unknown-bot", is_flag=True, help="Accept a bot that is not defined in OUTBOX_BOTS."),
         click.option("--anyway", is_flag=True, help="Accept filters that appear unable to match any event."),
     )
@@ -101,7 +103,7 @@ def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool,
     \b
     FILE: {"id", "bot", "repo", "match": {"sources", "types", "actions",
       "repos", "authors", "subject_states", "labels"}, "vars", "args_var",
-      "mode", "consume_labels", "enabled", "origin", "created_by"};
+      "mode", "consume_labels", "delay", "enabled", "origin", "created_by"};
       id and bot are required.
     JSON: {"subscription": {FILE's fields, "from_seq", "created_at"},
       "changed": true or false}
@@ -259,6 +261,7 @@ def subscription_document(rule: Subscription) -> Mapping[str, Any]:
         "args_var": rule.args_var,
         "mode": rule.mode,
         "consume_labels": list(rule.consume_labels),
+        "delay": rule.delay.total_seconds(),
         "enabled": rule.enabled,
         "paused": rule.paused,
         "origin": rule.origin,
@@ -303,6 +306,7 @@ def _describe_filters(sub: Subscription) -> str:
     terms = dataclasses.asdict(sub.match)
     parts = [f"{name}: {', '.join(values)}" for name, values in terms.items() if values]
     summary = "; ".join([*([f"repo: {sub.repo}"] if sub.repo else []), *parts]) or "everything"
+    summary += f"; delay: {duration_text(sub.delay)}" if sub.delay else ""
     return f"{summary}; removes labels: {', '.join(sub.consume_labels)}" if sub.consume_labels else summary
 
 

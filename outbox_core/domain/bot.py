@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
+from outbox_core.domain.flow import DEFAULT_RETRIES, NO_FLOW, Flow, RetryPolicy
 from outbox_core.domain.identity import require_id
 from outbox_core.domain.payload import copy_json
 
@@ -14,6 +15,7 @@ if TYPE_CHECKING:
 
     from outbox_core.domain.event import Event
     from outbox_core.domain.limits import Limits
+    from outbox_core.domain.subscription import Subscription
 
 
 class BotTransaction(Protocol):
@@ -61,6 +63,8 @@ class Bot:
     function: Callable[..., Any]
     transactional: bool = False
     time_limit: timedelta | None = None
+    retries: RetryPolicy = DEFAULT_RETRIES
+    flow: Flow = NO_FLOW
 
     def __post_init__(self) -> None:
         require_id(self.bot_id, "bot id")
@@ -89,3 +93,9 @@ def event_argument(event: Event) -> dict[str, Any]:
         "board": attributes.snapshot.board,
         "data": copy_json(event.data),
     }
+
+
+def launch_arguments(subscription: Subscription, event: Event) -> dict[str, Any]:
+    """Return a copy of the keyword arguments for a subscription's bot."""
+    event_kwarg = {subscription.args_var: event_argument(event)} if subscription.args_var else {}
+    return {**copy_json(subscription.vars), **event_kwarg}

@@ -13,16 +13,18 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.errors import InvariantError
+from outbox_core.domain.flow import DEFAULT_RETRIES
 from outbox_core.domain.identity import dead_event_key, launch_key, projection_key, task_key
 from outbox_core.domain.limits import MAX_ERROR_CHARS, MAX_ERROR_CLASS_CHARS
 from outbox_core.domain.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.domain.effect_lifecycle import Edge
     from outbox_core.domain.event import Attributes
+    from outbox_core.domain.flow import Placement, RetryPolicy
     from outbox_core.domain.limits import Limits
     from outbox_core.domain.task import NewTask, StoredCall
 
@@ -80,7 +82,8 @@ class NewEffect:
 
     A launch has a `sub_id` and a `bot_id`; a projection has neither. A dead event has an error and is created failed.
     With `hold` a new effect is created claimed, and with `paused` it waits to be resumed. `again` means that it may
-    have existed and run before, so its first claim checks for a finished run.
+    have existed and run before, so its first claim checks for a finished run. `not_before` is the end of its
+    subscription's delay.
     """
 
     tenant_id: str
@@ -97,6 +100,8 @@ class NewEffect:
     hold: InitialLease | None = None
     paused: bool = False
     again: bool = False
+    placement: Placement | None = None
+    not_before: datetime | None = None
     effect_id: str = field(init=False)
     """A deterministic key, so draining an event twice creates one effect."""
 
@@ -109,9 +114,22 @@ class NewEffect:
         """The edge that creates the effect."""
         if self.kind == DEAD_EVENT:
             return lifecycle.BORN_DEAD
+        if self.placement and self.placement.key:
+            return lifecycle.BORN_BLOCKED
         if self.paused:
             return lifecycle.BORN_PAUSED
         return lifecycle.MATERIALIZE if self.hold is None else lifecycle.BORN_CLAIMED
+
+    @property
+    def is_immediate(self) -> bool:
+        """Whether a claim of the default queue can take the effect as soon as it is stored."""
+        waits = self.paused or self.not_before or (self.placement and (self.placement.queue or self.placement.key))
+        return self.kind != DEAD_EVENT and not waits
+
+    def flow_fields(self) -> dict[str, Any]:
+        """Return the stored fields that differ from those of an effect without flow options."""
+        fields = self.placement.fields() if self.placement else {}
+        return {**fields, "not_before": self.not_before} if self.not_before else fields
 
     def held_by(self, hold: InitialLease) -> NewEffect:
         """Return a copy to be created claimed. Avoids `replace`, which is several times slower."""
@@ -181,6 +199,24 @@ class Effect:
     consume_marked: bool = False
     rank: int = 0
     call: StoredCall | None = None
+    queue: str = ""
+    ordering_key: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Reservation:
+    """The effects that a limit allows one claim to take, as they were read at server time `at`."""
+
+    rows: Sequence[Mapping[str, Any]]
+    at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class Unblocked:
+    """The queues of the effects that took their ordering keys. If `more`, other keys remain to be checked."""
+
+    queues: frozenset[str]
+    more: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -189,6 +225,7 @@ class Claim:
 
     `claimed_at` is server time. `lease_ends` is the worker's estimate on its monotonic clock, measured from when it
     sent the claim. `more` is true if other effects were due. `lost` counts candidates that other claims took first.
+    A `limited` claim cannot renew an expired lease, because another effect may have its share of a concurrency limit.
     """
 
     claim_id: str
@@ -199,6 +236,7 @@ class Claim:
     more: bool
     parked: int = 0
     lost: int = 0
+    limited: bool = False
 
     def __post_init__(self) -> None:
         if not self.claim_id:
@@ -286,7 +324,14 @@ class Retried:
     cause: Failed
 
 
-Outcome = Delivered | Dropped | Failed | Retried | Postponed | Refused | Hung | PassedOver | Paused
+@dataclass(frozen=True, slots=True)
+class Rerouted:
+    """The effect was stored without its bot's queue, limit or ordering key. Uses no attempt."""
+
+    placement: Placement
+
+
+Outcome = Rerouted | Delivered | Dropped | Failed | Retried | Postponed | Refused | Hung | PassedOver | Paused
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -304,6 +349,7 @@ class TransitionValues:
     why: str = ""
     operation: str = ""
     retry: NewTask | None = None
+    placement: Placement | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -318,6 +364,7 @@ class Settlement:
     delay: timedelta = timedelta(0)
     run: RunRecord | None = None
     retry: NewTask | None = None
+    placement: Placement | None = None
 
     def transition_values(self) -> TransitionValues:
         """Return the values to write to the effect."""
@@ -328,11 +375,17 @@ class Settlement:
             error_class=self.error_class,
             traceback=self.traceback,
             retry=self.retry,
+            placement=self.placement,
         )
 
 
 def settlement(  # noqa: PLR0911 - one return per outcome
-    effect: Effect, outcome: Outcome, now: datetime, limits: Limits, jitter: float
+    effect: Effect,
+    outcome: Outcome,
+    now: datetime,
+    limits: Limits,
+    jitter: float,
+    retries: RetryPolicy = DEFAULT_RETRIES,
 ) -> Settlement:
     """Decide which edge an outcome takes.
 
@@ -350,6 +403,8 @@ def settlement(  # noqa: PLR0911 - one return per outcome
             return Settlement(edge=lifecycle.PARK_HUNG, error=error, error_class="NeverCameBack")
         case Paused():
             return Settlement(edge=lifecycle.PAUSE)
+        case Rerouted(placement):
+            return Settlement(edge=lifecycle.BLOCK if placement.key else lifecycle.REROUTE, placement=placement)
         case PassedOver(error):
             delay = _pass_over_delay(effect, now)
             return Settlement(edge=lifecycle.PASS_OVER, error=bounded(error), error_class="Unknown", delay=delay)
@@ -366,9 +421,9 @@ def settlement(  # noqa: PLR0911 - one return per outcome
                 traceback=traceback,
                 run=run,
             )
-            if definitive or effect.attempts + 1 >= limits.max_effect_attempts:
+            if definitive or effect.attempts + 1 >= retries.attempts(limits):
                 return failure
-            delay = min(limits.backoff_base * 2**effect.attempts, limits.backoff_cap) * jitter
+            delay = retries.delay(effect.attempts, limits) * jitter
             return replace(failure, edge=lifecycle.RETRY, delay=delay)
         case _:
             assert_never(outcome)

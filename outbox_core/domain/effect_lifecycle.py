@@ -14,18 +14,20 @@ class State(StrEnum):
     """The state of an effect.
 
     A live effect is due at `not_before`: the retry time if pending, the lease expiry if claimed. A paused effect is
-    excluded from scans for work until its subscription or bot is resumed.
+    excluded from scans for work until its subscription or bot is resumed, and a blocked one until it holds its
+    ordering key.
     """
 
     PENDING = "pending"
     CLAIMED = "claimed"
     PAUSED = "paused"
+    BLOCKED = "blocked"
     DONE = "done"
     FAILED = "failed"
 
 
 LIVE = (State.PENDING, State.CLAIMED)
-UNFINISHED = (*LIVE, State.PAUSED)
+UNFINISHED = (*LIVE, State.PAUSED, State.BLOCKED)
 
 
 class Guard(StrEnum):
@@ -58,6 +60,7 @@ class NotBefore(StrEnum):
 
     KEEP = "kept"
     NOW = "now"
+    AT_LEAST_NOW = "now, unless later"
     LEASE = "now + lease"
     DELAY = "now + delay"
     GIVEN_BACK = "due_at"
@@ -77,6 +80,9 @@ class Edge:
 
     Setting `due_at` copies the old not_before. Setting `waiting` writes waiting_since only if it is unset. `remembered`
     edges record the action, actor and result in the effect's history.
+
+    An edge to done frees the effect's ordering key, as does an edge to failed unless its dead letters block. A replay
+    of an effect that has freed its key makes it blocked instead of pending.
     """
 
     name: str
@@ -95,7 +101,7 @@ class Edge:
     promise: str
 
 
-_P, _C, _F, _H = (State.PENDING,), (State.CLAIMED,), (State.FAILED,), (State.PAUSED,)
+_P, _C, _F, _H, _B = (State.PENDING,), (State.CLAIMED,), (State.FAILED,), (State.PAUSED,), (State.BLOCKED,)
 
 # fmt: off
 MATERIALIZE = Edge(name="materialize", sources=(), target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="E12")  # noqa: E501
@@ -123,8 +129,12 @@ RESUME = Edge(name="resume", sources=_H, target=State.PENDING, fence=Fence.NONE,
 REPLAY = Edge(name="replay", sources=_F, target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, runs_alone=Flag.CLEAR, done_at=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="O01")  # noqa: E501
 REMATCH = Edge(name="rematch", sources=_F, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O01")  # noqa: E501
 DISCARD = Edge(name="discard", sources=_F, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O01")  # noqa: E501
-CANCEL = Edge(name="cancel", sources=_P + _H, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O12")  # noqa: E501
+CANCEL = Edge(name="cancel", sources=_P + _H + _B, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O12")  # noqa: E501
 RUN_NOW = Edge(name="run_now", sources=_P, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.NOW, remembered=True, promise="O12")  # noqa: E501
+BORN_BLOCKED = Edge(name="born_blocked", sources=(), target=State.BLOCKED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="F03")  # noqa: E501
+UNBLOCK = Edge(name="unblock", sources=_B, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.AT_LEAST_NOW, promise="F03")  # noqa: E501
+BLOCK = Edge(name="block", sources=_C, target=State.BLOCKED, not_before=NotBefore.GIVEN_BACK, promise="F04")
+REROUTE = Edge(name="reroute", sources=_C, target=State.PENDING, not_before=NotBefore.GIVEN_BACK, promise="F04")
 # fmt: on
 
 EDGES = (
@@ -155,6 +165,10 @@ EDGES = (
     DISCARD,
     CANCEL,
     RUN_NOW,
+    BORN_BLOCKED,
+    UNBLOCK,
+    BLOCK,
+    REROUTE,
 )
 
 

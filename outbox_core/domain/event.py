@@ -16,6 +16,7 @@ BOARD = "board"
 FORGE = "forge"
 APP = "app"
 CLOUDEVENTS = "cloudevents"
+SCHEDULE = "schedule"
 
 WATCHDOG, STATE_RENAME, STATE_DELETE = "watchdog", "state_rename", "state_delete"
 MACHINE_REASONS = frozenset({WATCHDOG, STATE_RENAME, STATE_DELETE, "field_rename"})

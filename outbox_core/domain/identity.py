@@ -14,7 +14,8 @@ from uuid import UUID
 from outbox_core.domain.errors import InvalidInputError, InvariantError
 from outbox_core.domain.limits import MAX_EVENT_ID_CHARS, MAX_ID_CHARS
 
-_ID = re.compile(rf"[A-Za-z0-9._-]{{1,{MAX_ID_CHARS}}}", re.ASCII)
+ID_PATTERN = rf"[A-Za-z0-9._-]{{1,{MAX_ID_CHARS}}}"
+_ID = re.compile(ID_PATTERN, re.ASCII)
 _EVENT_ID = re.compile(rf"[A-Za-z0-9._:/@+=-]{{1,{MAX_EVENT_ID_CHARS}}}", re.ASCII)
 _INT_BITS = 256
 _JOIN = "|"

@@ -122,6 +122,7 @@ class Limits:
     lifecycle_retention: timedelta = timedelta(days=30)
     prune_tick: timedelta = timedelta(hours=6)
     prune_batch: int = 5_000
+    schedule_grace: timedelta = timedelta(minutes=5)
     audit_bound: timedelta = timedelta(seconds=2)
 
     def __post_init__(self) -> None:

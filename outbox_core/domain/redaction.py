@@ -85,3 +85,8 @@ def redact_value(value: object, key: object = "") -> object:
     if isinstance(value, str):
         return redact(_URL_PATH.sub(rf"\1{REDACTED}", value) if key == "url" else value)
     return value
+
+
+def safe_repr(text: str) -> str:
+    """Quote a value for an error message, unless it looks like a URL or a secret."""
+    return "the value given" if any(mark in text for mark in ("@", "://", "whsec_")) else repr(text[:40])

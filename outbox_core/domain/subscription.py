@@ -9,12 +9,15 @@ import hashlib
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.domain.durations import as_duration
 from outbox_core.domain.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.domain.event import BOARD
 from outbox_core.domain.identity import require_id
+from outbox_core.domain.limits import duration_text
 from outbox_core.domain.sequence import Horizon
 
 if TYPE_CHECKING:
@@ -28,7 +31,7 @@ VERSION_BYTES = 12
 DIRECT = "direct"
 BOARD_MODE = "board"
 
-EDITABLE = ("bot_id", "match", "repo", "mode", "consume_labels", "vars", "args_var")
+EDITABLE = ("bot_id", "match", "repo", "mode", "consume_labels", "vars", "args_var", "delay")
 """The fields that an update may change."""
 
 
@@ -75,7 +78,8 @@ class Subscription:
     `vars` are the bot's fixed arguments, and `args_var` names the argument that receives the event. `origin` and
     `created_by` identify the creator. While the subscription or its bot is `paused`, effects are created and wait.
     `version` is a digest of all fields except `created_at`. Mode `direct` launches the bot; mode `board` assigns it to
-    the card. A launch first removes `consume_labels` from the card, once each time they are added (E36).
+    the card. A launch first removes `consume_labels` from the card, once each time they are added (E36). It is
+    due `delay` after its event was appended.
     """
 
     tenant_id: str
@@ -93,6 +97,7 @@ class Subscription:
     horizon: Horizon = field(default_factory=lambda: Horizon(0))
     created_at: datetime | None = None
     paused: bool = False
+    delay: timedelta = timedelta(0)
     version: str = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -100,6 +105,8 @@ class Subscription:
         require_id(self.sub_id, "subscription id")
         require_id(self.bot_id, "bot id")
         _require_types(self)
+        if self.delay != timedelta(0):
+            object.__setattr__(self, "delay", as_duration(0 if self.delay is None else self.delay, "delay"))  # type: ignore[redundant-expr]
         for name in (*self.vars, *([self.args_var] if self.args_var else ())):
             if not name.isidentifier():
                 msg = f"vars: {name!r} cannot be the name of an argument"
@@ -152,6 +159,8 @@ def differences(known: Subscription, given: Subscription) -> list[str]:
         for name in ("bot_id", "repo", "mode", "args_var")
         if (old := getattr(known, name)) != (new := getattr(given, name))
     ]
+    if known.delay != given.delay:
+        parts.append(f"delay is {duration_text(known.delay)}, not {duration_text(given.delay)}")
     terms = {name: [getattr(subscription.match, name) for subscription in (known, given)] for name in Match.__slots__}
     terms["consume_labels"] = [known.consume_labels, given.consume_labels]
     for name, both in terms.items():
@@ -195,6 +204,7 @@ def name_of_set(rules: Iterable[Subscription]) -> str:
 
 def _version_of(subscription: Subscription) -> str:
     parts = [getattr(subscription, name) for name in _VERSIONED_FIELDS]
+    parts += [subscription.delay] if subscription.delay else []  # Stored digests predate this field.
     terms = [getattr(subscription.match, name) for name in Match.__slots__]
     try:
         text = json.dumps(

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Container, Mapping
     from datetime import datetime
 
+    from outbox_core.domain.flow import OrderingKey
+
 TASK = "task"
 DEFAULT_TENANT = "default"
 
@@ -43,6 +45,7 @@ class NewTask:
     due: datetime | timedelta = timedelta(0)
     may_exist: bool = True
     follows: bool = False
+    key: OrderingKey | None = None
     trace: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def delay(self, now: datetime) -> timedelta:
@@ -57,7 +60,7 @@ class NewTask:
         """Return the keys under which an earlier revocation of a follow-on task is remembered."""
         return [task_key(scope, self.task_id) for scope in (self.tenant_id, ALL_TENANTS)] if self.follows else []
 
-    def document(self, now: datetime, revocations: Container[object] = ()) -> dict[str, Any]:
+    def document(self, now: datetime, revocations: Container[object] = (), position: int = 0) -> dict[str, Any]:
         """Return the effect document. Release 0.1.0 would dead-letter one without `seq`, `event_id` or `attributes`."""
         return {
             "_id": task_key(self.tenant_id, self.task_id),
@@ -65,7 +68,7 @@ class NewTask:
             "seq": 0,
             "event_id": self.task_id,
             "kind": TASK,
-            "state": State.PENDING.value,
+            "state": (State.BLOCKED if self.key else State.PENDING).value,
             "attributes": {"source": TASK, "type": TASK, "snapshot": {"labels": []}},
             "sub_id": TASKS,
             "bot_id": self.bot_id,
@@ -76,6 +79,7 @@ class NewTask:
             "created_at": now,
             "updated_at": now,
             **self.call_fields(),
+            **(self.key.fields(position) if self.key else {}),
             **({"revoked": True} if any(key in revocations for key in self.revocation_keys()) else {}),
         }
 
@@ -85,7 +89,6 @@ class StoredCall:
     """The call in a claimed task. `retries` counts those that the task requested, which use no attempts."""
 
     message: str
-    queue: str
     retries: int
     revoked: bool
 

@@ -72,6 +72,7 @@ def _new_effect(
         trace=trace,
         paused=subscription is not None and subscription.paused,
         again=again,
+        not_before=event.recorded_at + subscription.delay if subscription and subscription.delay else None,
     )
 
 

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import logging
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from outbox_core.domain.effect import DEAD_EVENT, NewEffect, bounded, bounded_error_class
 from outbox_core.domain.errors import TransientError
 from outbox_core.domain.event import Event, Tombstone, Undecodable
+from outbox_core.domain.flow import NO_FLOW
 from outbox_core.domain.identity import join_key
 from outbox_core.drain.matching import effects_for_event, index_of
+from outbox_core.placement import placement_of
 from outbox_core.ports.drain_progress import JournalEntry
 from outbox_core.ports.telemetry import Alarm
 
@@ -198,7 +200,19 @@ def _match(store: TenantStore, runtime: Runtime, event: Event, context: MatchCon
         )
         for effect in effects:
             store.effects.check(effect)
+    if context.with_flow:
+        effects = tuple(_placed(runtime, one, context.with_flow.get(one.sub_id), event) for one in effects)
     return Verdict(rows=effects, skip=skip)
+
+
+def _placed(runtime: Runtime, effect: NewEffect, subscription: Subscription | None, event: Event) -> NewEffect:
+    if subscription is None:
+        return effect
+    try:
+        placement = placement_of(runtime, subscription, event)
+    except Exception:  # noqa: BLE001 - the executor calls the key function again, and dead-letters only this effect
+        placement = placement_of(runtime, subscription, event, keyed=False)
+    return replace(effect, placement=placement)
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,6 +223,7 @@ class MatchContext:
     index: SubscriptionIndex
     existing_cards: frozenset[str]
     bindings: Mapping[str, Binding | str]
+    with_flow: Mapping[str, Subscription] = field(default_factory=dict)
 
 
 def read_match_context(
@@ -228,11 +243,13 @@ def read_match_context(
         if attributes.concerns_card and not attributes.tells_of_deletion
     }
     boards = {attributes.snapshot.board for attributes in all_attributes if attributes.tells_of_move}
+    with_flow = {bot_id for bot_id in {one.bot_id for one in enabled} if runtime.flow(bot_id) is not NO_FLOW}
     return MatchContext(
         enabled=enabled,
         index=index_of(enabled),
         existing_cards=store.cards.standing(cards) if cards else frozenset(),
         bindings=store.boards.bindings(boards) if boards else {},
+        with_flow={one.sub_id: one for one in enabled if one.bot_id in with_flow},
     )
 
 

@@ -9,9 +9,8 @@ from enum import Enum
 from itertools import islice
 from typing import TYPE_CHECKING, Protocol
 
-from outbox_core.dispatch import dispatch_slice, hint_later, release_slot
+from outbox_core.dispatch import dispatch_slice, hint_effects, hint_later, release_slot
 from outbox_core.domain.effect import DEAD_EVENT
-from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import RowsRefusedError, TransientError
 from outbox_core.domain.sequence import Mark, contiguous_length, missing_between, over_age, with_mark
 from outbox_core.drain.planning import plan_batch
@@ -248,7 +247,8 @@ def _materialize(
     at_log_end: bool,
 ) -> DrainReport:
     batch, subscription_set_id, new_ids = _insert_effects(store, runtime, cursor, entries, preclaimer)
-    due_ids = new_ids - {effect.effect_id for effect in batch.rows if effect.birth.target is not State.PENDING}
+    waiting = [effect for effect in batch.rows if not effect.is_immediate]
+    due_ids = new_ids - {effect.effect_id for effect in waiting}
     all_preclaimed = preclaimer is not None and preclaimer.record_inserted(due_ids)
     if not batch.length:
         if batch.poison != cursor.poison:
@@ -268,6 +268,7 @@ def _materialize(
     )
     if due_ids and not all_preclaimed:
         dispatch_slice(store, runtime)
+    hint_effects(store, runtime, waiting, cursor.now)
     if new_ids:
         runtime.meters.count(Count.ROWS_MADE, len(new_ids))
     if not advanced:

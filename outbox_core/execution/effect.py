@@ -19,15 +19,19 @@ from outbox_core.domain.effect import (
     PassedOver,
     Paused,
     Refused,
+    Rerouted,
     Settlement,
     settlement,
 )
 from outbox_core.domain.effect_lifecycle import DONE
 from outbox_core.domain.errors import CardNotFoundError, ClaimLostError, OutboxError, TransientError, UnclearCommitError
 from outbox_core.domain.event import Event
+from outbox_core.domain.flow import DEFAULT_RETRIES, RetryPolicy
+from outbox_core.domain.queues import limited_bot
 from outbox_core.domain.subscription import BOARD_MODE, DIRECT, Subscription, mismatch
-from outbox_core.execution.handlers import Launch, contended, launch_bot, project_move
+from outbox_core.execution.handlers import Launch, contended, failure_from_exception, launch_bot, project_move
 from outbox_core.execution.task import ClaimedTask, launch_task
+from outbox_core.placement import placement_of
 from outbox_core.ports.telemetry import Alarm
 
 if TYPE_CHECKING:
@@ -68,7 +72,18 @@ def execute_effect(
         return None
     if isinstance(outcome, PassedOver):
         raise_unknown_alarm(runtime, effect, outcome, state.server_now())
-    return settlement(effect, outcome, state.server_now(), runtime.limits, runtime.entropy.jitter())
+    retries = _retries(runtime, effect, context) or DEFAULT_RETRIES
+    return settlement(effect, outcome, state.server_now(), runtime.limits, runtime.entropy.jitter(), retries)
+
+
+def _retries(runtime: Runtime, effect: Effect, context: ExecutionContext) -> RetryPolicy | None:
+    """Return the retry policy of the effect's current bot, or None if this worker does not know that bot."""
+    subscription = context.subscriptions.get(effect.sub_id)
+    if not isinstance(subscription, Subscription) or subscription.mode != DIRECT:
+        bot = runtime.bots.get(effect.bot_id)
+        return bot.retries if bot else DEFAULT_RETRIES
+    bot = runtime.bots.get(subscription.bot_id)
+    return bot.retries if bot else DEFAULT_RETRIES if runtime.tasks.get(subscription.bot_id) else None
 
 
 def _run_effect(  # noqa: PLR0911 - one return per check
@@ -76,7 +91,7 @@ def _run_effect(  # noqa: PLR0911 - one return per check
 ) -> Outcome | None:
     if effect.call is not None and effect.owner == effect.tenant_id == store.tenant_id:
         return ClaimedTask(store, runtime, state, effect, effect.call).execute(context)
-    if effect.attempts >= runtime.limits.max_effect_attempts:
+    if (retries := _retries(runtime, effect, context)) and effect.attempts >= retries.attempts(runtime.limits):
         return Hung()
     if effect.owner != effect.tenant_id or effect.tenant_id != store.tenant_id:
         return Refused(f"tenant mismatch: the effect's key has {effect.owner!r}, its tenant_id is {effect.tenant_id!r}")
@@ -108,6 +123,8 @@ def _launch(  # noqa: PLR0911 - one return per check
     event = _event(effect, context)
     if isinstance(event, Failed):
         return event
+    if (misplaced := _check_placement(runtime, effect, subscription, event)) is not None:
+        return misplaced
     if subscription.consume_labels and not effect.consume_marked:
         # Done last, so that labels are consumed only if the bot can run.
         outcome = consume_labels(store, runtime, state, effect, subscription.consume_labels)
@@ -120,6 +137,22 @@ def _launch(  # noqa: PLR0911 - one return per check
         return launch_task(store, runtime, state, effect, bot, subscription, event)
     launch = Launch(bot=bot, effect=effect, subscription=subscription, event=event, started_at=state.server_now())
     return launch_bot(store, runtime, state, launch)
+
+
+def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscription, event: Event) -> Outcome | None:
+    """Move an effect that was stored without its bot's queue, limit or ordering key.
+
+    Effects never move back, so workers with different options do not pass one between them.
+    """
+    try:
+        wanted = placement_of(runtime, subscription, event, keyed=not effect.ordering_key)
+    except Exception as error:  # noqa: BLE001 - the key function is user code
+        failed = failure_from_exception(error)
+        return replace(failed, error=f"ordering_key failed: {failed.error}", definitive=True)
+    if wanted is None:
+        return None
+    lacks_limit = limited_bot(wanted.queue) not in {"", limited_bot(effect.queue)}
+    return Rerouted(wanted) if wanted.key or lacks_limit or (wanted.queue and not effect.queue) else None
 
 
 def _current_subscription(effect: Effect, context: ExecutionContext) -> Subscription | Outcome:

@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.dispatch import hint_tasks
-from outbox_core.domain.bot import Run, event_argument
+from outbox_core.domain.bot import Run, launch_arguments
 from outbox_core.domain.callbacks import require_finished
 from outbox_core.domain.effect import Delivered, Failed, PassedOver, Postponed, RunRecord, bounded, settlement
 from outbox_core.domain.errors import (
@@ -27,7 +27,7 @@ from outbox_core.domain.errors import (
 )
 from outbox_core.domain.failures import log_failure, reraise_shutdown, stored_traceback
 from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
-from outbox_core.domain.payload import copy_json, result_as_json
+from outbox_core.domain.payload import result_as_json
 from outbox_core.domain.projector import Projection
 from outbox_core.events.context import acting_for
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
@@ -93,12 +93,6 @@ class Launch:
             result=result,
             error=error,
         )
-
-
-def launch_arguments(subscription: Subscription, event: Event) -> dict[str, Any]:
-    """Return a copy of the keyword arguments for a subscription's bot."""
-    event_kwarg = {subscription.args_var: event_argument(event)} if subscription.args_var else {}
-    return {**copy_json(subscription.vars), **event_kwarg}
 
 
 def launch_bot(store: TenantStore, runtime: Runtime, state: ClaimState, launch: Launch) -> Outcome | None:

@@ -10,7 +10,7 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import dispatch_slice, hint_tasks
+from outbox_core.dispatch import dispatch_slice, hint_queue, hint_tasks, unblock
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import ClaimLostError, TransientError
 from outbox_core.execution.claim import ClaimHeartbeat, ClaimState, read_context
@@ -70,6 +70,7 @@ class ClaimRunner:
         self._report = report
         self._dispatch = dispatch or (lambda tenants: dispatch_slice(store_of(tenants[0]), runtime))
         self._released: list[str] = []
+        self._with_keys = {effect.tenant_id for effect in claim.effects if effect.ordering_key}
         self._state = ClaimState(claim, runtime.clock, runtime.limits.effect_lease)
 
     def run(
@@ -110,6 +111,9 @@ class ClaimRunner:
             finally:
                 self._runtime.pace.note_busy(started, self._runtime.clock.monotonic())
                 self._settle_and_release()
+            for tenant_id in sorted(self._with_keys):
+                queues = unblock(self._stores[tenant_id], self._runtime, self._by_id.keys(), busy=self._claim.more)
+                self._report.more |= self._runtime.queue in queues
 
     def _read(self, store: TenantStore) -> ExecutionContext:
         """Read a tenant's context, and pause its paused subscriptions' due effects so that they need not be claimed."""
@@ -231,6 +235,10 @@ class ClaimRunner:
             if effect_id in settled.owned:
                 meters.settled(self._by_id[effect_id], settlement)
                 self._runtime.runs.settled(self._by_id[effect_id], settlement)
+            if (placement := settlement.placement) and placement.key:
+                self._with_keys.add(self._by_id[effect_id].tenant_id)
+            elif placement:
+                hint_queue(self._runtime, self._by_id[effect_id].tenant_id, placement.queue)
         self._log_settled(settlements, settled)
         hint_tasks(self._runtime, (one.retry for one in settlements.values() if one.retry), self._state.server_now())
 

@@ -7,15 +7,17 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 from uuid import NAMESPACE_URL, uuid5
 
-from outbox_core.domain.effect import ENQUEUED, Delivered, Failed, PassedOver, Paused, RunRecord, settlement
+from outbox_core.domain.bot import launch_arguments
+from outbox_core.domain.effect import ENQUEUED, Delivered, Failed, PassedOver, Paused, Rerouted, RunRecord, settlement
 from outbox_core.domain.errors import EventConflictError, InvalidInputError, TransientError, UnclearCommitError
+from outbox_core.domain.flow import Placement
+from outbox_core.domain.queues import limited_bot, limited_queue
 from outbox_core.events.context import acting_for
 from outbox_core.events.transaction import open_transaction
 from outbox_core.execution.handlers import (
     claim_transaction,
     commit_settlement,
     contended,
-    launch_arguments,
     running,
 )
 from outbox_core.retry import retry_transient
@@ -56,6 +58,8 @@ class ClaimedTask:
         handler = self._runtime.tasks.get(effect.bot_id)
         if handler is None:
             return PassedOver(f"this worker does not know the task {effect.bot_id!r}")
+        if handler.flow.limited and not limited_bot(effect.queue):  # The sender did not know the limit.
+            return Rerouted(Placement(limited_queue(effect.queue, effect.bot_id), effect.rank))
         with acting_for(effect.tenant_id):
             outcome = handler.run(self)
         if outcome is None or not self.follow_ons:

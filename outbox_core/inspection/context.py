@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.pause import Paused
+from outbox_core.domain.queues import limited_bot
 from outbox_core.inspection.history import moment
 from outbox_core.ports.drain_progress import Cursor
 
@@ -78,6 +80,20 @@ class ExplainContext:
             stored = self.store.subscriptions.remembered(entry.rules) if entry.rules else ()
             self._sets[entry.rules] = None if stored is None else {rule.sub_id: rule for rule in stored}
         return self._sets[entry.rules]
+
+    def flow_wait(self, row: Mapping[str, Any]) -> str:
+        """Describe the ordering key or limit that an effect waits for, or return "" if there is none."""
+        if row.get("state") == State.BLOCKED:
+            holder = self.store.effects.key_holder(str(row.get("ordering_key")))
+            if holder is None:
+                return "the key is free, so the next sweep will unblock its first effect"
+            if holder.get("state") == State.FAILED:
+                return f"the dead letter {holder['_id']} holds the key until it is replayed or discarded"
+            return f"{holder['_id']} holds the key and is {holder.get('state')}"
+        bot_id = limited_bot(str(row.get("queue"))) if row.get("state") == State.PENDING else ""
+        if not bot_id or (limiter := self.store.effects.limiter(bot_id)) is None:
+            return ""
+        return f"limited to {limiter.limits}; the last start was at {moment(limiter.granted_at)}"
 
     def tenant_paused(self) -> str:
         """Describe the tenant's pause, or return "" if there is none."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.domain.effect import LAUNCH, PROJECTION
@@ -21,7 +22,7 @@ from outbox_core.domain.explanation import (
     skip_text,
 )
 from outbox_core.domain.identity import launch_key, projection_key, split_key
-from outbox_core.domain.limits import DONE_TTL
+from outbox_core.domain.limits import DONE_TTL, duration_text
 from outbox_core.domain.sequence import contiguous_length
 from outbox_core.domain.subscription import Subscription, differences
 from outbox_core.drain.matching import BY_RULES
@@ -295,9 +296,9 @@ class _EventExplainer:
     def _waits(self, row: Mapping[str, Any]) -> list[str]:
         """Return the reasons for an effect's delay that its document does not record."""
         context = self.context
-        if row.get("state") not in {State.PENDING, State.PAUSED}:
+        if row.get("state") not in (State.PENDING, State.PAUSED, State.BLOCKED):
             return []
-        waits = []
+        waits = [flow] if (flow := context.flow_wait(row)) else []
         if tenant := context.tenant_paused():
             waits.append(tenant)
         sub_id, bot_id = str(row.get("sub_id") or ""), str(row.get("bot_id") or "")
@@ -311,7 +312,13 @@ class _EventExplainer:
                 waits.append("it will be dropped because its subscription was removed")
             elif rule is not None and not rule.enabled:
                 waits.append("it will be dropped because its subscription is disabled")
+            elif rule is not None and rule.delay and not row.get("claims") and _is_later(row, context):
+                waits.append(f"its subscription has a delay of {duration_text(rule.delay)}")
         return waits
+
+
+def _is_later(row: Mapping[str, Any], context: ExplainContext) -> bool:
+    return isinstance(due := row.get("not_before"), datetime) and due > context.now
 
 
 def _matched(rules: Iterable[RuleVerdict]) -> list[RuleVerdict]:

@@ -153,7 +153,9 @@ def explain_effect(
     effect = next((item for item in event.rows if item.effect_id == effect_id), None) if event is not None else None
     if effect is None and row is not None:
         pauses_of_row = context.tenant_paused(), context.paused(str(row.get("sub_id")), str(row.get("bot_id")))
-        effect = describe_effect({**row, "run": run}, context.now, filter(None, pauses_of_row))
+        effect = describe_effect(
+            {**row, "run": run}, context.now, filter(None, (context.flow_wait(row), *pauses_of_row))
+        )
     parts = split_key(effect_id)
     sub_id = parts[2] if len(parts) == _LAUNCH_PARTS else ""
     run_summary = None if run is None else ran(run)

@@ -7,8 +7,9 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.domain.effect import DEAD_EVENT, PROJECTION
-from outbox_core.domain.effect_lifecycle import State
+from outbox_core.domain.effect_lifecycle import UNFINISHED, State
 from outbox_core.domain.explanation import Asked, Ran, RowStory, Try
+from outbox_core.domain.queues import broker_queue
 from outbox_core.domain.task import TASK
 
 if TYPE_CHECKING:
@@ -71,7 +72,7 @@ def describe_effect(row: Mapping[str, Any], now: datetime, waits: Iterable[str] 
         claims=_count(row, "claims"),
         text=_status_text(row, now, list(waits)),
         created_at=_time(row, "created_at"),
-        due_at=_time(row, "not_before") if row.get("state") in {*_LIVE, State.PAUSED} else None,
+        due_at=_time(row, "not_before") if row.get("state") in UNFINISHED else None,
         tries=tuple(_attempts(row, history, now)),
         asked=tuple(_operator_action(entry) for entry in history if _is_operator_action(entry)),
         run=ran(run) if isinstance(run, Mapping) else None,
@@ -100,9 +101,6 @@ def moment(value: datetime | None) -> str:
     return "an unknown time" if value is None else value.strftime("%Y-%m-%d %H:%M:%SZ")
 
 
-_LIVE = (State.PENDING, State.CLAIMED)
-
-
 def _status_text(  # noqa: PLR0911 - one return per state
     row: Mapping[str, Any], now: datetime, waits: Sequence[str]
 ) -> str:
@@ -124,13 +122,15 @@ def _status_text(  # noqa: PLR0911 - one return per state
             return f"the lease of worker {worker} expired at {moment(due)}; waiting to be reclaimed"
         case State.PAUSED:
             return "paused" + _because(waits or ["no pause is active, so the next sweep will resume it"])
+        case State.BLOCKED:
+            return f"waiting for ordering key {_text(row, 'ordering_key').partition('|')[2]!r}" + _because(waits)
         case State.PENDING:
             if due is None:
                 return "it has no due time; the next sweep will dead-letter it"
             why = _retry_reason(error, error_class)
             if due > now:
                 return f"waiting until {moment(due)}{why}" + _because(waits)
-            of_queue = f" of queue {queue}" if (queue := _text(row, "queue")) else ""
+            of_queue = f" of queue {queue}" if (queue := broker_queue(_text(row, "queue"))) else ""
             return f"due since {moment(due)}{why}" + _because(waits or [f"waiting for a worker{of_queue}"])
         case unknown:
             return f"unknown state: {unknown!r:.80}"

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.explanation import Drained, LeftRow, RowStory, RuleVerdict
 
 _MAX_LISTED = 3
-_WORST_FIRST = (State.FAILED, State.PAUSED, State.PENDING, State.CLAIMED, State.DONE)
+_WORST_FIRST = (State.FAILED, State.PAUSED, State.BLOCKED, State.PENDING, State.CLAIMED, State.DONE)
 
 
 def of_waiting(

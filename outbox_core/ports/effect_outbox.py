@@ -10,8 +10,9 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.domain.dead_letter import DeadFilter, LetterGroup, OperatorRequest, Place
-    from outbox_core.domain.effect import Claim, NewEffect, Settlement
+    from outbox_core.domain.effect import Claim, NewEffect, Reservation, Settlement, Unblocked
     from outbox_core.domain.event import Attributes
+    from outbox_core.domain.limiter import Limiter
     from outbox_core.domain.task import NewTask, Revoked
     from outbox_core.ports.transactions import Transaction
 
@@ -76,7 +77,16 @@ class EffectOutbox(Protocol):
         """Mark unfinished tasks as revoked. Waiting ones become due, so that a worker drops them."""
         ...
 
-    def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False, queue: str = "") -> Claim:
+    def claim_due(
+        self,
+        limit: int,
+        *,
+        worker: str,
+        lease: timedelta,
+        crowded: bool = False,
+        queue: str = "",
+        reserved: Reservation | None = None,
+    ) -> Claim:
         """Claim up to `limit` due effects of a queue, by rank and then in due order, under a new claim_id.
 
         Pending effects and expired leases share one order. If the oldest has an expired lease or must run alone, it is
@@ -88,7 +98,24 @@ class EffectOutbox(Protocol):
         Undecodable effects are dead-lettered without blocking the rest. If nothing is due, an effect that can never
         become due is searched for and dead-lettered. `Claim.parked` counts both. A claim whose response was lost is
         recovered before this returns (E43).
+
+        With `reserved`, only those effects are claimed, and only within CLAIM_ARRIVAL of the reservation.
         """
+        ...
+
+    def unblock(self, effect_ids: Collection[str] = ()) -> Unblocked:
+        """Make the first blocked effect of each free ordering key pending, for up to COMMAND_ROWS changed keys.
+
+        With `effect_ids`, only their keys are checked, so that workers do not repeat each other's checks.
+        """
+        ...
+
+    def key_holder(self, key: str) -> Mapping[str, Any] | None:
+        """Return the `_id` and `state` of the effect that holds an ordering key."""
+        ...
+
+    def limiter(self, bot_id: str) -> Limiter | None:
+        """Return the most recently used limiter that applies to this tenant's effects of a bot."""
         ...
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:

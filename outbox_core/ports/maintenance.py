@@ -72,8 +72,12 @@ class Maintenance(LifecycleMaintenance, Protocol):
         """Return tenants with a live effect that is due or can never become due, longest due first."""
         ...
 
-    def due_queues(self) -> Mapping[str, Sequence[str]]:
-        """Return the tenants with a due effect in each named queue that has any."""
+    def tenants_to_unblock(self) -> Sequence[str]:
+        """Return the tenants with an ordering key that has changed since it was last checked."""
+        ...
+
+    def due_queues(self, for_s: float = 0) -> Mapping[str, Sequence[str]]:
+        """Return the tenants with an effect that has been due for `for_s` seconds, for each named queue with any."""
         ...
 
     def unfinished_tenants(self) -> Sequence[str]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from outbox_core.domain.batch_size import BatchSizer
+from outbox_core.domain.flow import NO_FLOW, Flow
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.throttle import LogThrottle
 from outbox_core.ports.slots import AnyLane, Lane, QueueLane
@@ -197,3 +198,8 @@ class Runtime:
     def lane(self) -> AnyLane:
         """The lane of the slices of `queue`."""
         return QueueLane(self.queue) if self.queue else Lane.SLICE
+
+    def flow(self, bot_id: str) -> Flow:
+        """Return the flow options of a bot or task, or NO_FLOW if this process does not know it."""
+        handler = (self.bots.get(bot_id) or self.tasks.get(bot_id)) if bot_id else None
+        return NO_FLOW if handler is None else handler.flow

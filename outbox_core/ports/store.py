@@ -19,9 +19,11 @@ if TYPE_CHECKING:
     from outbox_core.ports.event_log import EventLog
     from outbox_core.ports.group import TenantGroup
     from outbox_core.ports.lifecycle_stream import LifecycleStream
+    from outbox_core.ports.limiters import Limiters
     from outbox_core.ports.maintenance import Maintenance
     from outbox_core.ports.metrics import MetricsStore
     from outbox_core.ports.pauses import Pauses
+    from outbox_core.ports.schedules import Schedules
     from outbox_core.ports.search import Search
     from outbox_core.ports.slots import Slots
     from outbox_core.ports.subscriptions import Subscriptions
@@ -72,6 +74,16 @@ class Store(Protocol):
     @property
     def search(self) -> Search:
         """Lookups across tenants."""
+        ...
+
+    @property
+    def limiters(self) -> Limiters:
+        """Concurrency and rate limits."""
+        ...
+
+    @property
+    def schedules(self) -> Schedules:
+        """The cron schedules of all tenants."""
         ...
 
     def tenant(self, tenant_id: str) -> TenantStore:

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.domain.effect import Effect, Outcome
+    from outbox_core.domain.flow import Flow
     from outbox_core.domain.task import NewTask, StoredCall
     from outbox_core.ports.runtime import SoftLimit
 
@@ -43,6 +44,11 @@ class TaskRun(Protocol):
 
 class TaskHandler(Protocol):
     """A durable task that this process can run."""
+
+    @property
+    def flow(self) -> Flow:
+        """The task's limits and ordering. Its queue and priority are chosen for each call."""
+        ...
 
     def run(self, run: TaskRun) -> Outcome | None:
         """Run the task and return its outcome, or None if `transact` has recorded it."""

@@ -67,6 +67,10 @@ class Alarm(StrEnum):
     SHARED_BROKER = "shared_broker"
     """Workers of another deployment consume from the same broker database."""
 
+    UNCONSUMED_QUEUE = "unconsumed_queue"
+    """A named queue has due effects and no worker."""
+    UNREADABLE_SCHEDULE = "unreadable_schedule"
+    """A stored schedule is invalid, so it appends no events."""
     CLOCK_OFF = "clock_off"
     """A process's clock is off by so much that messages may expire early."""
 

@@ -6,7 +6,7 @@ from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
 from outbox_core.boards.changes import CARD_TYPE
-from outbox_core.domain.event import APP, BOARD, CLOUDEVENTS, FORGE
+from outbox_core.domain.event import APP, BOARD, CLOUDEVENTS, FORGE, SCHEDULE
 from outbox_core.domain.subscription import BOARD_MODE, DIRECT
 from outbox_core.sources.github_kinds import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
 
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
     from outbox_core.domain.subscription import Match, Subscription
 
-SOURCES = (BOARD, FORGE, APP, CLOUDEVENTS)
-_UNRESTRICTED = {APP, CLOUDEVENTS}
+SOURCES = (BOARD, FORGE, APP, CLOUDEVENTS, SCHEDULE)
+_UNRESTRICTED = {APP, CLOUDEVENTS, SCHEDULE}
 """Sources whose events may have any type and state."""
 
 CARD_STATES = ("open", "closed", "merged")

@@ -28,7 +28,10 @@ if TYPE_CHECKING:
     from outbox_core.domain.bot import Run
     from outbox_core.domain.event import Event
 
-__all__ = ["NotDeliveredError", "webhook"]
+__all__ = ["STANDARD_BACKOFF", "NotDeliveredError", "webhook"]
+
+STANDARD_BACKOFF = ("5s", "5m", "30m", "2h", "5h", "10h", "14h", "20h", "24h")
+"""The retry schedule that Standard Webhooks gives as an example: ten attempts over three days."""
 
 CONNECT_TIME = timedelta(seconds=5)
 TOTAL_TIME = timedelta(seconds=20)

@@ -12,7 +12,9 @@ from outbox_core.bots import observers
 from outbox_core.domain.errors import InvalidInputError, OutboxError
 from outbox_core.domain.identity import is_id, require_id
 from outbox_core.domain.limits import MAX_SHARED_TENANTS
+from outbox_core.domain.queues import ORDERING, limited_bot
 from outbox_core.drain.tenant import drain_tenant
+from outbox_core.execution.admission import Admission
 from outbox_core.execution.slice import run_slice
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import dispatch_polls, prune_lifecycle, wake_consumers
@@ -81,17 +83,21 @@ class WorkerEntryPoints(Wiring):
 
     def run_slice(self, tenant: object, token: object = None, queue: str = "") -> SliceReport | None:
         """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
-        return self._run_tenant_task("run_slice", "a slice", run_slice, tenant, token, queue)
+
+        def work(store: TenantStore, runtime: Runtime, slot: str | None) -> SliceReport | None:
+            return run_slice(store, runtime, slot, Admission.of(self.store, runtime, store.tenant_id))
+
+        return self._run_tenant_task("run_slice", "a slice", work, tenant, token, queue)
 
     def run_shared_slice(self, tenants: Sequence[object], queue: str = "") -> None:
         """Run the due tasks of up to MAX_SHARED_TENANTS tenants in a queue."""
         tenant_ids = self._parse_tenants("run_tasks", tenants)
-        if self._manual:
+        if self._manual and not queue.endswith(ORDERING):
             for tenant_id in tenant_ids:
                 self.run_slice(tenant_id, queue=queue)
         elif tenant_ids:
             with bound(worker=self.runtime.worker), self._task_scope(f"a slice of tenant {', '.join(tenant_ids)}"):
-                run_shared_slice(self.store, replace(self.runtime, queue=queue), tenant_ids)
+                run_shared_slice(self.store, self._queue_runtime(queue), tenant_ids)
 
     def consumers_tick(self) -> None:
         """Dispatch a poll for every consumer that is due and has work."""
@@ -146,7 +152,7 @@ class WorkerEntryPoints(Wiring):
             bound(tenant=store.tenant_id, worker=self.runtime.worker),
             self._task_scope(f"{description} of tenant {store.tenant_id}"),
         ):
-            return work(store, replace(self._worker_runtime, queue=queue), slot)
+            return work(store, self._queue_runtime(queue), slot)
 
     @contextmanager
     def _task_scope(self, description: str, *, lifecycle: bool = False) -> Iterator[None]:
@@ -174,6 +180,11 @@ class WorkerEntryPoints(Wiring):
         except InvalidInputError as error:
             _logger.warning("a message for %s was refused: %s", task, error)
             return None
+
+    def _queue_runtime(self, queue: str) -> Runtime:
+        """A limited queue sends hints even if OUTBOX_HINTS is off, because ticks alone would use little of its rate."""
+        runtime = self._worker_runtime
+        return replace(runtime, queue=queue, hints=self._offers if limited_bot(queue) else runtime.hints)
 
     @property
     def _dispatch_runtime(self) -> Runtime:

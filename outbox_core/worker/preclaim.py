@@ -6,7 +6,7 @@ import logging
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.effect import DEAD_EVENT, Claim, InitialLease
+from outbox_core.domain.effect import Claim, InitialLease
 from outbox_core.domain.errors import TransientError
 from outbox_core.domain.event import Event
 from outbox_core.execution.claim import ExecutionContext, may_be_recreated
@@ -87,7 +87,9 @@ class PreclaimedEffects:
 
     def _prepare(self, batch: Batch, entries: Sequence[LogEntry], now: datetime) -> list[NewEffect]:
         """Keep what is needed to run one tenant's batch, and return its effects that may be preclaimed."""
-        if not batch.rows:
+        flows = map(self._runtime.flow, {subscription.bot_id for subscription in batch.rules})
+        # Only a claim compares priorities with the effects that are already waiting.
+        if not batch.rows or any(flow.priority and not flow.queue for flow in flows):
             return []
         events = {entry.event_id: entry for entry in entries if isinstance(entry, Event)}
         tenant_id, sub_ids = batch.rows[0].tenant_id, {effect.sub_id for effect in batch.rows}
@@ -102,7 +104,7 @@ class PreclaimedEffects:
         )
         # Leave possibly recreated effects to a normal claim, which checks for a finished run.
         maybe_drained = {event_id for event_id, event in events.items() if may_be_recreated(event, now)}
-        runnable = [effect for effect in batch.rows if effect.kind != DEAD_EVENT and not effect.paused]
+        runnable = [effect for effect in batch.rows if effect.is_immediate]
         return [effect for effect in runnable if effect.event_id not in maybe_drained]
 
     def record_inserted(self, new_ids: Collection[str]) -> bool:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import dispatch_tenants
+from outbox_core.dispatch import dispatch_tenants, unblock
+from outbox_core.domain.queues import ORDERING, limited_bot
+from outbox_core.execution.admission import Admission, slice_tenants
 from outbox_core.execution.claim import ExecutionContext
 from outbox_core.execution.runner import ClaimRunner, SliceReport
 from outbox_core.execution.slice import run_admitted
@@ -24,13 +26,20 @@ def run_shared_slice(store: Store, runtime: Runtime, tenant_ids: Sequence[str]) 
     which keeps a tenant with a backlog from getting more than its share of the workers.
     """
     limits, dispatch = runtime.limits, partial(dispatch_tenants, store, runtime, runtime.lane)
+    if runtime.queue.endswith(ORDERING):
+        for tenant_id in tenant_ids:
+            unblock(store.tenant(tenant_id), runtime)
+        return
     if limits.tenant_slots:
         dispatch(tenant_ids)
         return
-    admitted = store.group(tenant_ids).with_free_slot(runtime.lane)
+    admitted = slice_tenants(runtime, store.group(tenant_ids).with_free_slot(runtime.lane))
     if len(admitted) <= 1:
         for tenant_id in admitted:
-            run_admitted(store.tenant(tenant_id), runtime, None)
+            run_admitted(store.tenant(tenant_id), runtime, None, Admission.of(store, runtime, tenant_id))
+        return
+    if limited_bot(runtime.queue):
+        dispatch(admitted)
         return
     group = store.group(admitted)
     pauses = group.pauses()

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import dispatch_tenants, hint_later
+from outbox_core.dispatch import dispatch_tenants, hint_effects, hint_later
 from outbox_core.domain.effect import DEAD_EVENT
 from outbox_core.domain.errors import OutboxError, RowsRefusedError
 from outbox_core.domain.sequence import contiguous_length
@@ -100,8 +100,10 @@ class _SharedTurn:
         self._preclaimer.record_inserted(new_ids)
         if new_ids:
             self._runtime.meters.count(Count.ROWS_MADE, len(new_ids))
-        due = (one for one in effects if one.effect_id in new_ids and one.hold is None and not one.paused)
+        due = (one for one in effects if one.effect_id in new_ids and one.hold is None and one.is_immediate)
         dispatch_tenants(self._store, self._runtime, Lane.SLICE, sorted({effect.tenant_id for effect in due}))
+        for tenant_id, plan in self._plans.items():
+            hint_effects(self._store.tenant(tenant_id), self._runtime, plan.batch.rows, now)
 
     def run(self) -> None:
         """Run the claimed effects and advance the cursors.

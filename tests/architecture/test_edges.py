@@ -26,7 +26,8 @@ ANYTHING = {"Exception", "BaseException"}
 NAMED_EDGES = {
     "outbox_core/adapters/postgres/listener.py": (1, "a failing callback must not end the shared thread"),
     "outbox_core/execution/handlers.py": (4, "a bot, a transactional bot, a projector, and str() of their errors"),
-    "outbox_core/drain/planning.py": (1, "normalizing and matching one event: it is counted, then parked"),
+    "outbox_core/drain/planning.py": (2, "matching one event, and a bot's ordering_key function"),
+    "outbox_core/execution/effect.py": (1, "a bot's ordering_key function"),
     "outbox_core/execution/claim.py": (1, "the heart: a beat that fails must not stop it"),
     "outbox_core/lifecycle/delivery.py": (2, "an observer's call, in a transaction and not: counted, parked"),
     "outbox_core/lifecycle/reconcile.py": (1, "an observer's reconcile: tried again"),
@@ -55,14 +56,16 @@ NAMED_EDGES = {
     "outbox_core/integrations/flower/background.py": (1, "an operator's action: its page shows the error"),
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
     "outbox_core/integrations/celery/sender.py": (2, "sending a hint and closing after a failure; a tick covers it"),
-    "outbox_core/integrations/celery/hints.py": (1, "reading a queue's length: dispatch proceeds without it"),
+    "outbox_core/integrations/celery/hints.py": (
+        2,
+        "reading a queue's length or consumers: dispatch proceeds without it",
+    ),
 }
 """Foreign code and threads, where an error of any kind must be seen to. How often each file catches, and why."""
 
 READ_THE_DRIVERS_ERRORS = {
     "errors.py": "the one place that says what is transient",
     "inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",
-    "slots.py": "as inserts: two offers met at a tenant's first slot",
     "effects/settling.py": "as inserts: a run record that a newer claim has written",
     "drain_progress.py": "a duplicate of the upsert that creates a cursor: another drain made it",
     "maintenance.py": "a duplicate of the upsert that creates a tick: another beat made it",
@@ -140,6 +143,8 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "figures",
         "pauses",
         "search",
+        "limiters",
+        "schedules",
         "tenant",
         "group",
     ]
@@ -170,6 +175,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "due_tenants",  # As above.
         "tenants",  # As above.
         "unfinished_tenants",  # As above.
+        "tenants_to_unblock",  # As above.
         "due_queues",  # As above, and queue names.
         "remember_revoked",  # Celery revokes by task id, without a tenant.
         "lagging_tenants",  # As above.

@@ -8,7 +8,16 @@ from typing import TYPE_CHECKING
 
 from outbox_core import bot, projector
 from outbox_core.domain.errors import DefinitiveError, RetryLater
-from tests.chaos.journal import COUNTED, SLOW_LIMIT, TRANSACTIONAL_LIMIT, first_time, note
+from tests.chaos.journal import (
+    CONCURRENCY,
+    COUNTED,
+    RATE,
+    SLOW_LIMIT,
+    TRANSACTIONAL_LIMIT,
+    first_time,
+    note,
+    ordering_key,
+)
 
 if TYPE_CHECKING:
     from outbox_core import Projection, Run
@@ -64,6 +73,20 @@ def later(run: Run) -> None:
     if first_time(run.effect_id):
         note("failed", run)
         raise RetryLater(timedelta(seconds=1))
+    note("end", run)
+
+
+bot("narrow", concurrency=CONCURRENCY)(plain)
+bot("paced", rate_limit=RATE, queue="paced")(plain)
+
+
+@bot("ordered", ordering_key=lambda event: ordering_key(event.seq), backoff=["200ms"], max_attempts=20)
+def ordered(run):
+    note("start", run)
+    time.sleep(0.05)
+    if run.event.seq % 5 == 0 and first_time(run.effect_id):
+        note("failed", run)
+        raise RuntimeError("the later effects of this key must wait")
     note("end", run)
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from tests.chaos.calls import Call, Struck, paired, unprovoked
 from tests.chaos.journal import COUNTED
-from tests.chaos.load import BOARD, LIFE, ORDERS, SHOPS, SHOTS, TENANTS, Told
+from tests.chaos.load import BOARD, FLOW, FLOW_BOTS, LIFE, ORDERS, SHOPS, SHOTS, TENANTS, Told
 from tests.chaos.observed import judge_lifecycle
 from tests.oracle import DELIVERED, PROJECTION, Evidence, Execution, Promise, Rest, Rule, database_reader, judge
 
@@ -63,7 +63,7 @@ def find(database: Database[dict[str, Any]], history: History) -> Found:
             acknowledged=frozenset(told.answered) | _prepared(database, tenant, history),
             unclear=frozenset(told.asked) - told.answered - told.nothing,
             refused=frozenset(told.nothing),
-            bots_append=frozenset({"report"}),
+            bots_append=frozenset({"minute" if tenant == FLOW else "report"}),
             owes_nothing=history.prepared,
             executions=tuple(
                 Execution(
@@ -135,6 +135,8 @@ def _rules(tenant: str, counted: Counter[str], repeats: int) -> tuple[Rule, ...]
                     rests=frozenset({DELIVERED, _SPENT}),
                 ),
             )
+        case _ if tenant == FLOW:
+            return tuple(Rule(sub_id=name, repeats=repeats) for name in FLOW_BOTS)
         case _ if tenant == LIFE:
             return ()
         case _:

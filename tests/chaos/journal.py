@@ -24,6 +24,13 @@ TRANSACTIONAL_LIMIT = timedelta(seconds=5)
 SLOW_LIMIT = timedelta(seconds=45)
 
 
+CONCURRENCY, RATE = 2, 2
+
+
+def ordering_key(seq):
+    return seq % 3
+
+
 def note(phase: str, run: Run | Projection) -> None:
     """Note a bot's start or end."""
     write_line(EXECUTIONS, phase, run.effect_id, run.attempt)

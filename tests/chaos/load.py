@@ -38,7 +38,9 @@ FORGE = "forge"
 LIFE = "life"
 """Its cards are deleted and restored, which its consumers observe."""
 
-TENANTS = (*SHOPS, BOARD, SHOTS, FORGE, LIFE)
+FLOW = "flow"
+FLOW_BOTS = ("ordered", "narrow", "paced")
+TENANTS = (*SHOPS, BOARD, SHOTS, FORGE, LIFE, FLOW)
 
 ORDERS = "chaos_orders"
 """What applications write beside an event, in one transaction with it: a document by the event's id."""
@@ -112,6 +114,8 @@ def prepare(outbox: Outbox) -> None:
     outbox.subscribe(BOARD, "promote", "plain", mode=BOARD_MODE, types=["card"])
     outbox.subscribe(SHOTS, "shot", "plain", types=["card"], labels=[LABEL], consume_labels=[LABEL], sources=["board"])
     outbox.subscribe(FORGE, "any", "plain")
+    for name in FLOW_BOTS:
+        outbox.subscribe(FLOW, name, name)
 
 
 class Producer:
@@ -197,6 +201,11 @@ class Producer:
             tenant, "append", [event_id], lambda: self._outbox.append(tenant, type=kind, event_id=event_id)
         )
 
+    def _append_flow(self):
+        ids = self._ids(3)
+        events = [{"type": "step", "event_id": event_id} for event_id in ids]
+        self._until_answered(FLOW, "append", ids, lambda: self._outbox.append_many(FLOW, events))
+
     def _append_many(self) -> None:
         tenant, ids = self._dice.choice(SHOPS), self._ids(3)
         events = [{"type": "order", "event_id": event_id} for event_id in ids]
@@ -271,6 +280,7 @@ _NOTHING = object()
 """The answer to a change that changed nothing, of which no event tells."""
 
 _WAYS: tuple[Callable[[Producer], None], ...] = (
+    Producer._append_flow,
     Producer._append,
     Producer._append,
     Producer._append_many,

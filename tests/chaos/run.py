@@ -16,6 +16,7 @@ from tests.acceptance.stack import children, running_stack
 from tests.chaos.calls import Struck
 from tests.chaos.faults import THROW, heal
 from tests.chaos.findings import Found, History, find
+from tests.chaos.flow import FlowHistory
 from tests.chaos.journal import TRANSACTIONAL_LIMIT
 from tests.chaos.load import SHOPS, TENANTS, Journal, Producer, prepare
 from tests.chaos.observed import cursors_of, head_of
@@ -137,6 +138,7 @@ class _Driver:
         """Return the ledger; what goes wrong on the way is in it."""
         prepare(self._outbox)
         prepared = frozenset(event["event_id"] for event in self._database["board_events"].find({}, {"event_id": 1}))
+        self._flow = FlowHistory(self._outbox, self._database)
         onlookers = Onlookers(self._run.folder, SHOPS[0])
         try:
             onlookers.await_ready()
@@ -159,6 +161,7 @@ class _Driver:
             self._await_answers(writers, threads)
             self._world.vacate_if_taken(PRODUCER)
             self._await_signs_of_life(healed_at)
+            self._flow.stop_schedules()
             self._await_rest()
         finally:
             stop.set()
@@ -293,7 +296,7 @@ class _Driver:
     def _unrest(self) -> str:
         """Say what is still under way."""
         database = self._database
-        live = database["trigger_effects"].count_documents({"state": {"$in": ["pending", "claimed"]}})
+        live = database["trigger_effects"].count_documents({"state": {"$in": ["pending", "claimed", "blocked"]}})
         behind = []
         for tenant in TENANTS:
             numbers = database["event_sequences"].find_one({"tenant_id": tenant}) or {}
@@ -328,6 +331,7 @@ class _Driver:
                 lease_s=self._limits.effect_lease.total_seconds(),
             ),
         )
+        self._flow.judge(ledger.found)
         if not ledger.troubles:
             holes = ledger.found.figures["holes filled"]
             ledger.troubles += onlookers.judge(self._database, self._outbox, ledger.fenced_out, holes)

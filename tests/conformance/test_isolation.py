@@ -25,6 +25,7 @@ from outbox_core.domain.errors import (
     LetterNotFoundError,
     SubscriptionNotFoundError,
 )
+from outbox_core.domain.flow import OrderingKey
 from outbox_core.domain.pause import Paused, Scope
 from outbox_core.domain.sequence import Horizon
 from outbox_core.domain.task import NewTask
@@ -87,6 +88,11 @@ class Victim:
     def __init__(self, harness: Harness) -> None:
         self.harness = harness
         store = harness.other
+        for key in ("held", "free"):
+            store.effects.unblock()
+            call = {"bot_id": "bot", "message": "{}", "queue": "ordered", "key": OrderingKey(key)}
+            store.effects.enqueue([NewTask(tenant_id="other", task_id=key, **call)])
+        harness.store.limiters.replace(harness.store.limiters.read("other|bot"), "first")
         append(store, "e1", "e2", source="board", subject="c1")
         read = store.progress.load()
         entry = JournalEntry(entry_id="j", follows="", first_seq=1, last_seq=2, rows=1, skips=())
@@ -221,6 +227,9 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.run_now(t, "other|#task|t", said())),
         False,
     ),
+    "effects.unblock": (lambda acme, _: acme.effects.unblock().queues, frozenset()),
+    "effects.key_holder": (lambda acme, _: acme.effects.key_holder("held"), None),
+    "effects.limiter": (lambda acme, _: acme.effects.limiter("bot"), None),
     "effects.is_due": (lambda acme, _: acme.effects.is_due(), False),
     "effects.next_due": (lambda acme, _: acme.effects.next_due(), None),
     "effects.get": (lambda acme, _: _raises(EffectNotFoundError, lambda: acme.effects.get(_HELD)), True),

@@ -121,7 +121,7 @@ def test_what_cannot_be_durable_is_refused(app, echo, rows, session):
         (echo.map([1]).delay, "use a group"),
         (echo.chunks([(1,)], 1).delay, "use a group"),
         (lambda: echo.replace(echo.s()), "replace"),
-        (app.task(name="limited", rate_limit="1/s")(lambda: None).delay, "rate_limit"),
+        (lambda: plain.apply_async(ordering_key="k"), "cannot have an ordering key"),
         (lambda: plain.apply_async(session=session), "cannot join a transaction"),
         (lambda: echo.apply_async(session=session), "no transaction"),
     ]:

@@ -8,6 +8,7 @@ import pytest
 
 from outbox_core.domain.dead_letter import OperatorRequest
 from outbox_core.domain.effect import Delivered
+from outbox_core.domain.flow import NO_FLOW
 from outbox_core.domain.pause import Paused, Scope
 from outbox_core.domain.task import NewTask
 from outbox_core.events.enqueue import enqueue_tasks
@@ -25,7 +26,7 @@ def call(tenant, task_id="t", **options):
 
 
 def runtime_of(harness):
-    return replace(harness.runtime(), tasks={"task": SimpleNamespace(run=lambda _: Delivered())})
+    return replace(harness.runtime(), tasks={"task": SimpleNamespace(flow=NO_FLOW, run=lambda _: Delivered())})
 
 
 @pytest.mark.promise("L21", "O09", "E42")

@@ -18,9 +18,11 @@ from pymongo.errors import WriteError
 from outbox_core.domain.consumer import Start
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import OutboxError
+from outbox_core.domain.flow import OrderingKey
 from outbox_core.domain.observer import Observer
 from outbox_core.domain.overview import Failure, Raised
 from outbox_core.domain.pause import Paused, Scope
+from outbox_core.domain.task import NewTask
 from outbox_core.inspection.explain import explain
 from outbox_core.inspection.listing import list_effects
 from outbox_core.lifecycle.poll import observe_lifecycle
@@ -51,7 +53,7 @@ NOT_UTF8 = "@@not-utf8@@"
 """What is written as bytes that are no text; a shell cannot, but another driver can."""
 
 VALUES = servers_values | st.just(NOT_UTF8)
-SHARED = {"ticks", "schema_versions", "counters", "alarms", "revocations", "activity"}
+SHARED = {"ticks", "schema_versions", "counters", "alarms", "revocations", "activity", "limiters"}
 """Collections that belong to no tenant."""
 
 LENIENT = CodecOptions(
@@ -104,6 +106,10 @@ class World:
         harness.store.figures.raised([Raised(alarm=Alarm.DEAD_EVENT, subject=ACME, text="it broke")])
         harness.store.figures.add_activity(1, 1, [Failure("acme|first|all", "bot", "it broke")])
         harness.store.maintenance.remember_revoked(["task"])
+        harness.store.limiters.replace(harness.store.limiters.read("bot"), "first")
+        call = {"tenant_id": ACME, "bot_id": "task", "message": "{}", "key": OrderingKey("key")}
+        harness.acme.effects.enqueue([NewTask(task_id=task_id, **call) for task_id in ("holder", "blocked")])
+        self.outbox.schedule(ACME, "yearly", "@yearly")
         self.tick()
 
     def tick(self) -> None:

@@ -18,9 +18,11 @@ from outbox_core.ports.effect_outbox import EffectOutbox
 from outbox_core.ports.event_log import EventLog
 from outbox_core.ports.group import EffectWriter, TenantGroup
 from outbox_core.ports.lifecycle_stream import LifecycleStream
+from outbox_core.ports.limiters import Limiters
 from outbox_core.ports.maintenance import Maintenance
 from outbox_core.ports.metrics import MetricsStore
 from outbox_core.ports.pauses import Pauses
+from outbox_core.ports.schedules import Schedules
 from outbox_core.ports.slots import Slots
 from outbox_core.ports.store import TenantStore
 from outbox_core.ports.subscriptions import Subscriptions
@@ -123,6 +125,14 @@ class FaultyStore:
     def pauses(self) -> Pauses:
         proxy: Pauses = self._proxy("pauses", Pauses, self._store.pauses)
         return proxy
+
+    @property
+    def limiters(self):
+        return self._proxy("limiters", Limiters, self._store.limiters)
+
+    @property
+    def schedules(self):
+        return self._proxy("schedules", Schedules, self._store.schedules)
 
     def tenant(self, tenant_id: str) -> TenantStore:
         store = self._store.tenant(tenant_id)

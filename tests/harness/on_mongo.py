@@ -40,6 +40,7 @@ _PATIENT = Limits(
 
 _NESTED_TIMES = {
     "trigger_cursors": ("marks", "drain", "journal"),
+    "limiters": ("permits",),
     "tenant_slots": ("slice",),
     "trigger_effects": ("history",),
 }

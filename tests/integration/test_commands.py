@@ -85,6 +85,7 @@ def test_a_rule_is_added_listed_disabled_enabled_and_removed(filled: Outbox, tmp
         "vars": {"folder": "in", "depth": 2},
         "args_var": "event",
         "consume_labels": ["bug"],
+        "delay": 90,
         "created_by": "ada",
     }
     file.write_text(json.dumps(given))

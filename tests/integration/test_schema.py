@@ -14,9 +14,11 @@ from outbox_core.adapters.mongo import schema
 from outbox_core.adapters.mongo.client import connect
 from outbox_core.adapters.mongo.schema import STEPS, apply_steps, pending_steps
 from outbox_core.domain.board import Board, Card
+from outbox_core.domain.flow import OrderingKey
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.overview import Raised
 from outbox_core.domain.pause import Paused, Scope
+from outbox_core.domain.task import NewTask
 from outbox_core.ports.drain_progress import JOURNAL_ITEMS
 from outbox_core.subscriptions import add_subscription
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
@@ -161,7 +163,7 @@ def test_the_indexes_of_what_is_busy_hold_nothing_that_is_not(databases: Databas
         "_id_": 32,
         "live": 2,
         "queued": 2,
-        "paused": 0,
+        **dict.fromkeys(("paused", "blocked", "ordered", "key_held", "key_changed"), 0),
         "done_ttl": 20,
         "done": 20,
         "dead": 10,
@@ -224,6 +226,9 @@ def test_running_everything_makes_nothing_that_no_step_made(mongo_harness: Mongo
     mongo_harness.store.pauses.pause(Scope(Paused.TENANT, "acme"), said())
     mongo_harness.store.maintenance.remember_revoked(["*|#task|t"])
     mongo_harness.store.figures.add_activity(1, 0, [])
+    mongo_harness.store.limiters.replace(mongo_harness.store.limiters.read("bot"), "first")
+    mongo_harness.store.schedules.add({"_id": "acme|s", "tenant_id": "acme"})
+    store.effects.enqueue([NewTask(tenant_id="acme", task_id="t", bot_id="task", message="{}", key=OrderingKey("k"))])
     mongo_harness.store.figures.add({("settled", "done"): 1.0})
     mongo_harness.store.figures.raised([Raised(alarm="dead_event", subject="acme", text="it broke")])
     written = {name for name in described(mongo_harness.database) if mongo_harness.raw(name)}

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from tests.oracle.evidence import Document, Execution
     from tests.oracle.stored import Stored
 
-_LIVE = {"pending", "claimed"}
+_LIVE = {"pending", "claimed", "blocked"}
 _KINDS = {PROJECTION: "projection"}
 _BY_OPERATORS = {"discarded", "rematched"}
 

@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.ports.group import TenantGroup
+from outbox_core.ports.limiters import Limiters
 from outbox_core.ports.maintenance import Maintenance
 from outbox_core.ports.pauses import Pauses
+from outbox_core.ports.schedules import Schedules
 from tests.harness.faults import PORTS, When, port_methods
 from tests.simulation.crash.every_play import PLAYS
 from tests.simulation.crash.matrix import READS, Covered, Mode, MongoStage, Point, TwinStage, chosen, points_of, strike
@@ -32,6 +34,8 @@ FULL = LONG or os.environ.get("OUTBOX_TEST_CRASH_MATRIX") == "full"
 FOR_PEOPLE = "for people: nothing is decided by it"
 NOT_STRUCK = {
     "effects.next_due": FOR_PEOPLE,
+    "effects.key_holder": FOR_PEOPLE,
+    "effects.limiter": FOR_PEOPLE,
     "effects.get": FOR_PEOPLE,
     "effects.list": FOR_PEOPLE,
     "effects.page": FOR_PEOPLE,
@@ -164,7 +168,9 @@ def test_every_call_of_every_port_is_struck_or_says_why_not(
     calls = {f"{port}.{name}" for port, protocol in PORTS.items() for name in port_methods(protocol)}
     calls |= {f"maintenance.{name}" for name in port_methods(Maintenance)} | {"transaction.commit"}
     calls |= {f"group.{name}" for name in port_methods(TenantGroup)}
-    calls |= {f"pauses.{name}" for name in port_methods(Pauses)}
+    calls |= {
+        f"{port.__name__.lower()}.{name}" for port in (Pauses, Limiters, Schedules) for name in port_methods(port)
+    }
     if store == MEMORY:
         calls -= {"transactions.adopt"}  # The twin has no sessions.
     assert calls >= READS, "READS names a call that no port has"

@@ -42,6 +42,8 @@ BY_OPERATORS = (lifecycle.RESUME, lifecycle.REPLAY, lifecycle.REMATCH, lifecycle
 
 def comes_back(edge: Edge) -> set[NotBefore]:
     """Return where a row that an edge makes pending again may have its due time from."""
+    if edge is lifecycle.UNBLOCK:
+        return {NotBefore.AT_LEAST_NOW}
     match edge:
         case lifecycle.RESUME:
             return {NotBefore.KEEP}  # A paused row has its own still.
@@ -111,7 +113,7 @@ def test_each_edge_has_a_name_of_its_own_and_stands_in_the_list() -> None:
         lambda e: e.attempts is not Attempts.RESET or not e.sources or e is lifecycle.REPLAY,
         lambda e: e.remembered or e.target is not State.FAILED or not e.sources,
         lambda e: e.remembered or e.attempts is not Attempts.SPEND,
-        lambda e: e.promise[0] in "EOT",
+        lambda e: e.promise[0] in "EFOT",
     ],
     ids=[
         "only a claim holds a fence",

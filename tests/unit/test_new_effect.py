@@ -26,4 +26,9 @@ def test_a_held_row_is_the_same_row_in_every_field_but_its_hold() -> None:
     )
     hold = InitialLease(claim_id="claim", worker="worker", lease=timedelta(seconds=60))
     assert row.held_by(hold) == replace(row, hold=hold)
-    assert {one.name for one in fields(row) if getattr(row, one.name) in ("", None, {}, False)} == {"hold", "paused"}
+    assert {one.name for one in fields(row) if getattr(row, one.name) in ("", None, {}, False)} == {
+        "hold",
+        "paused",
+        "placement",
+        "not_before",
+    }

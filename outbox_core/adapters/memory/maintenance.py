@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core.adapters.memory.documents import storable_document
@@ -14,7 +14,6 @@ from outbox_core.domain.effect_lifecycle import LIVE, UNFINISHED, State
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from datetime import timedelta
 
     from outbox_core.adapters.memory.database import Document, MemoryDatabase
     from outbox_core.domain.limits import Limits
@@ -65,12 +64,19 @@ class MemoryMaintenance:
             (tenant for tenant, due in since.items() if due <= now), key=lambda tenant: (since[tenant], tenant)
         )
 
-    def due_queues(self) -> Mapping[str, Sequence[str]]:
+    def tenants_to_unblock(self) -> Sequence[str]:
+        """See the port."""
+        with self._database.lock:
+            rows = self._database.documents("trigger_effects").values()
+            return sorted({row["tenant_id"] for row in rows if row.get("key_changed")})
+
+    def due_queues(self, for_s: float = 0) -> Mapping[str, Sequence[str]]:
         """See the port."""
         found: dict[str, set[str]] = {}
+        since = self.now() - timedelta(seconds=for_s)
         with self._database.lock:
             for row in self._database.documents("trigger_effects").values():
-                if row.get("queue") and (due := due_time(row)) and due <= self._database.clock.now():
+                if row.get("queue") and (due := due_time(row)) and due <= since:
                     found.setdefault(row["queue"], set()).add(row["tenant_id"])
         return {queue: sorted(tenants) for queue, tenants in found.items()}
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.adapters.memory.effects.rows import due_time
 from outbox_core.domain.consumer import LetterState, lag
 from outbox_core.domain.dead_letter import LetterKind, kind_of_row
-from outbox_core.domain.effect_lifecycle import LIVE, State
+from outbox_core.domain.effect_lifecycle import UNFINISHED, State
 from outbox_core.domain.overview import (
     ACTIVITY_TTL,
     ALARM_ACTIVE_FOR,
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.overview import Activity, Failure, Raised, Standing
 
 _JOIN = "|"
-_OPEN_STATES = (*LIVE, State.PAUSED, State.FAILED)
+_OPEN_STATES = (*UNFINISHED, State.FAILED)
 
 
 class MemoryMetricsStore:

@@ -14,9 +14,11 @@ from outbox_core.adapters.memory.event_log import MemoryEventLog
 from outbox_core.adapters.memory.group import MemoryGroup
 from outbox_core.adapters.memory.lifecycle.consumers import MemoryConsumers
 from outbox_core.adapters.memory.lifecycle.stream import MemoryLifecycleStream
+from outbox_core.adapters.memory.limiters import MemoryLimiters
 from outbox_core.adapters.memory.maintenance import MemoryMaintenance
 from outbox_core.adapters.memory.metrics import MemoryMetricsStore
 from outbox_core.adapters.memory.pauses import MemoryPauses
+from outbox_core.adapters.memory.schedules import MemorySchedules
 from outbox_core.adapters.memory.search import MemorySearch
 from outbox_core.adapters.memory.slots import MemorySlots
 from outbox_core.adapters.memory.subscriptions import MemorySubscriptions
@@ -56,6 +58,8 @@ class MemoryStore:
         self._limits = limits
         self._clock = local or clock
         self._entropy = entropy
+        self.limiters = MemoryLimiters(self.database)
+        self.schedules = MemorySchedules(self.database)
         self._maintenance = MemoryMaintenance(self.database, limits, entropy)
         self._figures = MemoryMetricsStore(self.database)
         self._pauses = MemoryPauses(self.database)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.adapters.memory.documents import Fields, document_id, storable_document
 from outbox_core.adapters.memory.pauses import mark_rule, pauses_of_rules
+from outbox_core.domain.durations import as_duration
 from outbox_core.domain.errors import (
     InvalidInputError,
     SubscriptionNotFoundError,
@@ -143,6 +144,7 @@ class MemorySubscriptions:
 
 def _document(rule: Subscription) -> Document:
     fields = {name: value for name, value in asdict(rule).items() if name not in {"horizon", "paused", "version"}}
+    fields["delay"] = rule.delay.total_seconds()
     return {**fields, **_horizon_document(rule.horizon), **({"paused": True} if rule.paused else {})}
 
 
@@ -171,6 +173,7 @@ def _rule(document: Document) -> Subscription | str:
             horizon=Horizon(fields.count("from_seq"), tuple(map(_hole, fields.sequence("holes")))),
             created_at=fields.instant_or_none("created_at"),
             paused=any(document.get(name) is not None for name in PAUSED_BY),
+            delay=as_duration(document.get("delay", 0), "delay"),
         )
     except (ValueError, TypeError, InvalidInputError) as error:
         return f"{document_id(document)}: {error}"[:300]

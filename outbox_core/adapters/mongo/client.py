@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.limits import Limits
 
 MAJORITY = ReadConcern("majority")
+LOCAL = ReadConcern("local")
 DURABLE = WriteConcern(w="majority", j=True)
 CODEC = CodecOptions[dict[str, Any]](
     document_class=dict, tz_aware=True, tzinfo=UTC, datetime_conversion=DatetimeConversion.DATETIME_AUTO

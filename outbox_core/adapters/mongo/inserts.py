@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from pymongo.errors import BulkWriteError
@@ -20,6 +20,7 @@ from outbox_core.domain.errors import TransientError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from pymongo import UpdateOne
     from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
 
@@ -38,29 +39,70 @@ def insert_all(
     collection: Collection[dict[str, Any]],
     documents: Sequence[dict[str, Any]],
     session: ClientSession | None = None,
+    *,
+    ordered: bool = False,
 ) -> list[Rejection]:
-    """Insert documents unordered and return the per-document rejections.
+    """Insert documents and return the rejections. If `ordered`, or in a transaction, the first one ends the insert.
 
     On return, all other documents are durable. A write concern error, an inconsistent response or a command-level
     failure raises TransientError. insert_one is avoided because it drops a write concern error that accompanies a
     duplicate key error.
     """
+    ordered = ordered or session is not None
     with translated():
         try:
-            collection.insert_many(documents, ordered=session is not None, session=session)
+            collection.insert_many(documents, ordered=ordered, session=session)
         except BulkWriteError as error:
             if is_contention(error):
                 raise
-            return _rejections(error, len(documents), in_transaction=session is not None)
+            return _rejections(error, len(documents), ordered=ordered)
     return []
 
 
-def _rejections(error: BulkWriteError, sent: int, *, in_transaction: bool) -> list[Rejection]:
+def insert_in_order(collection: Collection[dict[str, Any]], documents: Sequence[dict[str, Any]]) -> list[Rejection]:
+    """Like `insert_all`, but no document becomes visible before an earlier one of its tenant.
+
+    After a refusal, the tenant's remaining documents are skipped and reported as duplicates are.
+    """
+    remaining, rejections = list(enumerate(documents)), []
+    while remaining and (stopped := insert_all(collection, [one for _, one in remaining], ordered=True)):
+        (index, rejected), *remaining = remaining[stopped[0].index :]
+        rejections.append(replace(stopped[0], index=index))
+        skipped = {one["_id"] for _, one in remaining if one["tenant_id"] == rejected["tenant_id"]}
+        if stopped[0].code == DUPLICATE_KEY:
+            with translated():
+                query = {"_id": {"$in": list(skipped)}, "tenant_id": rejected["tenant_id"]}
+                skipped = {one["_id"] for one in collection.find(query, ["_id"]).hint([("_id", 1)])}
+        rejections += [Rejection(at, DUPLICATE_KEY, ("_id",), "") for at, one in remaining if one["_id"] in skipped]
+        remaining = [(at, one) for at, one in remaining if one["_id"] not in skipped]
+    return rejections
+
+
+def write_unless_duplicate(collection: Collection[dict[str, Any]], writes: Sequence[UpdateOne]) -> set[int]:
+    """Apply independent updates, and return the positions of those that a unique index refused."""
+    with translated():
+        try:
+            if writes:
+                collection.bulk_write(writes, ordered=False)
+        except BulkWriteError as error:
+            if not only_duplicates(error):
+                raise
+            return {item["index"] for item in error.details["writeErrors"]}
+    return set()
+
+
+def only_duplicates(error: BulkWriteError) -> bool:
+    """Return whether a bulk write was durable apart from duplicate keys."""
+    codes = {item.get("code") for item in error.details.get("writeErrors", [])}
+    return codes == {DUPLICATE_KEY} and not error.details.get("writeConcernErrors")
+
+
+def _rejections(error: BulkWriteError, sent: int, *, ordered: bool) -> list[Rejection]:
     details = error.details
     errors = details.get("writeErrors", [])
     if details.get("writeConcernErrors"):
         raise TransientError("the documents were written, but not to a majority") from error
-    if not errors or (not in_transaction and details.get("nInserted", 0) + len(errors) != sent):
+    if not errors or (not ordered and details.get("nInserted", 0) + len(errors) != sent):
         raise as_outbox_error(error) from error
     rejections = [
         Rejection(

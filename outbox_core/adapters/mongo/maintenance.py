@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime
-from itertools import product
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from bson.datetime_ms import DatetimeMS
@@ -26,7 +25,6 @@ from outbox_core.domain.identity import is_id
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
-    from datetime import timedelta
 
     from pymongo.collection import Collection
     from pymongo.database import Database
@@ -80,15 +78,16 @@ class MongoMaintenance:
     def due_tenants(self) -> Sequence[str]:
         """See the port."""
         due: dict[str, float] = {}
-        for state, (order, asked) in product(LIVE, ((1, {"$lte": ["$due", NOW]}), (-1, {"$gt": ["$due", LAST_DATE]}))):
-            # Query one state at a time, with the tenant predicate, so that the scan reads one key per tenant: the first
+        for order, asked in ((1, {"$lte": ["$due", NOW]}), (-1, {"$gt": ["$due", LAST_DATE]})):
+            # Scan one state at a time, with the tenant predicate, so that the scan reads one key per tenant: the first
             # for due effects, the last for out-of-range due times.
-            pipeline: list[dict[str, Any]] = [
-                {"$match": {"tenant_id": {"$gt": ""}, "state": state.value}},
+            scan: list[dict[str, Any]] = [
                 {"$sort": dict.fromkeys(("tenant_id", "state", "not_before"), order)},
                 {"$group": {"_id": "$tenant_id", "due": {"$first": "$not_before"}}},
                 {"$match": {"$expr": asked}},
             ]
+            pending, claimed = ([{"$match": {"tenant_id": {"$gt": ""}, "state": one.value}}, *scan] for one in LIVE)
+            pipeline = [*pending, {"$unionWith": {"coll": "trigger_effects", "pipeline": claimed}}]
             with translated():
                 for found in self._tolerant("trigger_effects").aggregate(pipeline):
                     tenant, place = found["_id"], _due_order(found.get("due"))
@@ -96,13 +95,18 @@ class MongoMaintenance:
                         due[tenant] = min(place, due.get(tenant, place))
         return sorted(due, key=lambda tenant: (due[tenant], tenant))
 
-    def due_queues(self) -> Mapping[str, Sequence[str]]:
+    def tenants_to_unblock(self) -> Sequence[str]:
+        """See the port."""
+        query = {"tenant_id": {"$gt": ""}, "key_changed": True}
+        return list(filter(is_id, self._distinct("tenant_id", query, "key_changed")))
+
+    def due_queues(self, for_s: float = 0) -> Mapping[str, Sequence[str]]:
         """See the port."""
         live = {"state": {"$in": [state.value for state in LIVE]}}
         queues = self._distinct("queue", {"queue": {"$gt": ""}, **live}, "queued")
         if not queues:
             return {}
-        query = {"tenant_id": {"$gt": ""}, **live, "not_before": {"$lte": self.now()}}
+        query = {"tenant_id": {"$gt": ""}, **live, "not_before": {"$lte": self.now() - timedelta(seconds=for_s)}}
         due = {queue: self._distinct("tenant_id", {"queue": queue, **query}, "queued") for queue in queues}
         return {queue: list(filter(is_id, tenants)) for queue, tenants in due.items() if tenants}
 

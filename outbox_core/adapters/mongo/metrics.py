@@ -11,6 +11,7 @@ from pymongo.errors import BulkWriteError, PyMongoError
 
 from outbox_core.adapters.mongo.client import TOLERANT
 from outbox_core.adapters.mongo.clock import estimated_now, server_now
+from outbox_core.adapters.mongo.effects.rows import STATE_INDEX
 from outbox_core.adapters.mongo.effects.transitions import FIRST_DATE, NOW
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.adapters.mongo.lifecycle.rows import CURSORS, LETTERS
@@ -52,7 +53,7 @@ _MOST = 20_000
 _PLACES = 1_000
 """Maximum number of log positions looked up per command."""
 
-_INDEXES = ((State.PENDING, "live"), (State.CLAIMED, "live"), (State.PAUSED, "paused"), (State.FAILED, "dead"))
+_INDEXES = [(state, index) for state, index in STATE_INDEX.items() if state is not State.DONE]
 _JOIN = "|"
 
 

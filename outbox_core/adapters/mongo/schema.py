@@ -21,6 +21,7 @@ from outbox_core.domain.consumer import LetterState
 from outbox_core.domain.effect_lifecycle import LIVE, State
 from outbox_core.domain.errors import ConfigurationError
 from outbox_core.domain.event import BOARD
+from outbox_core.domain.limiter import LIMITER_TTL
 from outbox_core.domain.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.domain.overview import ACTIVITY_TTL
 
@@ -305,6 +306,33 @@ _ACTIVITY = (
     ),
 )
 
+_BLOCKED: dict[str, Any] = {"partialFilterExpression": {"state": State.BLOCKED.value}}
+_FLOW = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # The first blocked effect of each ordering key.
+            _index("ordered", "tenant_id", "ordering_key", "position", "_id", "state", **_BLOCKED),
+            # Listings and counts of blocked effects.
+            _index("blocked", "tenant_id", "state", "not_before", **_BLOCKED),
+            # Lets one effect hold each ordering key.
+            _index("key_held", "tenant_id", "ordering_key", unique=True, partialFilterExpression={"key_held": True}),
+            # Ordering keys that may be free.
+            _index("key_changed", "tenant_id", "key_changed", partialFilterExpression={"key_changed": True}),
+        ),
+    ),
+    Collection(
+        name="ordering_keys", indexes=(_index("key_ttl", "at", expireAfterSeconds=int(DONE_TTL.total_seconds())),)
+    ),
+    Collection(
+        name="limiters",
+        indexes=(_index("limiter_ttl", "granted_at", expireAfterSeconds=int(LIMITER_TTL.total_seconds())),),
+        of_tenant=False,
+    ),
+    # The sweep, and a tenant's schedules.
+    Collection(name="schedules", indexes=(_index("due", "check_at"), _index("by_tenant", "tenant_id"))),
+)
+
 STEPS = (
     Step(number=1, name="log", collections=_LOG),
     Step(number=2, name="drain", collections=_DRAIN),
@@ -316,6 +344,7 @@ STEPS = (
     Step(number=8, name="operators", collections=_OPERATORS),
     Step(number=9, name="queues", collections=_QUEUES),
     Step(number=10, name="activity", collections=_ACTIVITY),
+    Step(number=11, name="flow", collections=_FLOW),
 )
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from pymongo import ReturnDocument, UpdateOne
-from pymongo.errors import BulkWriteError
 from pymongo.read_concern import ReadConcern
 from pymongo.write_concern import WriteConcern
 
-from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.adapters.mongo.errors import translated
+from outbox_core.adapters.mongo.inserts import write_unless_duplicate
 from outbox_core.ports.slots import AnyLane, Lane
 
 if TYPE_CHECKING:
@@ -104,13 +104,9 @@ def take_slots(
             UpdateOne({"_id": tenant}, acquire_update(tenant, lane, token, hold, limits), upsert=True)
             for tenant in chunk
         ]
+        # A duplicate key means that a concurrent dispatch acquired the tenant's first slot.
+        write_unless_duplicate(slots, writes)
         with translated():
-            try:
-                slots.bulk_write(writes, ordered=False)
-            except BulkWriteError as error:
-                # A duplicate key means that a concurrent dispatch acquired the tenant's first slot.
-                if {item.get("code") for item in error.details.get("writeErrors", [])} != {DUPLICATE_KEY}:
-                    raise
             found = slots.find({"_id": {"$in": list(chunk)}, f"{lane.value}.token": token}, {"_id": 1})
             taken |= {document["_id"]: token for document in found}
     return taken

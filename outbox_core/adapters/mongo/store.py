@@ -15,10 +15,12 @@ from outbox_core.adapters.mongo.event_log import MongoEventLog
 from outbox_core.adapters.mongo.group import MongoGroup
 from outbox_core.adapters.mongo.lifecycle.consumers import MongoConsumers
 from outbox_core.adapters.mongo.lifecycle.stream import MongoLifecycleStream
+from outbox_core.adapters.mongo.limiters import MongoLimiters
 from outbox_core.adapters.mongo.maintenance import MongoMaintenance
 from outbox_core.adapters.mongo.metrics import MongoMetricsStore
 from outbox_core.adapters.mongo.pauses import MongoPauses
 from outbox_core.adapters.mongo.rule_sets import RuleSets
+from outbox_core.adapters.mongo.schedules import MongoSchedules
 from outbox_core.adapters.mongo.search import MongoSearch
 from outbox_core.adapters.mongo.slots import MongoSlots
 from outbox_core.adapters.mongo.subscriptions import MongoSubscriptions
@@ -46,6 +48,8 @@ class MongoStore:
         self._limits = limits
         self._clock = clock
         self._entropy = entropy
+        self.limiters = MongoLimiters(self._database)
+        self.schedules = MongoSchedules(self._database)
         self._callers = CallersSessions(database, clock)
         self._maintenance = MongoMaintenance(database, limits, entropy)
         self._figures = MongoMetricsStore(database)

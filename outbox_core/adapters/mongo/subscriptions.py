@@ -19,6 +19,7 @@ from outbox_core.adapters.mongo.documents import (
     why_invalid,
 )
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.domain.durations import as_duration
 from outbox_core.domain.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.domain.identity import join_key, require_own
 from outbox_core.domain.pause import BOT_MARKS
@@ -71,6 +72,7 @@ class SubscriptionDocument(StoredDocument):
     from_seq: int = Field(default=0, ge=0)
     holes: list[list[int]] = []
     created_at: datetime | None = None
+    delay: float = 0
     paused: bool = False
     paused_at: datetime | None = None
     bot_paused_at: datetime | None = None
@@ -202,6 +204,7 @@ def _to_document(rule: Subscription) -> dict[str, Any]:
         "consume_labels": list(rule.consume_labels),
         "vars": dict(rule.vars),
         "args_var": rule.args_var,
+        "delay": rule.delay.total_seconds(),
         "enabled": rule.enabled,
         "origin": rule.origin,
         "created_by": rule.created_by,
@@ -250,6 +253,7 @@ def _to_subscription(document: RawBSONDocument) -> Subscription | str:
             horizon=Horizon(stored.from_seq, tuple((first, last) for first, last in stored.holes)),
             created_at=stored.created_at,
             paused=stored.is_paused,
+            delay=as_duration(stored.delay, "delay"),
         )
     except ValueError as error:
         return f"{document_id(decode_leniently(document))}: {why_invalid(error)}"

@@ -76,7 +76,7 @@ class Attempt:
             return False
         ended = self._body_ended if self._body_started else sys.exception() is not None  # `before_start` raised.
         if (call.task_id, call.bot_id) == (effect.event_id, effect.bot_id):
-            self._retry = call
+            self._retry = replace(call, key=None)  # The row keeps its key and position.
         elif ended and current_transaction.get() in (None, self._transaction):
             self._run.follow_ons.append(replace(call, follows=True))
         else:

@@ -46,6 +46,15 @@ def waiting_in(producer: Any, queue: str) -> int:
     return int(found.message_count)
 
 
+def consumed_queues(app: Any) -> set[str] | None:
+    """Ask an app's workers which queues they consume. Returns None without remote control. Broker errors propagate."""
+    if app is None or not app.conf.worker_enable_remote_control:
+        return None
+    with app.connection_for_write(transport_options={**_TIMEOUTS, "max_retries": 1}) as connection:
+        replies = app.control.inspect(timeout=2, connection=connection).active_queues() or {}
+    return {queue["name"] for queues in replies.values() for queue in queues}
+
+
 def _sentinel(url: str) -> tuple[str, dict[str, Any]]:
     """Return the URL for kombu and its transport options. Master options on any node apply to all."""
     nodes = [urlsplit(node if "://" in node else f"sentinel://{node}") for node in url.split(";") if node]

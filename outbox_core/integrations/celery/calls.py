@@ -16,7 +16,9 @@ from kombu.utils import json as celery_json
 from kombu.utils.uuid import uuid
 
 from outbox_core.domain.errors import InvalidInputError
-from outbox_core.domain.identity import as_id, require_event_id, require_id
+from outbox_core.domain.flow import MAX_PRIORITY, OrderingKey
+from outbox_core.domain.identity import TASKS, as_id, require_event_id, require_id
+from outbox_core.domain.queues import is_queue_name
 from outbox_core.domain.task import NewTask, task_bot_id
 from outbox_core.integrations.celery.task import is_durable, outbox_of
 
@@ -36,11 +38,10 @@ _SUPPORTED = frozenset({
     *_REQUEST_FIELDS, *_FOLLOW_ONS, *_PUBLISHING,
     "task_id", "tenant", "countdown", "eta", "expires", "retries", "headers", "time_limit", "soft_time_limit",
     "queue", "exchange", "routing_key", "priority", "serializer", "add_to_parent", "result_cls", "task_type",
+    "ordering_key",
 })  # fmt: skip
 _RESERVED_HEADERS = frozenset({*_FOLLOW_ONS.values(), "chord", "delivery_info", "expires", "timelimit"})
 _MAX_SECONDS = timedelta(days=36_500).total_seconds()
-_MAX_PRIORITY = 255
-MAX_QUEUE_CHARS = 200
 
 
 class _Encoder(celery_json.JSONEncoder):
@@ -93,19 +94,30 @@ def _build(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Map
             declare=[], properties={}, retry_policy={},
         )  # fmt: skip
     message = _serialized({**request, **embedded, "args": args, "kwargs": kwargs}, runtime.limits.max_event_bytes)
+    bot_id = task_bot_id(task.name)
     with runtime.spans.enqueue(tenant_id, task_id) as trace:
         return NewTask(
             tenant_id=tenant_id,
             task_id=task_id,
-            bot_id=task_bot_id(task.name),
+            bot_id=bot_id,
             message=message,
-            queue="" if options["queue"] is task.app.amqp.default_queue else queue,
+            queue=task.outbox_flow.stored_queue(
+                "" if options["queue"] is task.app.amqp.default_queue else queue, bot_id
+            ),
+            key=_ordering_key(task, args, kwargs, options),
             rank=_rank(task.app, options.get("priority", 0)),
             retries=_count("retries", options.get("retries", 0), 2**31),
             due=due,
             may_exist="task_id" in options,
             trace=trace,
         )
+
+
+def _ordering_key(task: DurableTask, args: Any, kwargs: Any, options: Mapping[str, Any]) -> OrderingKey | None:
+    flow, value = task.outbox_flow, options.get("ordering_key")
+    if value is None and flow.ordering_key:
+        value = flow.ordering_key(*args, **kwargs)
+    return None if value is None else flow.key(TASKS, value)
 
 
 def _routed(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -132,17 +144,12 @@ def _routed(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Ma
         raise InvalidInputError(f"arguments are stored as JSON, not {serializer}; set serializer='json' on the task")
     if "task_id" in options:
         require_event_id(as_id(options["task_id"]), "task_id")
-    if task.rate_limit:
-        raise InvalidInputError("rate_limit cannot be honoured durably; remove it, or use base=Task")
+    if "ordering_key" in options:
+        task.outbox_flow.key(TASKS, options["ordering_key"])
     for name in _FOLLOW_ONS.keys() & options.keys():
         for signature in maybe_list(options[name]):
             _check_follow_on(task.app, tenant_id, signature)
     return options
-
-
-def is_queue_name(name: object) -> bool:
-    """Return whether a value can name a queue in a stored call or a hint."""
-    return isinstance(name, str) and len(name) <= MAX_QUEUE_CHARS and name.isprintable()
 
 
 def _check_follow_on(app: Any, tenant_id: str, given: Any) -> None:
@@ -181,7 +188,7 @@ def _request(options: Mapping[str, Any], due: datetime | timedelta) -> dict[str,
             raise InvalidInputError("a time limit must be above 0")
         request["timelimit"] = limits
     if "priority" in options:
-        request["delivery_info"] = {"priority": _count("priority", options["priority"], _MAX_PRIORITY)}
+        request["delivery_info"] = {"priority": _count("priority", options["priority"], MAX_PRIORITY)}
     if stamped := options.get("stamped_headers"):
         request["stamps"] = {name: options.get(name) for name in stamped}
     headers = options.get("headers", {})

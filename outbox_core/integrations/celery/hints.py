@@ -13,13 +13,14 @@ import kombu.transport.redis  # noqa: F401
 from kombu.connection import Connection
 from kombu.utils.uuid import uuid
 
-from outbox_core.integrations.celery.broker import connection_settings, waiting_in
+from outbox_core.domain.queues import broker_queue
+from outbox_core.integrations.celery.broker import connection_settings, consumed_queues, waiting_in
 from outbox_core.integrations.celery.deferred import DeferredHints
 from outbox_core.integrations.celery.sender import FLUSH_S, TASKS, TURN, BackgroundSender, close_quietly
 from outbox_core.ports.slots import AnyLane, Lane
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
 QUEUES = {
     "outbox.drain_tenant": "drain",
@@ -71,6 +72,8 @@ class BrokerHints:
         serializer: Callable[[], str] = lambda: "json",
     ) -> None:
         self._producer: Callable[[], _Producer] = lambda: _Producer(connect, queue_of, expires_s, serializer())
+        self._queue_of = queue_of
+        self.app: Any = None
         self._deferred = DeferredHints()
         self._background = BackgroundSender(self._producer)
         atexit.register(self._flush_at_exit)
@@ -122,6 +125,15 @@ class BrokerHints:
         finally:
             close_quietly(producer)
 
+    def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
+        """See the port. Returns nothing if the workers of `app` cannot be asked."""
+        try:
+            consumed = consumed_queues(self.app)
+        except Exception as error:  # noqa: BLE001 - each transport has its own errors
+            _logger.info("could not ask the workers for their queues: %s", type(error).__name__)
+            return []
+        return [queue for queue in queues if consumed is not None and self._queue_of(TASKS, queue) not in consumed]
+
     def poll(self, tenant_id: str, consumer_id: str) -> bool:
         """See the port."""
         return self._background.offer("outbox.poll_consumer", {"tenant": tenant_id, "consumer": consumer_id})
@@ -144,7 +156,7 @@ class _Producer:
     ) -> None:
         self._serializer = serializer
         self._connection = connect()
-        self._queue_of = cache(queue_of)
+        self._queue_of = cache(lambda task, queue: queue_of(task, broker_queue(queue)))
         self._expires_s = expires_s
         self._producer = self._connection.Producer(auto_declare=False)
 

@@ -79,7 +79,7 @@ class Installation:
         signal.connect(receiver, weak=False)
 
     def _attach(self, app: Any) -> None:
-        self.app = self._tasks.app = app
+        self.app = self._tasks.app = self.hints.app = app
         app.outbox = self.outbox
         app.send_task = partial(send_task, app, app.send_task)
         extend_control(app)

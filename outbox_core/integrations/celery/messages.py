@@ -9,7 +9,7 @@ import logging
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.domain.errors import OutboxError
-from outbox_core.integrations.celery.calls import is_queue_name
+from outbox_core.domain.queues import is_hinted_queue
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -45,7 +45,7 @@ def register_tasks(app: Any, outbox: Outbox, events: TaskEvents, base: type, *, 
         with_slot(outbox.run_slice, tenant, token)
 
     def run_tasks(*, tenant: object = None, token: object = None, queue: str = "", **more: object) -> None:
-        if not is_queue_name(queue):
+        if not is_hinted_queue(queue):
             _logger.warning("a message for run_tasks was refused: %.80r is not a queue name", queue)
         elif token is None:
             outbox.run_shared_slice(_tenants(tenant, more.get("others")), queue)

@@ -17,6 +17,7 @@ from outbox_core.domain.effect import MALFORMED_ROW, Dropped, DropReason, Failed
 from outbox_core.domain.errors import (
     InvalidInputError,
 )
+from outbox_core.domain.queues import broker_queue
 from outbox_core.domain.task import task_bot_id
 from outbox_core.integrations.celery.attempt import Attempt
 from outbox_core.integrations.celery.calls import build_call, decode_message
@@ -57,6 +58,7 @@ class Handler:
 
     def __init__(self, task: DurableTask, worker: AppTasks) -> None:
         self._task = task
+        self.flow = task.outbox_flow
         self._worker = worker
 
     def check(self, kwargs: Mapping[str, Any]) -> None:
@@ -108,7 +110,7 @@ class Handler:
             "properties": {},
             "delivery_info": {
                 "exchange": "",
-                "routing_key": run.call.queue or self._task.app.amqp.default_queue.name,
+                "routing_key": broker_queue(run.effect.queue) or self._task.app.amqp.default_queue.name,
                 "priority": stored.get("delivery_info", {}).get("priority"),
                 # If true, the tracer could skip a task whose result was stored but whose follow-on tasks were not.
                 "redelivered": False,

@@ -10,6 +10,7 @@ from celery.backends.rpc import RPCBackend
 from celery.canvas import _chain
 
 from outbox_core.domain.errors import InvalidInputError
+from outbox_core.domain.queues import broker_queue
 from outbox_core.events.context import current_tenant
 from outbox_core.integrations.celery.attempt import current_attempt
 from outbox_core.integrations.celery.calls import build_call, decode_message
@@ -43,6 +44,8 @@ def send_task(
         )
     if options.get("session") is not None:
         raise InvalidInputError(f"task {name} cannot join a transaction; import it and give it base=DurableTask")
+    if options.get("ordering_key") is not None:
+        raise InvalidInputError(f"task {name} cannot have an ordering key; import it and give it base=DurableTask")
     if name in _RUN_INLINE and is_durable(inner := app.tasks.get(kwargs["task"]["task"])):
         raise InvalidInputError(f"task {inner.name}: map, starmap and chunks cannot be made durable; use a group")
     return publish(name, args, kwargs, *rest, **options)
@@ -72,7 +75,7 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
     if signals.after_task_publish.receivers:
         headers = {**decode_message(call.message), "id": call.task_id, "task": task.name}
         body: object = headers.pop("args"), headers.pop("kwargs"), {}
-        queue = call.queue or app.amqp.default_queue.name
+        queue = broker_queue(call.queue) or app.amqp.default_queue.name
         signals.after_task_publish.send(sender=task.name, body=body, headers=headers, exchange="", routing_key=queue)
     result = (options.get("result_cls") or task.AsyncResult)(call.task_id)
     result.ignored = options.get("ignore_result")

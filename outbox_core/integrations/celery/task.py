@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import re
 from contextvars import ContextVar
 from functools import partial, wraps
 from importlib import import_module
@@ -14,6 +15,7 @@ from celery.app.task import Context
 
 from outbox_core.domain.callbacks import is_async
 from outbox_core.domain.errors import ConfigurationError, InvalidInputError
+from outbox_core.domain.flow import NO_FLOW, Flow
 from outbox_core.events.context import acting_for, assigned, current_tenant, current_transaction
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.execution.event_loop import run_coroutine
@@ -30,14 +32,23 @@ _async_request: ContextVar[tuple[Task, Any] | None] = ContextVar("request", defa
 """The running coroutine's task and request. Celery keeps them per thread, and coroutines share one."""
 
 
+_NO_RATE = re.compile(r"0(/[smh])?")
+"""Celery's ways to turn a rate limit off."""
+
+
 class DurableTask(Task):
     """A task that is stored when it is called, and kept until it has finished.
 
-    `apply_async` also takes `tenant` and `session`. With `transactional=True`, writes through `self.transaction` commit
-    exactly once. See docs/reference/tasks.md.
+    `apply_async` also takes `tenant`, `session` and `ordering_key`. With `transactional=True`, writes through
+    `self.transaction` commit exactly once. See docs/reference/tasks.md.
     """
 
     transactional = False
+    concurrency: int | None = None
+    per_tenant = False
+    ordering_key: Any = None
+    on_dead_letter = "block"
+    outbox_flow = NO_FLOW
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,6 +58,23 @@ class DurableTask(Task):
                 raise ConfigurationError(f"task {self.name}: a transactional task cannot be async; use `def`")
             self.run = _blocking(self, self.run)  # type: ignore[has-type]
         _wrap_call(type(self))
+
+    @classmethod
+    def bind(cls, app: Any) -> Any:
+        """Validate the flow options, once Celery has applied the app's defaults and annotations."""
+        bound = super().bind(app)
+        try:
+            flow = Flow(
+                concurrency=cls.concurrency,
+                rate_limit=None if _NO_RATE.fullmatch(str(cls.rate_limit or 0)) else cls.rate_limit,
+                per_tenant=cls.per_tenant,
+                ordering_key=cls.ordering_key,
+                on_dead_letter=cls.on_dead_letter,
+            )
+        except InvalidInputError as error:
+            raise ConfigurationError(f"task {cls.name}: {error}") from None
+        cls.outbox_flow = NO_FLOW if flow == NO_FLOW else flow
+        return bound
 
     @property
     def request(self) -> Any:

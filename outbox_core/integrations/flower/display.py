@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 _MAX_PAYLOAD_CHARS = 20_000
 _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60))
-_COLORS = {"done": "success", "failed": "danger", "claimed": "info", "paused": "warning"}
+_COLORS = {"done": "success", "failed": "danger", "claimed": "info", "paused": "warning", "blocked": "warning"}
 
 
 def as_text(value: bytes) -> str:

@@ -13,6 +13,7 @@ from outbox_core.domain.errors import EffectNotFoundError, LetterNotFoundError
 from outbox_core.domain.identity import split_key
 from outbox_core.domain.limits import TICK_SHARE
 from outbox_core.domain.overview import REST
+from outbox_core.domain.queues import broker_queue
 from outbox_core.integrations.celery.events import read_message
 from outbox_core.integrations.flower.base import Page
 from outbox_core.ports.search import FINISHED_AT
@@ -111,7 +112,8 @@ class EffectPage(Page):
         else:
             subscriptions = self.outbox.subscriptions(story.tenant_id)
             arguments = next((one.vars for one in subscriptions if one.sub_id == row.get("sub_id")), None)
-        return {"row": row, "story": story, "arguments": arguments, "refresh": 2 * (row.get("state") in LIVE)}
+        queue, refresh = broker_queue(str(row.get("queue") or "")), 2 * (row.get("state") in (*LIVE, State.BLOCKED))
+        return {"row": row, "story": story, "arguments": arguments, "queue": queue, "refresh": refresh}
 
 
 class DeadLettersPage(Page):

@@ -31,6 +31,14 @@ _TEMPLATE = "TEMPLATE"
 READS = frozenset(
     {
         "group.read",
+        "effects.key_holder",
+        "effects.limiter",
+        "maintenance.tenants_to_unblock",
+        "limiters.read",
+        "limiters.permitted",
+        "limiters.waiting",
+        "schedules.find",
+        "schedules.due",
         "group.pauses",
         "group.with_free_slot",
         "maintenance.due_queues",

@@ -100,6 +100,8 @@ class Play:
     check: Callable[[Scene], Iterable[str]] = _nothing
     finish: Callable[[Scene, Actor], object] | None = None
     meanwhile: Callable[[Scene, Actor], object] | None = None
+    recover: Callable[[Scene, Actor], object] | None = None
+    """Runs in each round of recovery, for work outside the default queue."""
     sent_again: bool = False
     must_be_sent: bool = False
     promises: tuple[str, ...] = ()

@@ -137,7 +137,7 @@ class Scene:
         counters, cursors = self.raw("event_sequences"), self.raw("trigger_cursors")
         if counters and (counters[0]["undrained"] or not cursors or cursors[0]["seq"] < counters[0]["last_seq"]):
             return False
-        return not any(row.get("state") in LIVE for row in self.raw("trigger_effects"))
+        return not any(row.get("state") in (*LIVE, "blocked") for row in self.raw("trigger_effects"))
 
     def _is_observed(self) -> bool:
         heads = self.raw("lifecycle_sequences")
@@ -277,6 +277,8 @@ class Actor:
                 drain_tenant(self.store, self.runtime)
                 while (report := run_slice(self.store, self.runtime)) is not None and report.more:
                     pass
+            if self.scene.play.recover:
+                self.scene.play.recover(self.scene, self)
             if self.scene.at_rest():
                 return
         raise AssertionError(f"{self.scene.tenant}: what {self.name} does comes to no rest")

@@ -9,6 +9,7 @@ from celery import Celery
 
 from outbox_core import Outbox
 from outbox_core.domain.board import Card
+from outbox_core.domain.flow import NO_FLOW
 from outbox_core.events.context import assigned
 from outbox_core.events.enqueue import enqueue_tasks
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
@@ -59,7 +60,7 @@ def _tasks(actor):
         with assigned(_actor, actor):
             return _TASKS.get(claimed.effect.bot_id).run(claimed)
 
-    return dict.fromkeys(("step", "atomic", "errback"), SimpleNamespace(run=run))
+    return dict.fromkeys(("step", "atomic", "errback"), SimpleNamespace(flow=NO_FLOW, run=run))
 
 
 def _call(scene, task=step, kwargs=None, **options):

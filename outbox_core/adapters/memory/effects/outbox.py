@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.adapters.memory.documents import storable_document
 from outbox_core.adapters.memory.effects.audit import AuditedRows
 from outbox_core.adapters.memory.effects.dead_letters import DeadRows
+from outbox_core.adapters.memory.effects.ordering import OrderedRows
 from outbox_core.adapters.memory.effects.pausing import PausedRows
 from outbox_core.adapters.memory.effects.queries import PagingRows
 from outbox_core.adapters.memory.effects.rows import apply_edge, count_of, due_time, effect_of, may_take, new_document
+from outbox_core.adapters.memory.limiters import MemoryLimiters
 from outbox_core.adapters.memory.transactions import inside
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.claim_order import candidate_limit, select_candidates
@@ -22,7 +24,7 @@ from outbox_core.domain.errors import (
     EffectNotFoundError,
 )
 from outbox_core.domain.identity import join_key, require_own, task_key
-from outbox_core.domain.limits import MAX_RESULT_BYTES
+from outbox_core.domain.limits import CLAIM_ARRIVAL, MAX_RESULT_BYTES
 from outbox_core.domain.payload import json_bytes
 from outbox_core.domain.task import NewTask, Revoked
 from outbox_core.ports.effect_outbox import Settled
@@ -32,8 +34,9 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.adapters.memory.database import Document, MemoryDatabase, MemoryTransaction
-    from outbox_core.domain.effect import Effect, NewEffect, Settlement
+    from outbox_core.domain.effect import Effect, NewEffect, Reservation, Settlement
     from outbox_core.domain.effect_lifecycle import Edge
+    from outbox_core.domain.limiter import Limiter
     from outbox_core.domain.limits import Limits
     from outbox_core.ports.runtime import Clock, Entropy
     from outbox_core.ports.transactions import Transaction
@@ -42,7 +45,7 @@ _EFFECTS = "trigger_effects"
 _RUNS = "runs"
 
 
-class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
+class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedRows):
     """Implements ports.effect_outbox.EffectOutbox."""
 
     def __init__(
@@ -73,7 +76,8 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
             now = self._database.clock.now()
             self._database.expire(now)
             revocations = self._database.documents("revocations")
-            for row in (storable_document(task.document(now, revocations)) for task in tasks):
+            for task in tasks:
+                row = storable_document(task.document(now, revocations, self._position(task, opened)))
                 if self._row(row["_id"], opened) is None:
                     self._database.put(_EFFECTS, row, opened)
         return now
@@ -91,14 +95,27 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
                     revoked.append(Revoked(self._tenant_id, task_id, row.get("queue") or "", claimed))
         return revoked
 
-    def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False, queue: str = "") -> Claim:
+    def claim_due(
+        self,
+        limit: int,
+        *,
+        worker: str,
+        lease: timedelta,
+        crowded: bool = False,
+        queue: str = "",
+        reserved: Reservation | None = None,
+    ) -> Claim:
         """See the port."""
         values = TransitionValues(claim_id=self._entropy.token(), worker=worker, duration=lease)
         lease_ends = self._clock.monotonic() + lease.total_seconds()
         with self._database.lock:
             now = self._database.clock.now()
             self._database.expire(now)
-            chosen, more = self._candidates(limit, self._due(now, queue), values.claim_id, crowded=crowded)
+            due = self._due(now, queue)
+            if reserved is not None:
+                ids = {row["_id"] for row in reserved.rows if now < reserved.at + CLAIM_ARRIVAL}
+                due = [row for row in due if row["_id"] in ids]
+            chosen, more = self._candidates(limit, due, values.claim_id, crowded=crowded)
             claimed = [self._claim(row, now, values) for row in chosen]
             effects = sorted(
                 (e for e in claimed if e is not None), key=lambda effect: (effect.rank, effect.due_at, effect.effect_id)
@@ -170,6 +187,11 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
         """See the port."""
         with self._database.lock:
             return min((due for row in self._own() if (due := due_time(row)) is not None), default=None)
+
+    def limiter(self, bot_id: str) -> Limiter | None:
+        """See the port."""
+        found = map(MemoryLimiters(self._database).read, (bot_id, join_key(self._tenant_id, bot_id)))
+        return max((one for one in found if one.revision), key=lambda one: one.granted_at, default=None)
 
     def get(self, effect_id: str) -> Mapping[str, Any]:
         """See the port."""
@@ -275,7 +297,9 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows):
             now = self._database.clock.now()
             for effect_id in effect_ids:
                 row = self._row(effect_id, opened)
-                if row is not None and may_take(row, edge, now, claim.claim_id):
+                if row is None or (edge is lifecycle.RENEW and claim.limited and may_take(row, lifecycle.RECLAIM, now)):
+                    continue
+                if may_take(row, edge, now, claim.claim_id):
                     self._database.put(_EFFECTS, apply_edge(row, edge, now, values), opened)
                     moved.append(effect_id)
         return moved

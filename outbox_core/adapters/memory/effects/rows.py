@@ -9,7 +9,18 @@ from typing import TYPE_CHECKING
 from outbox_core.adapters.memory.clock import truncated
 from outbox_core.adapters.memory.documents import Fields, attributes_of, storable_document
 from outbox_core.domain.effect import LAUNCH, Effect, TransitionValues, key_of
-from outbox_core.domain.effect_lifecycle import LIVE, Attempts, Edge, Fence, Flag, Guard, NotBefore
+from outbox_core.domain.effect_lifecycle import (
+    LIVE,
+    REPLAY,
+    UNBLOCK,
+    Attempts,
+    Edge,
+    Fence,
+    Flag,
+    Guard,
+    NotBefore,
+    State,
+)
 from outbox_core.domain.errors import InvalidInputError, InvariantError, UnstorableRowError
 from outbox_core.domain.identity import split_key
 from outbox_core.domain.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
@@ -53,9 +64,8 @@ def new_document(effect: NewEffect, now: datetime) -> Document:
         if hold is None
         else TransitionValues(claim_id=hold.claim_id, worker=hold.worker, duration=hold.lease)
     )
-    return apply_edge(
-        row, effect.birth, truncated(now), replace(held, error=effect.error, error_class=effect.error_class)
-    )
+    values = replace(held, error=effect.error, error_class=effect.error_class)
+    return apply_edge(row, effect.birth, truncated(now), values) | effect.flow_fields()
 
 
 def may_take(row: Document, edge: Edge, now: datetime, claim_id: str = "") -> bool:
@@ -76,7 +86,7 @@ def may_take(row: Document, edge: Edge, now: datetime, claim_id: str = "") -> bo
             return bool(claim_id) or due_time(row) is None
 
 
-def apply_edge(row: Document, edge: Edge, now: datetime, values: TransitionValues) -> Document:  # noqa: C901, PLR0912 - one branch per field
+def apply_edge(row: Document, edge: Edge, now: datetime, values: TransitionValues) -> Document:  # noqa: C901, PLR0912, PLR0915 - one branch per field
     """Return the effect after a transition, preserving unrelated fields."""
     moved = {**row, "state": edge.target.value, "updated_at": now}
     match edge.attempts:
@@ -88,6 +98,9 @@ def apply_edge(row: Document, edge: Edge, now: datetime, values: TransitionValue
             moved = {name: moved[name] for name in moved if name not in {"retries", "revoked"}} | {"attempts": 0}
     if values.retry is not None:
         moved |= values.retry.call_fields()
+    if "ordering_key" in row:
+        _pass_key(moved, edge)
+    moved |= values.placement.fields() if values.placement else {}
     if edge.fence is Fence.MINT:
         moved.update(
             claim_id=values.claim_id,
@@ -103,6 +116,8 @@ def apply_edge(row: Document, edge: Edge, now: datetime, values: TransitionValue
             pass
         case NotBefore.NOW:
             moved["not_before"] = now
+        case NotBefore.AT_LEAST_NOW:
+            moved["not_before"] = max(row["not_before"], now)
         case NotBefore.LEASE:
             ends = now + values.duration
             # A renewal never shortens a lease.
@@ -136,6 +151,18 @@ def apply_edge(row: Document, edge: Edge, now: datetime, values: TransitionValue
     if edge.remembered:
         moved["history"] = _history(row, edge, now, values)
     return moved
+
+
+def _pass_key(row: Document, edge: Edge) -> None:
+    """Take or free the ordering key; see `Edge`."""
+    if edge is UNBLOCK:
+        row["key_held"] = True
+    elif edge is REPLAY or edge.target in {State.DONE, State.FAILED}:
+        row["key_changed"] = True
+    if edge is REPLAY and not row.get("key_held"):
+        row["state"] = State.BLOCKED.value
+    elif edge.target is State.DONE or (edge.target is State.FAILED and not row.get("dead_blocks")):
+        row.pop("key_held", None)
 
 
 def _history(row: Document, edge: Edge, now: datetime, values: TransitionValues) -> list[Document]:
@@ -177,7 +204,7 @@ def effect_of(row: Document) -> Effect:
     if key_of(kind, owner, event_id, sub_id) not in {effect_id, None}:
         raise ValueError("the key does not match the effect's kind, tenant, event and subscription")
     created_at = fields.instant("created_at")
-    call = StoredCall(fields.text("message"), fields.text("queue"), fields.count("retries"), row.get("revoked") is True)
+    call = StoredCall(fields.text("message"), fields.count("retries"), row.get("revoked") is True)
     return Effect(
         effect_id=effect_id,
         owner=owner,
@@ -196,5 +223,7 @@ def effect_of(row: Document) -> Effect:
         consume_marked=row.get("consume_marked") is True,
         trace=fields.carrier("trace"),
         rank=fields.number("rank") if "rank" in row else 0,
+        queue=fields.text("queue"),
+        ordering_key=fields.text("ordering_key"),
         call=call if kind == TASK else None,
     )

@@ -12,7 +12,7 @@ from pymongo.read_concern import ReadConcern
 from outbox_core.adapters.mongo.client import TOLERANT
 from outbox_core.adapters.mongo.documents import decode, decode_leniently, raw, why_invalid
 from outbox_core.adapters.mongo.effects.documents import decode_effect
-from outbox_core.adapters.mongo.effects.rows import BY_ID, EPOCH, LIVE_STATES, EffectRows
+from outbox_core.adapters.mongo.effects.rows import BY_ID, CLAIM_ORDER, EPOCH, LIVE_STATES, EffectRows
 from outbox_core.adapters.mongo.effects.transitions import (
     DUE,
     MALFORMED,
@@ -34,13 +34,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
+    from outbox_core.domain.effect import Reservation
     from outbox_core.domain.effect_lifecycle import Edge
 
 
 _SINGLE_WINDOW = 16
 """A claim of one effect takes the first free one among this many, so that concurrent claims rarely fail."""
 
-_ORDER = [("rank", 1), ("not_before", 1)]
 _READ_BACK_DELAY = 0.25
 _LINEARIZABLE = ReadConcern("linearizable")
 
@@ -48,11 +48,20 @@ _LINEARIZABLE = ReadConcern("linearizable")
 class ClaimingRows(EffectRows):
     """Claims, renews and releases effects."""
 
-    def claim_due(self, limit: int, *, worker: str, lease: timedelta, crowded: bool = False, queue: str = "") -> Claim:
+    def claim_due(
+        self,
+        limit: int,
+        *,
+        worker: str,
+        lease: timedelta,
+        crowded: bool = False,
+        queue: str = "",
+        reserved: Reservation | None = None,
+    ) -> Claim:
         """See the port."""
         claim_id = self._entropy.token()
         window = _SINGLE_WINDOW if limit == 1 else candidate_limit(limit, crowded=crowded)
-        candidates = self._candidates(window, queue)
+        candidates = reserved.rows if reserved else self._candidates(window, queue)
         read_at = self._clock.monotonic()
         if not candidates:
             dead_lettered = 0 if self._others else self._park_unreachable()
@@ -69,7 +78,7 @@ class ClaimingRows(EffectRows):
         crowded = crowded and len(candidates) == window
         chosen = shared if limit == 1 else select_candidates(shared, limit, claim_id, crowded=crowded)
         wanted = min(limit, len(chosen))
-        now = candidates[0]["now"]
+        now = reserved.at if reserved else candidates[0]["now"]
         sent_at, unclear = self._clock.monotonic(), False
         returned: list[RawBSONDocument] | int = 0
         update = edge_update(edge, TransitionValues(claim_id=claim_id, worker=worker, duration=lease))
@@ -104,7 +113,7 @@ class ClaimingRows(EffectRows):
             return self._rows.update_many(query, update, hint=BY_ID).modified_count
         # The driver cannot report a write concern error from a raw response.
         found = self._rows.with_options(codec_options=TOLERANT).find_one_and_update(
-            query, update, sort=_ORDER, hint=BY_ID, return_document=pymongo.ReturnDocument.AFTER
+            query, update, sort=CLAIM_ORDER, hint=BY_ID, return_document=pymongo.ReturnDocument.AFTER
         )
         if found is None:
             return []
@@ -117,7 +126,7 @@ class ClaimingRows(EffectRows):
         query = {"queue": queue or None, "tenant_id": self._tenants, "state": {"$in": LIVE_STATES}, **DUE}
         fields = {"state": 1, "runs_alone": 1, "now": NOW}
         with translated():
-            return list(self._rows.find(query, fields).sort(_ORDER).hint("queued").limit(limit).batch_size(limit))
+            return list(self._rows.find(query, fields).sort(CLAIM_ORDER).hint("queued").limit(limit).batch_size(limit))
 
     def _claim_filter(self, edge: Edge, chosen: Sequence[Any], read_at: datetime) -> dict[str, Any]:
         found = edge_filter(edge, self._tenants, chosen)

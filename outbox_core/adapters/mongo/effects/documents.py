@@ -40,6 +40,7 @@ class EffectDocument(StoredDocument):
     trace: dict[str, str] | None = None
     rank: int = 0
     queue: Text = ""
+    ordering_key: Text = ""
     message: str = ""
     retries: int = Field(default=0, ge=0)
     revoked: bool = False
@@ -74,7 +75,9 @@ def decode_effect(document: dict[str, Any]) -> Effect:
         consume_marked=stored.consume_marked,
         trace=stored.trace or {},
         rank=stored.rank,
-        call=StoredCall(stored.message, stored.queue, stored.retries, stored.revoked) if kind == TASK else None,
+        queue=stored.queue,
+        ordering_key=stored.ordering_key,
+        call=StoredCall(stored.message, stored.retries, stored.revoked) if kind == TASK else None,
     )
 
 
@@ -102,6 +105,7 @@ def new_row_document(effect: NewEffect, now: datetime) -> dict[str, Any]:
         "trace": dict(effect.trace),
         "created_at": now,
         "updated_at": now,
+        **effect.flow_fields(),
         **({"claimed_by": initial_lease.worker, "claimed_at": now} if initial_lease is not None else {}),
         **({"last_error": effect.error, "error_class": effect.error_class} if edge.target is State.FAILED else {}),
     }

@@ -8,12 +8,13 @@ from outbox_core.adapters.mongo.effects.audit import AuditedRows
 from outbox_core.adapters.mongo.effects.claiming import ClaimingRows
 from outbox_core.adapters.mongo.effects.dead_letters import DeadRows
 from outbox_core.adapters.mongo.effects.documents import new_row_document
+from outbox_core.adapters.mongo.effects.ordering import OrderedRows
 from outbox_core.adapters.mongo.effects.pausing import PausedRows
 from outbox_core.adapters.mongo.effects.queries import PagingRows, ReadingRows
 from outbox_core.adapters.mongo.effects.settling import SettlingRows
 from outbox_core.adapters.mongo.effects.tasks import TaskRows
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY
-from outbox_core.adapters.mongo.inserts import insert_all
+from outbox_core.adapters.mongo.inserts import insert_all, insert_in_order
 from outbox_core.domain.errors import (
     InvalidInputError,
     RowsRefusedError,
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class MongoEffectOutbox(
-    ClaimingRows, SettlingRows, ReadingRows, AuditedRows, PagingRows, DeadRows, PausedRows, TaskRows
+    ClaimingRows, SettlingRows, ReadingRows, AuditedRows, PagingRows, DeadRows, PausedRows, TaskRows, OrderedRows
 ):
     """Implements ports.effect_outbox.EffectOutbox. The base classes provide everything except effect creation."""
 
@@ -52,12 +53,15 @@ class MongoEffectOutbox(
                 require_own(self._tenant, effect.tenant_id, "an effect")
         inserted: set[str] = set()
         refused: dict[str, str] = {}
+        ordered, stopped = any(effect.placement and effect.placement.key for effect in effects), set[str]()
         for start in range(0, len(effects), self._limits.command_rows):
-            documents = [new_row_document(effect, now) for effect in effects[start : start + self._limits.command_rows]]
-            rejections = insert_all(self._rows, documents)
+            chunk = effects[start : start + self._limits.command_rows]
+            documents = [new_row_document(one, now) for one in chunk if not (ordered and one.tenant_id in stopped)]
+            rejections = (insert_in_order if ordered else insert_all)(self._rows, documents)
             for rejection in rejections:
                 if (rejection.code, rejection.key) != (DUPLICATE_KEY, ("_id",)):
                     refused[documents[rejection.index]["_id"]] = rejection.reason
+                    stopped.add(documents[rejection.index]["tenant_id"])
             rejected_indexes = {rejection.index for rejection in rejections}
             inserted |= {document["_id"] for index, document in enumerate(documents) if index not in rejected_indexes}
         if refused:

@@ -6,9 +6,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.adapters.mongo.documents import raw, readable
-from outbox_core.adapters.mongo.effects.rows import BY_ID, LIVE_STATES, EffectRows
+from outbox_core.adapters.mongo.effects.rows import BY_ID, LIVE_STATES, STATE_INDEX, EffectRows
 from outbox_core.adapters.mongo.effects.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.adapters.mongo.errors import translated
+from outbox_core.adapters.mongo.limiters import MongoLimiters
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import EffectNotFoundError
 from outbox_core.domain.identity import dead_event_key, join_key
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from pymongo.collection import Collection
+
+    from outbox_core.domain.limiter import Limiter
 
 _EVENT_BATCH = 100
 _EFFECT_BATCH = 1_000
@@ -40,6 +43,11 @@ class ReadingRows(EffectRows):
             if found is not None:
                 times.append(found["not_before"])
         return min(times, default=None)
+
+    def limiter(self, bot_id: str) -> Limiter | None:
+        """See the port."""
+        found = map(MongoLimiters(self._rows.database).read, (bot_id, join_key(self._tenant, bot_id)))
+        return max((one for one in found if one.revision), key=lambda one: one.granted_at, default=None)
 
     def get(self, effect_id: str) -> Mapping[str, Any]:
         """See the port."""
@@ -79,6 +87,7 @@ _ORDERS = {
     State.PENDING: _Order("live", "not_before", 1),
     State.CLAIMED: _Order("live", "not_before", 1),
     State.PAUSED: _Order("paused", "not_before", 1, keys_say_rule=True),
+    State.BLOCKED: _Order("blocked", "not_before", 1),
     State.FAILED: _Order("dead", "updated_at", -1, keys_say_rule=True),
     State.DONE: _Order("done", "done_at", -1),
 }
@@ -152,8 +161,7 @@ class PagingRows(EffectRows):
         """See the port."""
         rows: list[Mapping[str, Any]] = [{"$count": "rows"}]
         counted: dict[str, int] = {}
-        queries = [(state, "live", rows) for state in LIVE_STATES]
-        queries += [(State.PAUSED.value, "paused", rows), (State.FAILED.value, "dead", rows)]
+        queries = [(state.value, index, rows) for state, index in STATE_INDEX.items() if state is not State.DONE]
         queries += [(State.DONE.value, "done", [{"$group": {"_id": "$outcome", "rows": {"$sum": 1}}}])]
         # Without a snapshot, an effect that changes state between commands would be counted twice or missed.
         with translated(), self._rows.database.client.start_session(snapshot=True) as session:

@@ -6,11 +6,12 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.adapters.mongo.effects.transitions import (
+    NOW,
     edge_filter,
     edge_update,
 )
 from outbox_core.adapters.mongo.errors import translated
-from outbox_core.domain.effect_lifecycle import LIVE, State
+from outbox_core.domain.effect_lifecycle import LIVE, RENEW, State
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -26,8 +27,15 @@ if TYPE_CHECKING:
 BY_ID = [("_id", 1)]
 """Hint for all writes by id. Without it, the planner picks the `live` index and scans every live effect."""
 
+CLAIM_ORDER = [("rank", 1), ("not_before", 1)]
 LIVE_STATES = [state.value for state in LIVE]
-STATE_INDEX = {**dict.fromkeys(LIVE, "live"), State.PAUSED: "paused", State.DONE: "done", State.FAILED: "dead"}
+STATE_INDEX = {
+    **dict.fromkeys(LIVE, "live"),
+    State.PAUSED: "paused",
+    State.BLOCKED: "blocked",
+    State.DONE: "done",
+    State.FAILED: "dead",
+}
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 # Batch reads set batch_size, because the default first batch of 101 documents would require a second command.
@@ -59,8 +67,9 @@ class EffectRows:
         ids = list(effect_ids)
         if not ids:
             return 0
+        query = edge_filter(edge, self._tenants, ids, claim.claim_id)
+        if edge is RENEW and claim.limited:
+            query["$expr"] = {"$gt": ["$not_before", NOW]}
         with translated():
-            result = self._rows.update_many(
-                edge_filter(edge, self._tenants, ids, claim.claim_id), edge_update(edge, values), hint=BY_ID
-            )
+            result = self._rows.update_many(query, edge_update(edge, values), hint=BY_ID)
         return result.matched_count

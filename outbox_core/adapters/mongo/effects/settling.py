@@ -14,8 +14,8 @@ from outbox_core.adapters.mongo.effects.transitions import (
     edge_filter,
     edge_update,
 )
-from outbox_core.adapters.mongo.errors import DRIVER_ERRORS, DUPLICATE_KEY, as_outbox_error, is_contention, translated
-from outbox_core.adapters.mongo.inserts import insert_all
+from outbox_core.adapters.mongo.errors import DRIVER_ERRORS, as_outbox_error, is_contention, translated
+from outbox_core.adapters.mongo.inserts import insert_all, only_duplicates, write_unless_duplicate
 from outbox_core.adapters.mongo.transactions import session_of
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.effect import TransitionValues
@@ -99,17 +99,8 @@ class SettlingRows(EffectRows):
         if inserts:
             documents = [run_document(self._tenant_of(effect), effect, claim, run) for effect, run in inserts]
             upserts += [inserts[rejection.index] for rejection in insert_all(self._runs, documents)]
-        if not upserts:
-            return
-        with translated():
-            try:
-                self._runs.bulk_write(
-                    [run_update(self._tenant_of(effect), effect, claim, run) for effect, run in upserts], ordered=False
-                )
-            except BulkWriteError as error:
-                # A duplicate key means that a newer claim wrote the record, so this write is fenced out.
-                if not _only_duplicates(error):
-                    raise
+        # A duplicate key means that a newer claim wrote the record, so this write is fenced out.
+        write_unless_duplicate(self._runs, [run_update(self._tenant_of(one), one, claim, run) for one, run in upserts])
 
     def _tenant_of(self, effect: Effect) -> str:
         return effect.tenant_id if effect.tenant_id in self._others else self._tenant
@@ -129,7 +120,7 @@ class SettlingRows(EffectRows):
             # The state change comes last. If it matches no effect, the transaction must not commit.
             self._transition_in(transaction, settlement.edge, claim, effect_id, settlement.transition_values())
         except BulkWriteError as error:
-            if is_contention(error) or not _only_duplicates(error):
+            if is_contention(error) or not only_duplicates(error):
                 raise as_outbox_error(error) from error
             raise ClaimLostError(f"{effect_id}: a newer claim has written the run record") from error
         except DRIVER_ERRORS as error:
@@ -147,8 +138,3 @@ class SettlingRows(EffectRows):
         )
         if written.matched_count != 1:
             raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
-
-
-def _only_duplicates(error: BulkWriteError) -> bool:
-    codes = {item.get("code") for item in error.details.get("writeErrors", [])}
-    return codes == {DUPLICATE_KEY} and not error.details.get("writeConcernErrors")

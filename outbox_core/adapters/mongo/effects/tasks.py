@@ -8,10 +8,11 @@ from pymongo import UpdateOne
 
 from outbox_core.adapters.mongo.client import TOLERANT, database_of
 from outbox_core.adapters.mongo.clock import estimated_now
+from outbox_core.adapters.mongo.effects.ordering import task_positions
 from outbox_core.adapters.mongo.effects.rows import BY_ID, EffectRows
 from outbox_core.adapters.mongo.effects.transitions import NOW
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.adapters.mongo.inserts import insert_all
+from outbox_core.adapters.mongo.inserts import insert_all, insert_in_order
 from outbox_core.adapters.mongo.transactions import session_of
 from outbox_core.domain.effect_lifecycle import UNFINISHED, State
 from outbox_core.domain.errors import InvalidInputError
@@ -47,7 +48,8 @@ class TaskRows(EffectRows):
         keys = [key for task in tasks for key in task.revocation_keys()]
         with translated():
             revocations = self._rows.database["revocations"].distinct("_id", {"_id": {"$in": keys}}) if keys else ()
-        documents = [task.document(now, revocations) for task in tasks]
+        positions = task_positions(rows.database, tasks, session)
+        documents = [task.document(now, revocations, at) for task, at in zip(tasks, positions, strict=True)]
         if session is not None and any(task.may_exist for task in tasks):
             # A duplicate key would abort the transaction.
             writes = [
@@ -57,7 +59,8 @@ class TaskRows(EffectRows):
             with translated():
                 rows.bulk_write(writes, session=session)
             return
-        for rejection in insert_all(rows, documents, session):
+        ordered = session is None and any(positions)
+        for rejection in insert_in_order(rows, documents) if ordered else insert_all(rows, documents, session):
             if rejection.code != DUPLICATE_KEY:
                 raise InvalidInputError(f"task {tasks[rejection.index].task_id} cannot be stored: {rejection.reason}")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.effect_lifecycle import Attempts, Edge, Fence, Flag, Guard, NotBefore
+from outbox_core.domain.effect_lifecycle import REPLAY, UNBLOCK, Attempts, Edge, Fence, Flag, Guard, NotBefore, State
 from outbox_core.domain.errors import InvariantError
 from outbox_core.domain.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
 
@@ -65,7 +65,7 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
         fields["attempts"] = _plus_one("attempts") if edge.attempts is Attempts.SPEND else 0
     if (not_before := _not_before(edge, values)) is not None:
         fields["not_before"] = not_before
-    fields |= _flags(edge)
+    fields |= _flags(edge) | _ordering(edge)
     if values.outcome:
         fields["outcome"] = {"$literal": values.outcome}
     if values.error:
@@ -73,11 +73,26 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
         fields["traceback"] = {"$literal": values.traceback} if values.traceback else "$$REMOVE"
     if values.retry is not None:
         fields |= {name: {"$literal": value} for name, value in values.retry.call_fields().items()}
+    if values.placement is not None:
+        fields |= {name: {"$literal": value} for name, value in values.placement.fields().items()}
     if edge.attempts is Attempts.RESET:
         fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE"}
     if edge.remembered:
         fields["history"] = _history(edge, values)
     return [{"$set": fields}]
+
+
+def _ordering(edge: Edge) -> dict[str, Any]:
+    """Return the fields that take or free an ordering key; see `Edge`."""
+    changed = {"key_changed": {"$cond": ["$ordering_key", True, "$$REMOVE"]}}
+    if edge is UNBLOCK:
+        return {"key_held": True, "key_changed": "$$REMOVE"}
+    if edge is REPLAY:
+        waits = {"$and": ["$ordering_key", {"$not": ["$key_held"]}]}
+        return {**changed, "state": {"$cond": [waits, State.BLOCKED.value, edge.target.value]}}
+    if edge.target is State.FAILED:
+        return {**changed, "key_held": {"$cond": ["$dead_blocks", "$key_held", "$$REMOVE"]}}
+    return {**changed, "key_held": "$$REMOVE"} if edge.target is State.DONE else {}
 
 
 def _flags(edge: Edge) -> dict[str, Any]:
@@ -114,6 +129,8 @@ def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401 - 
             return None
         case NotBefore.NOW:
             return NOW
+        case NotBefore.AT_LEAST_NOW:
+            return {"$max": ["$not_before", NOW]}
         case NotBefore.GIVEN_BACK:
             # An effect claimed by an older version may lack due_at. It then waits for its lease to expire.
             return {"$ifNull": ["$due_at", "$not_before"]}

@@ -1,0 +1,51 @@
+"""In-memory concurrency and rate limits."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.adapters.memory.effects.rows import count_of, due_time
+from outbox_core.domain.limiter import Limiter
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from outbox_core.adapters.memory.database import MemoryDatabase
+
+
+class MemoryLimiters:
+    """Implements ports.limiters.Limiters."""
+
+    def __init__(self, database: MemoryDatabase) -> None:
+        self._database = database
+
+    def read(self, key: str) -> Limiter:
+        """See the port."""
+        with self._database.lock:
+            return Limiter.of(key, self._database.get("limiters", key) or {}, self._database.clock.now())
+
+    def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
+        """See the port."""
+        with self._database.lock:
+            return [row for one in limiter.permits if (row := self._database.get("trigger_effects", one.effect_id))]
+
+    def waiting(
+        self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
+    ) -> Sequence[Mapping[str, Any]]:
+        """See the port."""
+        permitted = {permit.effect_id for permit in limiter.permits}
+        with self._database.lock:
+            rows = [row for row in self._database.documents("trigger_effects").values() if row.get("queue") == queue]
+        due = [row for row in rows if (at := due_time(row)) and at <= limiter.now and row["_id"] not in permitted]
+        tenants = {row["tenant_id"] for row in due}.difference(paused)
+        chosen = tenant_id or min(tenants, key=lambda one: (one <= limiter.last_tenant, one), default=None)
+        own = (row for row in due if row["tenant_id"] == chosen)
+        return sorted(own, key=lambda row: (count_of(row, "rank"), row["not_before"]))[:limit]
+
+    def replace(self, limiter: Limiter, revision: str) -> bool:
+        """See the port."""
+        with self._database.lock:
+            unchanged = self.read(limiter.key).revision == limiter.revision
+            if unchanged:
+                self._database.put("limiters", limiter.document(revision))
+            return unchanged

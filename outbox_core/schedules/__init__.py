@@ -1,0 +1,1 @@
+"""Cron schedules, which append one event per occurrence."""

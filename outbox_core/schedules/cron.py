@@ -1,0 +1,98 @@
+"""A schedule, its occurrences and their events."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSim, CronSimError
+
+from outbox_core.domain.errors import InvalidInputError
+from outbox_core.domain.event import SCHEDULE, Attributes, NewEvent
+from outbox_core.domain.identity import join_key, require_id
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+_FIELDS = 5
+_MAX_CRON_CHARS = 1_000
+_ALIASES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Schedule:
+    """A tenant's schedule. `next_at` is its first occurrence without an event, and `last_at` the last with one."""
+
+    tenant_id: str
+    schedule_id: str
+    cron: str
+    timezone: str
+    type: str
+    data: Mapping[str, Any]
+    catch_up: bool
+    next_at: datetime
+    last_at: datetime | None = None
+
+    def __post_init__(self) -> None:
+        require_id(self.tenant_id, "tenant")
+        require_id(self.schedule_id, "schedule id")
+        kinds = {"cron": str, "timezone": str, "type": str, "data": dict, "catch_up": bool, "next_at": datetime}
+        for name, kind in kinds.items():
+            if not isinstance(value := getattr(self, name), kind):
+                raise InvalidInputError(f"{name} must be a {kind.__name__}, not {value!r:.80}")
+
+    @classmethod
+    def of(cls, document: Mapping[str, Any]) -> Schedule:
+        """Decode a document. Raises InvalidInputError if it is damaged."""
+        values: dict[str, Any] = {field.name: document.get(field.name) for field in fields(cls)}
+        return cls(**values)
+
+    def document(self, revision: str) -> dict[str, Any]:
+        """Return the stored form. The sweep reads it again at `check_at`."""
+        values = {field.name: getattr(self, field.name) for field in fields(self)}
+        key = join_key(self.tenant_id, self.schedule_id)
+        return {"_id": key, **values, "check_at": self.next_at, "revision": revision}
+
+    def after(self, moment: datetime) -> datetime:
+        """Return the first occurrence after a time, in UTC. Raises InvalidInputError for a bad expression or zone."""
+        expression, zone = _ALIASES.get(self.cron, self.cron), _zone(self.timezone)
+        try:
+            # cronsim also takes seconds, but then ignores daylight-saving changes.
+            if len(expression.split()) != _FIELDS or len(expression) > _MAX_CRON_CHARS:
+                raise CronSimError("it needs five fields: minute, hour, day of month, month, day of week")  # noqa: TRY301
+            # From within a repeated hour, cronsim can return that hour's first pass.
+            times = (local.astimezone(UTC) for local in CronSim(expression, moment.astimezone(zone)))
+            return next(at for at in times if at > moment)
+        except (CronSimError, StopIteration, ValueError, OverflowError) as error:
+            raise InvalidInputError(
+                f"cron: {self.cron!r:.80} is invalid ({str(error).lower() or 'it never occurs'}); "
+                'use for example "30 6 * * mon-fri" for 06:30 on weekdays'
+            ) from None
+
+    def event(self, at: datetime) -> NewEvent:
+        """Return an occurrence's event. Its id is the same whoever appends it."""
+        return NewEvent(
+            event_id=f"schedule:{self.schedule_id}:{at:%Y-%m-%dT%H:%MZ}",
+            attributes=Attributes(source=SCHEDULE, type=self.type, subject=self.schedule_id),
+            data=self.data,
+            occurred_at=at,
+        )
+
+
+def _zone(name: str) -> ZoneInfo:
+    try:
+        if name != "localtime":  # It differs between machines.
+            return ZoneInfo(name)
+    except (LookupError, ValueError, OSError, ImportError, TypeError, RecursionError):
+        pass
+    raise InvalidInputError(
+        f'timezone: {name!r:.80} is not an IANA time zone; use for example "Europe/Berlin" or "UTC"'
+    )

@@ -1,0 +1,81 @@
+"""Append the events of due schedules.
+
+The event is appended before the schedule advances. After a crash between the two writes, or with concurrent sweeps, the
+log discards the second append by its id.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.domain.errors import DefinitiveError
+from outbox_core.events.append import append_events
+from outbox_core.ports.telemetry import Alarm
+from outbox_core.schedules.cron import Schedule
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import datetime
+
+    from outbox_core.ports.runtime import Runtime
+    from outbox_core.ports.store import Store
+
+_PAGE = 100
+_RECHECK = timedelta(minutes=1)
+_log = logging.getLogger("outbox.schedules")
+
+
+def fire_schedules(store: Store, runtime: Runtime) -> int:
+    """Fire due schedules for up to half a sweep interval, and return how many advanced."""
+    deadline = runtime.clock.monotonic() + runtime.limits.sweep_tick.total_seconds() / 2
+    advanced, before = 0, -1
+    while advanced > before:
+        before = advanced
+        for stored in store.schedules.due(_PAGE):
+            advanced += store.schedules.update(stored, _fire_or_postpone(store, runtime, stored))
+            if runtime.stopping() or runtime.clock.monotonic() >= deadline:
+                return advanced
+    return advanced
+
+
+def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any]) -> dict[str, Any]:
+    now, revision = stored["now"], runtime.entropy.token()
+    try:
+        fired = _fire(store, runtime, Schedule.of(stored), now)
+    except DefinitiveError as error:
+        text = f"schedule {stored['_id']!r:.140} appends no events until it is set again: {error}"
+        runtime.meters.alarm(Alarm.UNREADABLE_SCHEDULE, str(stored["_id"]), text)
+        if runtime.said.is_time(text, runtime.clock.monotonic()):
+            _log.error(text)
+        return {"check_at": now + _RECHECK, "revision": revision}
+    # A schedule with more to catch up goes behind the others that are due.
+    return {
+        "next_at": fired.next_at,
+        "last_at": fired.last_at,
+        "check_at": max(fired.next_at, now),
+        "revision": revision,
+    }
+
+
+def _fire(store: Store, runtime: Runtime, schedule: Schedule, now: datetime) -> Schedule:
+    at, earliest = schedule.next_at, now - runtime.limits.schedule_grace
+    if at < earliest and not schedule.catch_up:
+        at = schedule.after(earliest)
+        _log.warning(
+            "tenant %s: schedule %s skipped its occurrences from %s to %s, which are more than OUTBOX_SCHEDULE_GRACE "
+            "late; set catch_up to append such events",
+            schedule.tenant_id,
+            schedule.schedule_id,
+            schedule.next_at.isoformat(),
+            earliest.isoformat(timespec="seconds"),
+        )
+    due: list[datetime] = []
+    while at <= now and len(due) < _PAGE:
+        due.append(at)
+        at = schedule.after(at)
+    if due:
+        append_events(store.tenant(schedule.tenant_id), runtime, [schedule.event(one) for one in due])
+    return replace(schedule, next_at=at, last_at=due[-1] if due else schedule.last_at)

@@ -1,0 +1,74 @@
+"""One bot with flow options on either store, and workers that are driven step by step."""
+
+from dataclasses import replace
+
+from outbox_core.dispatch import unblock
+from outbox_core.domain.bot import Bot
+from outbox_core.domain.dead_letter import operator_request
+from outbox_core.domain.flow import Flow
+from outbox_core.domain.subscription import Subscription
+from outbox_core.drain.tenant import drain_tenant
+from outbox_core.events.append import append_events, new_event
+from outbox_core.events.transaction import retry_transaction
+from outbox_core.execution.admission import Admission
+from outbox_core.execution.slice import run_slice
+from outbox_core.inspection.explain import explain_effect
+from outbox_core.subscriptions import add_subscription
+
+LIMITED = "#limit:work"
+
+
+def first_letter(event):
+    return event.event_id[0]
+
+
+def run_queues(store, runtime, tenant):
+    """Do one sweep's work for a tenant."""
+    if tenant in store.maintenance.tenants_to_unblock():
+        unblock(store.tenant(tenant), runtime)
+    for queue in ("", *(queue for queue, tenants in store.maintenance.due_queues().items() if tenant in tenants)):
+        queued = replace(runtime, queue=queue)
+        run_slice(store.tenant(tenant), queued, None, Admission.of(store, queued, tenant))
+
+
+class World:
+    def __init__(self, harness):
+        self.harness, self.store = harness, harness.store
+        self.ran, self.errors = [], {}
+        self.define()
+
+    def define(self, **options):
+        self.runtime = self.harness.runtime({"work": Bot(bot_id="work", function=self._run, flow=Flow(**options))})
+
+    def _run(self, run):
+        self.ran.append(run.event.event_id)
+        if error := self.errors.pop(run.event.event_id, None):
+            raise error
+
+    def append(self, event_ids, tenant="acme", **subscription):
+        store = self.store.tenant(tenant)
+        add_subscription(store, Subscription(tenant_id=tenant, sub_id="s", bot_id="work", **subscription))
+        events = [new_event(self.harness.entropy, type="t", event_id=one) for one in event_ids.split()]
+        append_events(store, self.runtime, events)
+        drain_tenant(store, self.runtime)
+
+    def work(self, tenant="acme"):
+        before = len(self.ran)
+        run_queues(self.store, self.runtime, tenant)
+        return self.ran[before:]
+
+    def claim(self, tenant="acme", store=None):
+        """Claim under the limit, and leave the effect running."""
+        return Admission(store or self.store, replace(self.runtime, queue=LIMITED), tenant).claim()
+
+    def operate(self, action, event_id):
+        store, request = self.harness.acme, operator_request("me", "test", self.harness.entropy.token())
+        target = f"acme|{event_id}|s" if action == "cancel" else [f"acme|{event_id}|s"]
+        change = getattr(store.effects, action)
+        assert retry_transaction(store, self.runtime, lambda opened: change(opened.transaction, target, request))
+
+    def row(self, event_id):
+        return self.harness.row(f"acme|{event_id}|s")
+
+    def why(self, event_id):
+        return explain_effect(self.harness.acme, self.harness.limits, (), f"acme|{event_id}|s").verdict

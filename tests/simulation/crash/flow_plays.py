@@ -1,0 +1,67 @@
+"""Crash scenarios for ordering keys, limits and schedules."""
+
+from datetime import UTC, datetime
+
+from outbox_core.domain.flow import Flow
+from outbox_core.schedules.cron import Schedule
+from outbox_core.schedules.firing import fire_schedules
+from outbox_core.worker.turn import run_turn
+from tests.flow.world import first_letter, run_queues
+from tests.simulation.crash.plays import THING, Play, logged, nothing, rules, says
+
+_ORDER = ("a3", "a2", "a1")
+
+
+def _recover(scene, actor):
+    """Let every permit expire, then do a sweep's work."""
+    for limiter in scene.harness.raw("limiters"):
+        scene.harness.remove_raw("limiters", limiter["_id"])
+    run_queues(actor.faulty, actor.runtime, scene.tenant)
+
+
+def _run(scene, actor):
+    run_turn(actor.store, actor.runtime)
+    run_queues(actor.faulty, actor.runtime, scene.tenant)
+
+
+def _in_order(scene):
+    """A stalled worker can repeat an effect late, so compare the first successful runs."""
+    ran = tuple(dict.fromkeys(one.effect_id.split("|")[1] for one in scene.executions if one.ended))
+    if ran != _ORDER:
+        yield f"the effects ran as {ran}"
+
+
+def _years(scene):
+    return [datetime(scene.harness.now().year - back, 1, 1, tzinfo=UTC) for back in (1, 0)]
+
+
+def _fire(scene, actor):
+    fixed = {"schedule_id": "s", "cron": "@yearly", "timezone": "UTC", "type": "thing", "data": {}, "catch_up": True}
+    schedule, schedules = Schedule(tenant_id=scene.tenant, next_at=_years(scene)[0], **fixed), actor.faulty.schedules
+    if not schedules.find(scene.tenant):
+        schedules.add(schedule.document("first"))
+    event_ids = [schedule.event(at).event_id for at in _years(scene)]
+    scene.acknowledge(event_ids, lambda: fire_schedules(actor.faulty, actor.runtime))
+    schedules.remove(scene.tenant, "s")
+
+
+def _play(name, promise, **options):
+    bots = says(nothing, flow=Flow(ordering_key=first_letter, **options))
+    fixed = {"prepare": logged(*_ORDER), "act": _run, "rules": rules(THING), "check": _in_order, "recover": _recover}
+    return Play(name=name, promises=(promise,), bots=bots, **fixed)
+
+
+OF_FLOW = (
+    _play("ordering key", "F03"),
+    _play("ordering key with a limit", "F01", concurrency=1, per_tenant=True),
+    Play(
+        name="schedule",
+        promises=("F05",),
+        prepare=logged("a"),
+        act=_fire,
+        rules=rules(THING),
+        bots=says(nothing),
+        sent_again=True,
+        must_be_sent=True,
+    ),
+)
