@@ -205,8 +205,9 @@ class Effect:
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """The effects that a limit allows one claim to take, as they were read at server time `at`."""
+    """A claim of `rows` that a limit allowed at server time `at`."""
 
+    claim_id: str
     rows: Sequence[Mapping[str, Any]]
     at: datetime
 

@@ -10,6 +10,7 @@ from outbox_core.dispatch import hint_queue
 from outbox_core.domain.effect import Claim, Reservation
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.identity import join_key
+from outbox_core.domain.limiter import RESERVED_FOR, Permit, Request
 from outbox_core.domain.pause import Paused
 from outbox_core.domain.queues import limited_bot
 
@@ -19,6 +20,10 @@ if TYPE_CHECKING:
     from outbox_core.domain.limiter import Limiter
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store
+
+_MAX_STARTS = 32
+_SPARE_OFFERS = 16
+"""How many more effects than it wants a request offers, because concurrent requests read the same ones."""
 
 
 class Admission:
@@ -41,38 +46,47 @@ class Admission:
         return cls(store, runtime, tenant_id) if runtime.flow(limited_bot(runtime.queue)).limited else None
 
     def claim(self) -> Claim | None:
-        """Take permits and claim their effects. Returns None if nothing may start.
-
-        `Claim.more` is true if another worker may get a permit now.
-        """
+        """Claim what the limit allows, or return None. `Claim.more` is true if another worker could claim too."""
         runtime, flow, limiters = self._runtime, self._flow, self.store.limiters
-        stored = limiters.read(join_key(self._tenant_id, self._bot_id) if flow.per_tenant else self._bot_id)
-        limiter = stored.current(flow, limiters.permitted(stored))
-        wanted = runtime.pace.fitting([self._bot_id] * runtime.limits.claim_batch, runtime.limits.lookahead)
-        if not (allowed := limiter.available(flow, wanted)):
-            if limiter.queue != runtime.queue:
-                self._wake_later(limiter)
-            return None
-        rows = self._waiting(limiter, allowed)
+        key = join_key(self._tenant_id, self._bot_id) if flow.per_tenant else self._bot_id
+        limiter, claim_id = limiters.read(key), runtime.entropy.token()
+        held = {row["_id"]: row for row in limiters.permitted(limiter)}
+        ended = [one for one in limiter.permits if one.has_ended(held.get(one.effect_id), limiter.now)]
+        count, rows = self._admissible(limiter.current(flow, ended))
         if not rows:
             return None
-        granted, revision = limiter.granting(rows, runtime.queue), runtime.entropy.token()
-        if not limiters.replace(granted, revision):
-            return Claim(claim_id=revision, worker="", effects=(), claimed_at=limiter.now, lease_ends=0, more=True)
-        self._wake_later(granted)
-        claim = self.store.tenant(granted.last_tenant).effects.claim_due(
-            len(rows),
+        offers = [Permit(row["_id"], claim_id, limiter.now + RESERVED_FOR) for row in rows]
+        tenant_id = rows[0]["tenant_id"]
+        request = Request(flow=flow, tenant_id=tenant_id, queue=runtime.queue, count=count, offers=offers, ended=ended)
+        after = limiters.grant(key, request)
+        permitted = [one.effect_id for one in after.permits if one.claim_id == claim_id]
+        if not permitted:
+            return None
+        self._wake_later(after)
+        claim = self.store.tenant(tenant_id).effects.claim_due(
+            len(permitted),
             worker=runtime.worker,
             lease=runtime.limits.effect_lease,
             queue=runtime.queue,
-            reserved=Reservation(rows, limiter.now),
+            reserved=Reservation(claim_id, [row for row in rows if row["_id"] in permitted], limiter.now),
         )
-        return replace(claim, more=bool(granted.available(flow, 1)), limited=bool(flow.concurrency))
+        return replace(claim, more=bool(after.available(flow, 1)), limited=bool(flow.concurrency))
 
-    def _waiting(self, limiter: Limiter, limit: int) -> Sequence[Mapping[str, Any]]:
-        tenant_id, paused = (self._tenant_id, []) if self._flow.per_tenant else (None, self._paused_tenants)
-        rows = self.store.limiters.waiting(limiter, self._runtime.queue, limit, tenant_id, paused)
-        return rows[:1] if any(row["state"] == State.CLAIMED or row.get("runs_alone") for row in rows) else rows
+    def _admissible(self, limiter: Limiter) -> tuple[int, Sequence[Mapping[str, Any]]]:
+        """Return how many starts to request, and the next tenant's first effects. A full limit costs no write."""
+        runtime, flow = self._runtime, self._flow
+        wanted = runtime.pace.fitting(
+            [self._bot_id] * min(_MAX_STARTS, runtime.limits.claim_batch), runtime.limits.lookahead
+        )
+        if not (allowed := limiter.available(flow, wanted)):
+            if limiter.queue != runtime.queue:  # The last start's delayed hint goes to another queue.
+                self._wake_later(limiter)
+            return 0, ()
+        tenant_id, paused = (self._tenant_id, []) if flow.per_tenant else (None, self._paused_tenants)
+        limit = 2 * allowed + _SPARE_OFFERS
+        rows = self.store.limiters.waiting(limiter, runtime.queue, limit, tenant_id, paused)
+        alone = any(row["state"] == State.CLAIMED or row.get("runs_alone") for row in rows)
+        return 1 if alone else allowed, rows
 
     @cached_property
     def _paused_tenants(self) -> list[str]:

@@ -99,7 +99,7 @@ class EffectOutbox(Protocol):
         become due is searched for and dead-lettered. `Claim.parked` counts both. A claim whose response was lost is
         recovered before this returns (E43).
 
-        With `reserved`, only those effects are claimed, and only within CLAIM_ARRIVAL of the reservation.
+        A `reserved` claim has no effect later than CLAIM_ARRIVAL after its reservation.
         """
         ...
 

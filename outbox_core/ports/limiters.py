@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from outbox_core.domain.limiter import Limiter
+    from outbox_core.domain.limiter import Limiter, Request
 
-ROW_FIELDS = ("_id", "tenant_id", "state", "not_before", "claims", "runs_alone")
+ROW_FIELDS = ("_id", "tenant_id", "state", "not_before", "claim_id", "runs_alone")
 
 
 class Limiters(Protocol):
     """Effects are returned with ROW_FIELDS only. Every call may raise TransientError."""
 
     def read(self, key: str) -> Limiter:
-        """Return a limiter with the server time. One that is not stored has no revision."""
+        """Return a limiter with the server time. One that is not stored is empty."""
         ...
 
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
@@ -32,6 +32,6 @@ class Limiters(Protocol):
         """
         ...
 
-    def replace(self, limiter: Limiter, revision: str) -> bool:
-        """Store the limiter under a new revision, unless it has changed since it was read."""
+    def grant(self, key: str, request: Request) -> Limiter:
+        """Atomically grant as much of a request as `Limiter.available` allows, and return the new state."""
         ...

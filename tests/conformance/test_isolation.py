@@ -33,6 +33,7 @@ from outbox_core.ports.drain_progress import JournalEntry
 from outbox_core.ports.effect_outbox import Settled
 from outbox_core.ports.lifecycle_stream import Page
 from outbox_core.ports.slots import Lane
+from tests.flow.world import use_limiter
 from tests.harness.examples import (
     append,
     by_edge,
@@ -92,7 +93,7 @@ class Victim:
             store.effects.unblock()
             call = {"bot_id": "bot", "message": "{}", "queue": "ordered", "key": OrderingKey(key)}
             store.effects.enqueue([NewTask(tenant_id="other", task_id=key, **call)])
-        harness.store.limiters.replace(harness.store.limiters.read("other|bot"), "first")
+        use_limiter(harness.store, "other|bot")
         append(store, "e1", "e2", source="board", subject="c1")
         read = store.progress.load()
         entry = JournalEntry(entry_id="j", follows="", first_seq=1, last_seq=2, rows=1, skips=())

@@ -1,6 +1,7 @@
 """Concurrency and rate limits, on both stores."""
 
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -9,7 +10,7 @@ from outbox_core import DefinitiveError
 from outbox_core.domain.dead_letter import operator_request
 from outbox_core.domain.pause import Paused, Scope
 from outbox_core.worker.ticks import dispatch_slices
-from tests.flow.world import LIMITED, World, first_letter
+from tests.flow.world import LIMITED, World, first_letter, use_limiter
 from tests.harness.faults import Death, Fault, FaultyStore, When
 from tests.integration.test_query_plans import profiled
 
@@ -60,7 +61,7 @@ def test_a_late_claim_is_not_written(world):
     world.append("a")
     read = world.store.limiters.read
     world.harness.advance(HOUR)
-    world.store.limiters.read = lambda key: read(key).of(key, {}, world.harness.now() - timedelta(seconds=6))
+    world.store.limiters.read = lambda key: replace(read(key), now=world.harness.now() - timedelta(seconds=6))
     assert world.claim().effects == ()
 
 
@@ -75,8 +76,8 @@ def test_a_worker_that_read_an_old_limiter_gets_no_permit(world):
         world.append("z", "other")
         assert world.claim().effects
 
-    overtaken = FaultyStore(world.store, Fault("limiters.replace", When.BEFORE, None, then=compete))
-    assert world.claim(store=overtaken).effects == ()
+    overtaken = FaultyStore(world.store, Fault("limiters.grant", When.BEFORE, None, then=compete))
+    assert world.claim(store=overtaken) is None
 
 
 @pytest.mark.promise("F02", "F04")
@@ -117,7 +118,7 @@ def test_adding_changing_and_removing_a_limit_applies_to_the_backlog(world):
     assert len(world.work()) == 2
 
 
-@pytest.mark.parametrize("field", ["revision", "permits", "granted_at", "owed", "last_tenant"])
+@pytest.mark.parametrize("field", ["permits", "granted_at", "owed", "last_tenant"])
 def test_a_damaged_limiter_does_not_stop_its_bot(mongo_harness, field):
     world = World(mongo_harness)
     world.define(concurrency=1, rate_limit="1000/s")
@@ -166,4 +167,12 @@ def test_no_command_scans_the_waiting_effects(mongo_harness, options):
     with profiled(mongo_harness.database, commands):
         dispatch_slices(world.store, world.runtime)
         assert world.work()
-    assert [one["command"] for one in commands if one.get("keysExamined", 0) + one.get("docsExamined", 0) > 20] == []
+    assert [one["command"] for one in commands if one.get("keysExamined", 0) + one.get("docsExamined", 0) > 50] == []
+
+
+@pytest.mark.promise("F02")
+def test_the_store_enforces_the_rate_for_concurrent_requests(harness):
+    for _ in range(2):
+        with ThreadPoolExecutor(6) as pool:
+            assert sum(pool.map(lambda _: use_limiter(harness.store, "work", harness.entropy.token()), range(12))) == 1
+        harness.advance(3 * HOUR)

@@ -6,6 +6,7 @@ from outbox_core.dispatch import unblock
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.dead_letter import operator_request
 from outbox_core.domain.flow import Flow
+from outbox_core.domain.limiter import Permit, Request
 from outbox_core.domain.subscription import Subscription
 from outbox_core.drain.tenant import drain_tenant
 from outbox_core.events.append import append_events, new_event
@@ -72,3 +73,10 @@ class World:
 
     def why(self, event_id):
         return explain_effect(self.harness.acme, self.harness.limits, (), f"acme|{event_id}|s").verdict
+
+
+def use_limiter(store, key, claim_id="claim"):
+    """Ask for five starts at one an hour, and return how many were granted."""
+    offers = [Permit(f"acme|{claim_id}|{number}", claim_id, store.maintenance.now()) for number in range(5)]
+    request = Request(flow=Flow(rate_limit="1/h"), tenant_id="acme", queue=LIMITED, count=5, offers=offers)
+    return sum(permit.claim_id == claim_id for permit in store.limiters.grant(key, request).permits)

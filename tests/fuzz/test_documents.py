@@ -28,6 +28,7 @@ from outbox_core.inspection.listing import list_effects
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import prune_lifecycle
 from outbox_core.ports.telemetry import Alarm
+from tests.flow.world import use_limiter
 from tests.fuzz.door import COLLECTIONS, Door
 from tests.fuzz.hostile import damaged, require_one_clear_line, servers_values
 from tests.fuzz.profile import inputs, tried
@@ -106,7 +107,7 @@ class World:
         harness.store.figures.raised([Raised(alarm=Alarm.DEAD_EVENT, subject=ACME, text="it broke")])
         harness.store.figures.add_activity(1, 1, [Failure("acme|first|all", "bot", "it broke")])
         harness.store.maintenance.remember_revoked(["task"])
-        harness.store.limiters.replace(harness.store.limiters.read("bot"), "first")
+        use_limiter(harness.store, "bot")
         call = {"tenant_id": ACME, "bot_id": "task", "message": "{}", "key": OrderingKey("key")}
         harness.acme.effects.enqueue([NewTask(task_id=task_id, **call) for task_id in ("holder", "blocked")])
         self.outbox.schedule(ACME, "yearly", "@yearly")

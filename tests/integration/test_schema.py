@@ -22,6 +22,7 @@ from outbox_core.domain.task import NewTask
 from outbox_core.ports.drain_progress import JOURNAL_ITEMS
 from outbox_core.subscriptions import add_subscription
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
+from tests.flow.world import use_limiter
 from tests.harness.examples import said, subscription
 from tests.harness.lifecycle import begun, tell_many
 from tests.simulation.play import append, drain_whole, run_whole
@@ -226,7 +227,7 @@ def test_running_everything_makes_nothing_that_no_step_made(mongo_harness: Mongo
     mongo_harness.store.pauses.pause(Scope(Paused.TENANT, "acme"), said())
     mongo_harness.store.maintenance.remember_revoked(["*|#task|t"])
     mongo_harness.store.figures.add_activity(1, 0, [])
-    mongo_harness.store.limiters.replace(mongo_harness.store.limiters.read("bot"), "first")
+    use_limiter(mongo_harness.store, "bot")
     mongo_harness.store.schedules.add({"_id": "acme|s", "tenant_id": "acme"})
     store.effects.enqueue([NewTask(tenant_id="acme", task_id="t", bot_id="task", message="{}", key=OrderingKey("k"))])
     mongo_harness.store.figures.add({("settled", "done"): 1.0})

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.adapters.memory.database import MemoryDatabase
+    from outbox_core.domain.limiter import Request
 
 
 class MemoryLimiters:
@@ -22,7 +23,7 @@ class MemoryLimiters:
     def read(self, key: str) -> Limiter:
         """See the port."""
         with self._database.lock:
-            return Limiter.of(key, self._database.get("limiters", key) or {}, self._database.clock.now())
+            return Limiter.of(self._database.get("limiters", key) or {}, self._database.clock.now())
 
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
         """See the port."""
@@ -42,10 +43,14 @@ class MemoryLimiters:
         own = (row for row in due if row["tenant_id"] == chosen)
         return sorted(own, key=lambda row: (count_of(row, "rank"), row["not_before"]))[:limit]
 
-    def replace(self, limiter: Limiter, revision: str) -> bool:
+    def grant(self, key: str, request: Request) -> Limiter:
         """See the port."""
         with self._database.lock:
-            unchanged = self.read(limiter.key).revision == limiter.revision
-            if unchanged:
-                self._database.put("limiters", limiter.document(revision))
-            return unchanged
+            limiter = self.read(key).current(request.flow, request.ended)
+            taken = {permit.effect_id for permit in limiter.permits}
+            free = [offer for offer in request.offers if offer.effect_id not in taken]
+            granted = min(len(free), limiter.available(request.flow, request.count))
+            permits = [permit._asdict() for permit in (*limiter.permits, *free[:granted])]
+            state = {"owed": limiter.owed_now + granted, "granted_at": limiter.now}
+            self._database.put("limiters", {"_id": key, "permits": permits, **state, **request.fields()})
+            return self.read(key)

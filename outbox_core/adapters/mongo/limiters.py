@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
+
+from pymongo import ReturnDocument
 
 from outbox_core.adapters.mongo.client import LOCAL, TOLERANT
 from outbox_core.adapters.mongo.clock import server_now
-from outbox_core.adapters.mongo.effects.rows import BY_ID, CLAIM_ORDER, LIVE_STATES
+from outbox_core.adapters.mongo.effects.rows import BY_ID, CLAIM_ORDER, EPOCH, LIVE_STATES
 from outbox_core.adapters.mongo.effects.transitions import NOW
 from outbox_core.adapters.mongo.errors import translated
-from outbox_core.adapters.mongo.inserts import insert_all
-from outbox_core.domain.identity import ID_PATTERN, is_id, split_key
-from outbox_core.domain.limiter import Limiter
+from outbox_core.domain.identity import ID_PATTERN, split_key
+from outbox_core.domain.limiter import BURST_S, Limiter, Permit
 from outbox_core.ports.limiters import ROW_FIELDS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from pymongo.database import Database
+
+    from outbox_core.domain.limiter import Request
 
 _IS_ID = {"$regex": f"^{ID_PATTERN}\\z"}
 
@@ -34,10 +37,7 @@ class MongoLimiters:
         """See the port."""
         with translated():
             found = next(self._limiters.aggregate([{"$match": {"_id": key}}, {"$set": {"now": NOW}}]), None)
-        if found is None:
-            return Limiter.of(key, {}, server_now(self._database))
-        revision = found["revision"] if is_id(found.get("revision")) else {"$not": _IS_ID}
-        return Limiter.of(key, {**found, "revision": revision}, found["now"])
+        return Limiter.of(found or {}, found["now"] if found else server_now(self._database))
 
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
         """See the port."""
@@ -67,11 +67,45 @@ class MongoLimiters:
             found = self._rows.find({**query, "tenant_id": tenant_id}, ROW_FIELDS).sort(CLAIM_ORDER).hint("queued")
             return list(found.limit(limit).batch_size(limit))
 
-    def replace(self, limiter: Limiter, revision: str) -> bool:
+    def grant(self, key: str, request: Request) -> Limiter:
         """See the port."""
-        document = limiter.document(revision)
-        if limiter.revision is None:
-            return not insert_all(self._limiters, [document])
         with translated():
-            query = {"_id": limiter.key, "revision": limiter.revision}
-            return self._limiters.replace_one(query, document).matched_count == 1
+            found = self._limiters.find_one_and_update(
+                {"_id": key}, _granting(request), upsert=True, return_document=ReturnDocument.AFTER
+            )
+        stored = cast("dict[str, Any]", found)  # An upsert always returns one.
+        return Limiter.of(stored, stored["granted_at"])
+
+
+def _granting(request: Request) -> list[dict[str, Any]]:
+    """Return the update for a request. It computes `Limiter.owed_now` and `Limiter.available` on the server."""
+    flow, burst = request.flow, 1 + request.flow.rate * BURST_S
+    since = {"$cond": [_has_type("$granted_at", "date"), "$granted_at", EPOCH]}
+    covered = {"$multiply": [{"$max": [0, {"$subtract": [NOW, since]}]}, flow.rate / 1000]}
+    owed = {"$min": [{"$cond": [{"$isNumber": "$owed"}, "$owed", 0]}, burst]}
+    ended = {"$in": [[f"$$this.{name}" for name in Permit._fields], {"$literal": list(map(list, request.ended))}]}
+    valid = map(_has_type, (f"$$this.{name}" for name in Permit._fields), ("string", "string", "date"))
+    live = {"$and": [*valid, {"$not": [ended]}]}
+    offers = {"$literal": [offer._asdict() for offer in request.offers]}
+    free = {"$filter": {"input": offers, "cond": {"$not": [{"$in": ["$$this.effect_id", "$permits.effect_id"]}]}}}
+    bounds: list[object] = [request.count, {"$size": "$free"}]
+    if flow.rate:
+        bounds.append({"$floor": {"$subtract": [burst, "$owed"]}})
+    if flow.concurrency:
+        bounds.append({"$subtract": [flow.concurrency, {"$size": "$permits"}]})
+    before = {
+        "owed": {"$max": [0, {"$subtract": [owed, covered]}]},
+        "permits": {"$filter": {"input": {"$cond": [{"$isArray": "$permits"}, "$permits", []]}, "cond": live}},
+        "granted_at": {"$max": [NOW, since]},  # $$NOW is when the command began, which may precede another's write.
+    }
+    after = {
+        "owed": {"$add": ["$owed", "$granted"]},
+        "permits": {"$concatArrays": ["$permits", {"$slice": ["$free", "$granted"]}]},
+        **{name: {"$literal": value} for name, value in request.fields().items()},
+    }
+    stages = (before, {"free": free}, {"granted": {"$max": [0, {"$min": bounds}]}}, after)
+    return [*({"$set": stage} for stage in stages), {"$unset": ["free", "granted"]}]
+
+
+def _has_type(value: str, name: str) -> dict[str, Any]:
+    return {"$eq": [{"$type": value}, name]}

@@ -106,7 +106,8 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedR
         reserved: Reservation | None = None,
     ) -> Claim:
         """See the port."""
-        values = TransitionValues(claim_id=self._entropy.token(), worker=worker, duration=lease)
+        claim_id = reserved.claim_id if reserved else self._entropy.token()
+        values = TransitionValues(claim_id=claim_id, worker=worker, duration=lease)
         lease_ends = self._clock.monotonic() + lease.total_seconds()
         with self._database.lock:
             now = self._database.clock.now()
@@ -191,7 +192,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedR
     def limiter(self, bot_id: str) -> Limiter | None:
         """See the port."""
         found = map(MemoryLimiters(self._database).read, (bot_id, join_key(self._tenant_id, bot_id)))
-        return max((one for one in found if one.revision), key=lambda one: one.granted_at, default=None)
+        return max((one for one in found if one.limits), key=lambda one: one.granted_at, default=None)
 
     def get(self, effect_id: str) -> Mapping[str, Any]:
         """See the port."""

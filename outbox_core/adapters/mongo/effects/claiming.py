@@ -59,7 +59,7 @@ class ClaimingRows(EffectRows):
         reserved: Reservation | None = None,
     ) -> Claim:
         """See the port."""
-        claim_id = self._entropy.token()
+        claim_id = reserved.claim_id if reserved else self._entropy.token()
         window = _SINGLE_WINDOW if limit == 1 else candidate_limit(limit, crowded=crowded)
         candidates = reserved.rows if reserved else self._candidates(window, queue)
         read_at = self._clock.monotonic()

@@ -47,7 +47,7 @@ class ReadingRows(EffectRows):
     def limiter(self, bot_id: str) -> Limiter | None:
         """See the port."""
         found = map(MongoLimiters(self._rows.database).read, (bot_id, join_key(self._tenant, bot_id)))
-        return max((one for one in found if one.revision), key=lambda one: one.granted_at, default=None)
+        return max((one for one in found if one.limits), key=lambda one: one.granted_at, default=None)
 
     def get(self, effect_id: str) -> Mapping[str, Any]:
         """See the port."""
