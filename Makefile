@@ -3,7 +3,7 @@ PYTHON ?= python3
 BIN := .venv/bin
 READY := .venv/.ready
 
-.PHONY: setup servers postgres demo demo-crash demo-postgres test test-long chaos mutants bench bench-quick lint format lock
+.PHONY: setup servers postgres demo demo-crash demo-postgres test test-long test-deploy chaos mutants bench bench-quick lint format lock
 .DELETE_ON_ERROR:
 
 # Without bytecode each of the hundreds of processes that tests start would recompile every module.
@@ -54,6 +54,10 @@ test: lint servers postgres
 test-long: lint servers postgres
 	seed=$(or $(SEED),$$(date +%s)); OUTBOX_TEST_LONG=1 PYTHONHASHSEED=$$seed $(PYTEST) --dist worksteal \
 		--randomly-seed=$$seed --hypothesis-seed=$$seed
+
+# A rolling upgrade, a restore, two shards, roles with TLS, probes and manifests, on servers of their own.
+test-deploy: servers
+	$(BIN)/pytest -n 2 --dist worksteal tests/deploy
 
 # Applies each deliberate fault to a copy of the tree and reports those that no test detects.
 mutants: servers postgres

@@ -77,6 +77,7 @@ TARGETS = (
     Target("another bot beside 100,000 throttled effects", 0.9, None, _figure("flow", "throttled", "median")),
     Target("another bot beside 100,000 blocked effects", 0.9, None, _figure("flow", "blocked", "median")),
     Target("1,000 ordering keys vs unordered, 100 ms bot", 0.8, None, _figure("flow", "ordered", "median")),
+    Target("pruned storage, late in a run vs early", None, 1.2, _figure("retention", "growth")),
     Target("bulk throughput against Celery + Redis, acks_late", 10, None, _against("celery-redis")),
     Target("bulk throughput against Procrastinate", 15, None, _against("procrastinate")),
     Target("bulk throughput against Agenda", 6, None, _against("agenda")),

@@ -30,10 +30,11 @@ x-app: &app
     OUTBOX_MONGO_DB: ${OUTBOX_MONGO_DB:-outbox}
     OUTBOX_BROKER_URL: ${OUTBOX_BROKER_URL:-redis://broker:6379/0}
     OUTBOX_BOTS: ${OUTBOX_BOTS:-examples.bots}
+    OUTBOX_HEALTH_FILE: ${OUTBOX_HEALTH_FILE:-/tmp/outbox-health}
 
 services:
   mongo:
-    image: mongo:7.0
+    image: ${MONGO_IMAGE:-mongo:8.0}
     restart: unless-stopped
     command: ["mongod", "--replSet", "outbox", "--bind_ip_all"]
     stop_grace_period: 60s
@@ -46,7 +47,7 @@ services:
       retries: 12
 
   mongo-init:
-    image: mongo:7.0
+    image: ${MONGO_IMAGE:-mongo:8.0}
     restart: "no"
     command:
       - mongosh
@@ -87,6 +88,11 @@ services:
     command: ["celery", "-A", "tasks", "worker", "--loglevel=INFO", "--concurrency=4"]
     # A warm shutdown lets running bots finish.
     stop_grace_period: 75s
+    healthcheck: &probe
+      test: ["CMD", "outbox", "probe", "ready"]
+      interval: 15s
+      timeout: 5s
+      start_period: 60s
     depends_on: &ready
       schema:
         condition: service_completed_successfully
@@ -96,16 +102,21 @@ services:
   beat-1:
     <<: *app
     command: ["celery", "-A", "tasks", "beat", "--loglevel=INFO"]
+    healthcheck: *probe
     depends_on: *ready
 
   beat-2:
     <<: *app
     command: ["celery", "-A", "tasks", "beat", "--loglevel=INFO"]
+    healthcheck: *probe
     depends_on: *ready
 
   flower:
     <<: *app
     command: ["celery", "-A", "tasks", "flower", "--address=0.0.0.0", "--port=5555"]
+    healthcheck:
+      <<: *probe
+      test: ["CMD", "python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:5555/healthcheck')"]
     environment:
       <<: *environment
       FLOWER_BASIC_AUTH: ${FLOWER_BASIC_AUTH:?set FLOWER_BASIC_AUTH=user:password in compose/.env}
@@ -117,6 +128,9 @@ services:
   metrics:
     <<: *app
     command: ["outbox", "metrics", "--host", "0.0.0.0", "--port", "9464"]
+    healthcheck:
+      <<: *probe
+      test: ["CMD", "python", "-c", "import urllib.request as r; r.urlopen('http://127.0.0.1:9464/metrics')"]
     depends_on:
       schema:
         condition: service_completed_successfully

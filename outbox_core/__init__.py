@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.errors import ConfigurationError as ConfigurationError
     from outbox_core.domain.errors import ContentionError as ContentionError
     from outbox_core.domain.errors import DefinitiveError as DefinitiveError
+    from outbox_core.domain.errors import EffectNotFoundError as EffectNotFoundError
     from outbox_core.domain.errors import InvalidInputError as InvalidInputError
     from outbox_core.domain.errors import OutboxError as OutboxError
     from outbox_core.domain.errors import RetryLater as RetryLater
@@ -80,7 +81,7 @@ _EXPORTS = {
     "domain.consumer": "PollReport Start",
     "domain.dead_letter": "DeadLetter",
     "domain.errors": "AccessDeniedError BoardNotFoundError CardNotFoundError ConfigurationError ContentionError "
-    "DefinitiveError InvalidInputError OutboxError RetryLater RowNotFoundError "
+    "DefinitiveError EffectNotFoundError InvalidInputError OutboxError RetryLater RowNotFoundError "
     "SubscriptionNotFoundError TransientError UnclearCommitError",
     "domain.event": "Event",
     "domain.forge_delivery": "Ignored",

@@ -13,6 +13,9 @@ if TYPE_CHECKING:
     from outbox_core.domain.subscription import Subscription
     from outbox_core.ports.runtime import Runtime
 
+_LAUNCHES = "#launch"
+"""All tasks share their keys, so their launches do too."""
+
 
 def placement_of(runtime: Runtime, subscription: Subscription, event: Event, *, keyed: bool = True) -> Placement | None:
     """Return where a launch waits, or None for the default. Errors of the `ordering_key` function propagate.
@@ -25,6 +28,7 @@ def placement_of(runtime: Runtime, subscription: Subscription, event: Event, *, 
         return None
     is_bot, key = runtime.bots.get(bot_id) is not None, None
     if keyed and (function := flow.ordering_key):
-        key = flow.key(bot_id, function(event.copy()) if is_bot else function(**launch_arguments(subscription, event)))
+        value = function(event.copy()) if is_bot else function(**launch_arguments(subscription, event))
+        key = flow.key(bot_id if is_bot else _LAUNCHES, value)
     queue = flow.stored_queue(flow.queue, bot_id) if is_bot else ""
     return Placement(queue, -flow.priority, key, event.seq) if queue or flow.priority or key else None

@@ -60,6 +60,16 @@ def parse_count(text: str, example: object = 200) -> int:
     return int(text)
 
 
+def _retention(value: object) -> object:
+    """Require a unit, because "30" would mean seconds and delete a month's events."""
+    if value in (None, "", "off"):
+        return None
+    duration = parse_duration(value) if isinstance(value, str) and not value.strip()[-1:].isdigit() else value
+    if not isinstance(duration, timedelta) or duration <= timedelta(0):
+        raise ValueError("must be off, or a duration above 0 with a unit; use for example 90d")
+    return duration
+
+
 def _mongo_url(value: object) -> object:
     """Check only the scheme. Never echo the value, which may contain a password."""
     text = _secret_text(value)
@@ -233,6 +243,8 @@ class Settings(BaseSettings):
     webhook_allow_private: Annotated[tuple[str, ...], NoDecode, BeforeValidator(_allow_private)] = ()
     log_format: Annotated[str, _one_of("plain", "console", "json")] = "plain"
     traces: Annotated[str, _one_of("off", "app", "env")] = "off"
+    event_retention: Annotated[timedelta | None, BeforeValidator(_retention)] = None
+    health_file: str = ""
     limits: InstanceOf[Limits] = Field(default_factory=Limits)
 
     @property

@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Self
 
 from outbox_core.adapters.memory.clock import MemoryClock
+from outbox_core.domain.durations import Duration, as_duration
 from outbox_core.domain.effect_lifecycle import LIVE, State
 from outbox_core.domain.errors import ConfigurationError
 from outbox_core.domain.event import Event
@@ -175,13 +176,13 @@ class OutboxTest:
                 raise AssertionError(f"still waiting after {within}:\n{_format_effects(self._all_effects())}")
             self.advance(max(due - self.now, timedelta(0)))
 
-    def run_for(self, duration: timedelta) -> list[Ran]:
+    def run_for(self, duration: Duration) -> list[Ran]:
         """Advance the clock by `duration`, running each effect and schedule on time. Returns the attempted effects."""
         attempted: dict[str, Ran] = {}
-        end = self.now + duration
+        end = self.now + as_duration(duration, "duration")
         while True:
             attempted |= {effect.effect_id: effect for effect in self.drain_and_run_all()}
-            if timedelta(0) <= end - self.now < timedelta(milliseconds=1):
+            if self.now >= end:
                 return list(attempted.values())
             times = [*(effect.due for effect in self._all_effects()), *self._permit_times(), *self._occurrences()]
             self.advance(min([end, *(at for at in times if at and at > self.now)]) - self.now)

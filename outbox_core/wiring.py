@@ -13,6 +13,7 @@ from outbox_core.adapters.listeners import ProcessListeners
 from outbox_core.adapters.meters import StoredMeters
 from outbox_core.adapters.mongo.client import connect
 from outbox_core.adapters.mongo.interrupt import may_interrupt
+from outbox_core.adapters.mongo.retention import EventRetention
 from outbox_core.adapters.mongo.store import MongoStore
 from outbox_core.adapters.system import SignalInterrupt, SystemClock, SystemEntropy, call_after_fork, writer_id
 from outbox_core.bots import observers, projectors, registry
@@ -47,6 +48,7 @@ class ProcessResources:
     meters: StoredMeters
     disconnect: Callable[[], None]
     postgres: PostgresStore | None = None
+    retention: EventRetention | None = None
 
     def close(self) -> None:
         """Flush the metrics and close the connection."""
@@ -211,10 +213,13 @@ class Wiring:
         settings, clock, entropy = self._settings, SystemClock(), SystemEntropy()
         spans = _spans(settings.traces)
         postgres, store, disconnect = _postgres(settings), None, lambda: None
+        retention = None
         if postgres is None or settings.uses_mongo:
             database = connect(settings.mongo_url.get_secret_value(), settings.mongo_db, settings.limits)
             store, disconnect = MongoStore(database, settings.limits, clock, entropy), database.client.close
             meters = StoredMeters(store.figures, clock)
+            if settings.event_retention:
+                retention = EventRetention(database, settings.event_retention, settings.limits.prune_batch)
         else:
             meters = StoredMeters(postgres.figures, clock)
         runtime = Runtime(
@@ -238,7 +243,7 @@ class Wiring:
             abort=self._abort,
             runs=self._runs,
         )
-        return ProcessResources(store, runtime, meters, disconnect, postgres)
+        return ProcessResources(store, runtime, meters, disconnect, postgres, retention)
 
     def _reset_after_fork(self) -> None:
         """Replace the lock, which another thread may have held, and stop using the parent's connection."""

@@ -74,7 +74,7 @@ class _Dedicated(Installation):
         if current_app.main == app.main:
             super().load_handlers()
             for name in sorted({bot.flow.queue for bot in registry} - {"", *app.amqp.queues}):
-                app.amqp.queues.add(name, routing_key=name)
+                app.amqp.queues.select_add(name, routing_key=name)
 
     def load_handlers(self) -> None:
         """Also find the application's app, and set the limits at which Celery kills a pool process."""

@@ -35,7 +35,8 @@ _CACHE_SIZE = 1_000
 class EffectAuditor:
     """Checks effects for one audit. `rows` counts the effects that passed, by reason."""
 
-    def __init__(self, store: TenantStore) -> None:
+    def __init__(self, store: TenantStore, floor: int = 0) -> None:
+        self._pruned = range(1, floor + 1)  # An effect can outlast its event, whose id may then be reused.
         self.rows: Counter[str] = Counter()
         self._store = store
         self._versions: dict[str, Sequence[Subscription]] = {}
@@ -75,14 +76,14 @@ class EffectAuditor:
                 row = stored.pop(effect_id, None)
                 if row is None:
                     absent.append((item, effect, since))
-                elif (altered := _differences(row, effect)) is None:
+                elif (altered := _differences(row, effect)) is None or (row.seq or 0) in self._pruned:
                     self.rows[STANDING] += 1
                 else:
                     yield self._finding(Fault.ROW_ALTERED, row, item, f"the effect's {altered} changed after creation")
         for row in stored.values():
             parts = split_key(row.effect_id)
             owner = events.get(join_key(*parts[1:-1])) or events.get(parts[1])
-            if owner is not None:
+            if owner is not None and (row.seq or 0) not in self._pruned:
                 yield from self._check_unexpected(row, owner)
         yield from self._check_absent(absent, now)
 

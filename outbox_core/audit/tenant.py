@@ -42,7 +42,7 @@ def audit_tenant(
     heed: Heed | None = None,
     tell: Tell | None = None,
 ) -> AuditReport:
-    """Audit `first_seq` to `last_seq`, stopping at the current cursor. Read-only.
+    """Audit `first_seq` to `last_seq`, between the retained floor and the current cursor. Read-only.
 
     Concurrent drains, settlements and TTL expiry cause no findings. The log, journal, subscription snapshots, effects
     and runs are checked against each other. This cannot detect a consistent edit to all of them, or an edit to an event
@@ -58,7 +58,7 @@ def audit_tenant(
         raise InvalidInputError(f"invalid sequence range {first_seq} to {last_seq}; use an ascending range from 1 up")
     # Everything at or below this cursor was durable before the cursor was read.
     cursor = store.progress.look() or Cursor(seq=0, rev=0, now=store.log.head().now)
-    return _Audit(store, runtime, cursor, first_seq, last_seq, heed, tell).run()
+    return _Audit(store, runtime, cursor, max(first_seq, cursor.floor + 1), last_seq, heed, tell).run()
 
 
 class _Audit:
@@ -85,7 +85,7 @@ class _Audit:
         self._progress = tell or (lambda _what, _seen, _all: None)
         self._started = runtime.clock.monotonic()
         self._log_auditor = LogAuditor(store, first_seq)
-        self._effect_auditor = EffectAuditor(store)
+        self._effect_auditor = EffectAuditor(store, cursor.floor)
         self._found: Counter[str] = Counter()
         self._findings: list[Finding] = []
         self._repairs: dict[str, Repair] = {}
@@ -114,6 +114,7 @@ class _Audit:
             findings=tuple(self._findings),
             repairs=self._repairs,
             mended=self._repaired,
+            floor=self._cursor.floor,
         )
 
     def _now(self) -> datetime:
@@ -194,6 +195,12 @@ class _Audit:
 
     def _record(self, findings: Sequence[Finding]) -> None:
         """Count findings, keep the first MAX_FINDINGS, and pass repairable ones to the repair callback."""
+        if findings and (cursor := self._store.progress.look()):  # Pruning may have overtaken the audit.
+            findings = [
+                one
+                for one in findings
+                if not 0 < one.last_seq <= cursor.floor or one.fault is Fault.COUNTER_BELOW_CURSOR
+            ]
         self._found.update(finding.fault.value for finding in findings)
         self._findings += findings[: MAX_FINDINGS - len(self._findings)]
         missing = [finding for finding in findings if finding.owed is not None]

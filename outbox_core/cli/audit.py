@@ -62,7 +62,7 @@ def audit(  # noqa: PLR0913 - command options
     \b
     JSON: {"proven": BOOL, "consistent": BOOL, "unreadable": {TENANT: TEXT},
       "tenants": [{"tenant_id", "proven", "consistent", "now",
-      "cursor_seq", "first_seq", "last_seq", "numbers": {NAME: N},
+      "cursor_seq", "floor", "first_seq", "last_seq", "numbers": {NAME: N},
       "rows": {NAME: N}, "found": {FAULT: N}, "findings": [{"fault",
       "first_seq", "last_seq", "effect_id", "event_id", "entry_id",
       "text", "to_do", "repairable"}], "more": N,
@@ -118,11 +118,13 @@ def audit(  # noqa: PLR0913 - command options
 def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:
     if not report.cursor_seq and not report.found:
         warn_if_unknown_tenant(outbox, report.tenant_id)
+    checked = f"{report.first_seq} to {report.last_seq}" if report.last_seq > report.floor else "none"
     print_table(
         ("", ""),
         [
             ("tenant", report.tenant_id),
-            ("sequence numbers", f"{report.first_seq} to {report.last_seq}, cursor at {report.cursor_seq}"),
+            ("sequence numbers", f"{checked}, cursor at {report.cursor_seq}"),
+            *([("pruned up to", report.floor)] if report.floor else []),
             *((f"sequence numbers: {name}", count) for name, count in sorted(report.numbers.items())),
             *((f"effects {name}", count) for name, count in sorted(report.rows.items())),
             *((f"found {fault}", count) for fault, count in sorted(report.found.items())),

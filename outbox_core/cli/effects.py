@@ -19,7 +19,7 @@ from outbox_core.cli.output import (
     tenant_option,
 )
 from outbox_core.domain.effect import DELIVERED
-from outbox_core.domain.effect_lifecycle import LIVE, State
+from outbox_core.domain.effect_lifecycle import UNFINISHED, State
 from outbox_core.domain.errors import DefinitiveError
 from outbox_core.inspection.listing import list_effects as list_rows
 
@@ -147,7 +147,7 @@ def cancel_effect(*, tenant: str, effect_id: str, why: str, by: str, as_json: bo
 
 def _table_row(effect: Mapping[str, Any]) -> tuple[object, ...]:
     """Return table cells, omitting the due time once settled and the last error once delivered."""
-    live = effect.get("state") in {state.value for state in LIVE}
+    live = effect.get("state") in UNFINISHED
     return (
         effect.get("seq"),
         effect.get("sub_id"),

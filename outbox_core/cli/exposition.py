@@ -66,6 +66,12 @@ GAUGES = (
         "outbox_due_tenants", "Tenants with effects due to run.", (), lambda overview: {(): float(overview.due_tenants)}
     ),
     Gauge(
+        "outbox_due_effects",
+        "Effects that wait only for a worker, by queue. Excludes limited bots and paused tenants.",
+        ("queue",),
+        lambda overview: _counts({"": 0, **overview.due}),
+    ),
+    Gauge(
         "outbox_dead_letters",
         "Dead letters (failed work awaiting replay or discard), by kind.",
         ("kind",),

@@ -35,6 +35,9 @@ _COMMANDS = {
     "paused": "outbox_core.cli.pausing:paused",
     "dead": "outbox_core.cli.dead:dead",
     "audit": "outbox_core.cli.audit:audit",
+    "doctor": "outbox_core.cli.doctor:doctor",
+    "probe": "outbox_core.cli.probe:probe",
+    "restored": "outbox_core.cli.restore:restored",
     "stats": "outbox_core.cli.stats:stats",
     "metrics": "outbox_core.cli.metrics:metrics",
 }

@@ -126,7 +126,7 @@ def metrics(*, host: str, port: int, interval: float, top: int, once: bool, as_j
       "ticks_overdue_seconds": {TICK: S}, "paused": {KIND: N},
       "oldest_pause_seconds", "lags": [{"tenant", "consumer", "lag"}],
       "waiting": [{"tenant", "consumer", "seconds"}],
-      "consumers_stopped", "schema_steps_pending",
+      "due": {QUEUE: N}, "consumers_stopped", "schema_steps_pending",
       "alarms": {ALARM: N},
       "conditions": [{"alarm", "subject", "text", "since"}],
       "counts": [{"name", "label", "value"}]}
@@ -173,7 +173,7 @@ def overview_document(seen: Overview) -> Mapping[str, Any]:
         field.name: getattr(seen, field.name)
         for field in dataclasses.fields(seen)
         if field.name in {"now", "due_tenants", "undrained_tenants", "consumers_stopped", "schema_steps_pending"}
-        or field.name in {"dead", "dead_by_class", "undrained", "paused", "alarms"}
+        or field.name in {"due", "dead", "dead_by_class", "undrained", "paused", "alarms"}
     }
     return {
         **plain,

@@ -7,7 +7,7 @@ import getpass
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -21,6 +21,8 @@ from outbox_core.settings import PREFIX, load_settings
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from outbox_core.adapters.mongo.store import MongoStore
+
 
 @contextlib.contextmanager
 def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Outbox]:
@@ -31,7 +33,7 @@ def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Ou
     `lifecycle` checks that of the consumers.
     """
     import_from_here()
-    outbox = _celery_outbox() or Outbox.from_settings()
+    outbox = app.outbox if (app := celery_app()) else Outbox.from_settings()
     set_up_logs(outbox.settings.log_format)
     try:
         if needs_schema and (outbox.lifecycle if lifecycle else outbox.databases[0]).maintenance.pending_schema():
@@ -108,7 +110,12 @@ def _environment(variables: Mapping[str, str]) -> Iterator[None]:
                 os.environ[name] = value
 
 
-def _celery_outbox() -> Outbox | None:
-    """Return the app's outbox if running under `celery -A APP`."""
-    found = getattr(getattr(click.get_current_context().find_root().obj, "app", None), "outbox", None)
-    return found if isinstance(found, Outbox) else None
+def celery_app() -> Any:  # noqa: ANN401 - Celery has no type annotations
+    """Return the app if running under `celery -A APP` and it has an outbox, otherwise None."""
+    app = getattr(click.get_current_context().find_root().obj, "app", None)
+    return app if isinstance(getattr(app, "outbox", None), Outbox) else None
+
+
+def mongo_database(outbox: Outbox) -> Any:  # noqa: ANN401 - the driver's type
+    """Return the driver's database, for the commands that administer MongoDB itself."""
+    return cast("MongoStore", outbox.store).database

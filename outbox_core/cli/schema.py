@@ -4,34 +4,47 @@ from __future__ import annotations
 
 import click
 
+from outbox_core.adapters.mongo.roles import ensure_roles
+from outbox_core.adapters.mongo.sharding import require_router, shard_by_tenant
 from outbox_core.cli.group import Exit
-from outbox_core.cli.opening import opened
+from outbox_core.cli.opening import mongo_database, opened
 from outbox_core.cli.output import json_option, print_json, say
 
 
 @click.command(short_help="Create or update collections, tables and indexes.")
 @click.option("--check", is_flag=True, help="Only list pending migrations; exit with 1 if there are any.")
 @click.option("--sql", is_flag=True, help="Only print the PostgreSQL migrations as a script, without connecting.")
+@click.option("--shard", is_flag=True, help="Also shard the event and effect collections by tenant.")
+@click.option("--roles", is_flag=True, help="Also create or update the application, worker and monitor roles.")
 @json_option
 @click.pass_context
-def schema(ctx: click.Context, *, check: bool, sql: bool, as_json: bool) -> None:
+def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bool, as_json: bool) -> None:
     """Create or update collections, tables and indexes by applying pending migrations. Safe to run repeatedly.
 
     \b
-    JSON: {"applied": [NAME, ...], "pending": [NAME, ...]}
+    JSON: {"applied": [NAME, ...], "pending": [NAME, ...]}, with
+      "sharded": [NAME, ...] and "roles": [NAME, ...] if requested
     """  # noqa: D301 - click's no-wrap marker
     if sql and (check or as_json):
         raise click.UsageError("--sql cannot be combined with --check or --json")
+    if (shard or roles) and (check or sql):
+        raise click.UsageError("--shard and --roles cannot be combined with --check or --sql")
     with opened(needs_schema=False) as outbox:
         if sql:
             click.echo(outbox.postgres.schema_sql())
             return
+        if shard:
+            require_router(mongo_database(outbox))
         applied = [] if check else list(outbox.ensure_schema())
         pending = list(outbox.pending_schema()) if check else []
+        extra = {"sharded": shard_by_tenant(mongo_database(outbox))} if shard else {}
+        extra |= {"roles": ensure_roles(mongo_database(outbox))} if roles else {}
     if as_json:
-        print_json({"applied": applied, "pending": pending})
+        print_json({"applied": applied, "pending": pending, **extra})
     elif check:
         say("\n".join(f"missing: {name}" for name in pending) or "the schema is up to date")
     else:
         say("\n".join(f"applied: {name}" for name in applied) or "the schema is up to date")
+        for what, names in extra.items():
+            say(f"{what}: {', '.join(names)}")
     ctx.exit(Exit.REFUSED if pending else Exit.OK)

@@ -97,7 +97,7 @@ class Repair(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditReport:
-    """The audit of `first_seq` to `last_seq`, all at or below the cursor as of `now`.
+    """The audit of `first_seq` to `last_seq`, all at or below the cursor as of `now` and above the pruned `floor`.
 
     `numbers` counts sequence numbers by result: `matched`, `unmatched`, a recorded skip reason, or `unproven` if the
     subscriptions they were matched against are unknown. `rows` counts valid effects by category:
@@ -124,6 +124,7 @@ class AuditReport:
     findings: tuple[Finding, ...]
     repairs: Mapping[str, Repair] = field(default_factory=dict)
     mended: int = 0
+    floor: int = 0
 
     @property
     def more(self) -> int:

@@ -39,6 +39,8 @@ CANCELLED = "cancelled"
 REMATCHED = "rematched"
 
 MALFORMED_ROW = "MalformedRow"
+RESTORED = "Restored"
+"""The error class of an effect from a restored backup. Its replay keeps a due time in the future."""
 
 
 class DropReason(StrEnum):

@@ -37,6 +37,7 @@ class Guard(StrEnum):
     DUE = "due"
     LEASE_OVER = "lease over"
     MALFORMED = "malformed"
+    RESTORED = "restored backup"
 
 
 class Fence(StrEnum):
@@ -135,6 +136,7 @@ BORN_BLOCKED = Edge(name="born_blocked", sources=(), target=State.BLOCKED, fence
 UNBLOCK = Edge(name="unblock", sources=_B, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.AT_LEAST_NOW, promise="F03")  # noqa: E501
 BLOCK = Edge(name="block", sources=_C, target=State.BLOCKED, not_before=NotBefore.GIVEN_BACK, promise="F04")
 REROUTE = Edge(name="reroute", sources=_C, target=State.PENDING, not_before=NotBefore.GIVEN_BACK, promise="F04")
+QUARANTINE = Edge(name="quarantine", sources=UNFINISHED, guard=Guard.RESTORED, target=State.FAILED, fence=Fence.NONE, remembered=True, promise="O10")  # noqa: E501
 # fmt: on
 
 EDGES = (
@@ -169,6 +171,7 @@ EDGES = (
     UNBLOCK,
     BLOCK,
     REROUTE,
+    QUARANTINE,
 )
 
 

@@ -48,6 +48,10 @@ class RetryPolicy:
         """Return how many attempts an effect has."""
         return self.max_attempts or limits.max_effect_attempts
 
+    def exhausted(self, used: int, limits: Limits) -> bool:
+        """Return whether a claimed effect must not run. One crash never ends it, because it may not have started."""
+        return used >= (max(2, self.max_attempts) if self.max_attempts else limits.max_effect_attempts)
+
     def delay(self, earlier_failures: int, limits: Limits) -> timedelta:
         """Return the delay after a failed attempt, before jitter."""
         if isinstance(self.backoff, tuple):
@@ -105,7 +109,7 @@ class Flow:
         if self.concurrency is not None:
             _require_between("concurrency", self.concurrency, 1, _MAX_CONCURRENCY)
         if self.per_tenant not in (True, False) or (self.per_tenant and not self.limited):
-            raise InvalidInputError("per_tenant: use True, together with concurrency or rate_limit")
+            raise InvalidInputError("per_tenant: must be a bool, and needs concurrency or rate_limit")
         if self.on_dead_letter not in ("block", "continue"):
             raise InvalidInputError(f'on_dead_letter: {self.on_dead_letter!r:.80} must be "block" or "continue"')
         if (function := self.ordering_key) is not None:

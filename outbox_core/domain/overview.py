@@ -30,6 +30,7 @@ class Overview:
 
     - `rows`: effects that are not done, by state and tenant.
     - `oldest_due`: how long the oldest due effect has been due.
+    - `due`: effects that wait only for a worker, by queue ("" is the default). Excludes limited and paused ones.
     - `undrained`, `oldest_undrained`: sequence numbers ahead of the cursor, and the age of the first such event.
     - `ticks_overdue`: how long each tick has been due.
     - `dead`, `dead_by_class`: dead letters by kind and by error class.
@@ -44,6 +45,7 @@ class Overview:
     rows: Mapping[tuple[str, str], int] = field(default_factory=dict)
     oldest_due: Mapping[str, timedelta] = field(default_factory=dict)
     due_tenants: int = 0
+    due: Mapping[str, int] = field(default_factory=dict)
     dead: Mapping[str, int] = field(default_factory=dict)
     dead_by_class: Mapping[str, int] = field(default_factory=dict)
     undrained: Mapping[str, int] = field(default_factory=dict)

@@ -99,7 +99,7 @@ def _drain(
     entered = store.progress.enter(token, runtime.limits.slot_hold)
     while entered is not None:
         cursor, slot = entered
-        report = _drain_step(store, runtime, cursor, slot, preclaimer)
+        report = drain_step(store, runtime, cursor, slot, preclaimer)
         has_claim = preclaimer is not None and preclaimer.claimed is not None
         if preclaimer is not None and not has_claim:
             preclaimer.before_cursor_read()
@@ -165,7 +165,7 @@ def _release_on_error(store: TenantStore, slot: str) -> Iterator[None]:
         raise
 
 
-def _drain_step(
+def drain_step(
     store: TenantStore, runtime: Runtime, cursor: Cursor, slot: str, preclaimer: Preclaimer | None
 ) -> DrainReport:
     """Materialize the contiguous entries after the cursor, or handle the gap that follows it.

@@ -91,7 +91,7 @@ def _run_effect(  # noqa: PLR0911 - one return per check
 ) -> Outcome | None:
     if effect.call is not None and effect.owner == effect.tenant_id == store.tenant_id:
         return ClaimedTask(store, runtime, state, effect, effect.call).execute(context)
-    if (retries := _retries(runtime, effect, context)) and effect.attempts >= retries.attempts(runtime.limits):
+    if (retries := _retries(runtime, effect, context)) and retries.exhausted(effect.attempts, runtime.limits):
         return Hung()
     if effect.owner != effect.tenant_id or effect.tenant_id != store.tenant_id:
         return Refused(f"tenant mismatch: the effect's key has {effect.owner!r}, its tenant_id is {effect.tenant_id!r}")

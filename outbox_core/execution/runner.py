@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from outbox_core.dispatch import dispatch_slice, hint_queue, hint_tasks, unblock
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import ClaimLostError, TransientError
+from outbox_core.domain.queues import limited_bot
 from outbox_core.execution.claim import ClaimHeartbeat, ClaimState, read_context
 from outbox_core.execution.effect import execute_effect
 from outbox_core.ports.log_context import bound
@@ -68,6 +69,7 @@ class ClaimRunner:
         self._runtime = runtime
         self._claim = claim
         self._report = report
+        self._looping = dispatch is None
         self._dispatch = dispatch or (lambda tenants: dispatch_slice(store_of(tenants[0]), runtime))
         self._released: list[str] = []
         self._with_keys = {effect.tenant_id for effect in claim.effects if effect.ordering_key}
@@ -78,6 +80,7 @@ class ClaimRunner:
         lookahead: timedelta,
         *,
         slot: str | None = None,
+        slot_owner: TenantStore | None = None,
         contexts: Mapping[str, ExecutionContext] | None = None,
         deferred: Callable[[], None] = lambda: None,
     ) -> None:
@@ -100,7 +103,7 @@ class ClaimRunner:
                 self._state,
                 overrun_after=2 * lookahead,
                 on_overrun=overrun,
-                extend_slot=lambda: self._extend(slot),
+                extend_slot=lambda: self._extend(slot, slot_owner),
             )
             started = self._runtime.clock.monotonic()
             try:
@@ -112,7 +115,9 @@ class ClaimRunner:
                 self._runtime.pace.note_busy(started, self._runtime.clock.monotonic())
                 self._settle_and_release()
             for tenant_id in sorted(self._with_keys):
-                queues = unblock(self._stores[tenant_id], self._runtime, self._by_id.keys(), busy=self._claim.more)
+                queues = unblock(
+                    self._stores[tenant_id], self._runtime, self._by_id.keys(), busy=self._claim.more and self._looping
+                )
                 self._report.more |= self._runtime.queue in queues
 
     def _read(self, store: TenantStore) -> ExecutionContext:
@@ -120,7 +125,7 @@ class ClaimRunner:
         effects = [effect for effect in self._claim.effects if self._stores[effect.tenant_id] is store]
         context = read_context(store, effects)
         paused_sub_ids = {effect.sub_id for effect in effects if effect.call is None and context.is_paused(effect)}
-        if paused_sub_ids and self._claim.more:
+        if paused_sub_ids and (self._claim.more or limited_bot(self._runtime.queue)):
             try:
                 store.effects.lay_down(paused_sub_ids, _PAUSE_SCAN_LIMIT)
             except TransientError as error:
@@ -253,9 +258,9 @@ class ClaimRunner:
         with bound(tenant=self._by_id[effect_id].tenant_id, effect_id=effect_id):
             _log.warning("tenant %s: effect %s %s", self._by_id[effect_id].tenant_id, effect_id, text)
 
-    def _extend(self, slot: str | None) -> None:
+    def _extend(self, slot: str | None, owner: TenantStore | None) -> None:
         if slot is not None:
-            for store in self._stores.values():
+            for store in [owner] if owner else self._stores.values():
                 store.slots.extend(self._runtime.lane, slot, self._runtime.limits.slot_hold)
 
     def _time_limit(self, effect: Effect, context: ExecutionContext) -> timedelta | None:

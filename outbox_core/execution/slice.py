@@ -81,7 +81,7 @@ def _claim_loop(
                 dispatch_slice(store, runtime)
             report.claimed += len(claim.effects)
             effects = store_of(claim.effects[0].tenant_id).effects
-            ClaimRunner(store_of, effects, runtime, claim, report).run(lookahead, slot=slot)
+            ClaimRunner(store_of, effects, runtime, claim, report).run(lookahead, slot=slot, slot_owner=store)
         if not report.more or clock.monotonic() >= deadline:
             return
     report.more = True

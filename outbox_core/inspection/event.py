@@ -52,7 +52,8 @@ def explain_event(
     context = ExplainContext(store, limits, pauses)
     seq = event if isinstance(event, int) else store.log.find([event]).get(event)
     if seq is None:
-        raise EventNotFoundError(f"tenant {store.tenant_id} has no event {str(event)[:100]!r} in its log")
+        pruned = f"; events up to sequence {context.cursor.floor} were pruned" if context.cursor.floor else ""
+        raise EventNotFoundError(f"tenant {store.tenant_id} has no event {str(event)[:100]!r} in its log{pruned}")
     if isinstance(event, str):
         # It may have been appended since the head was read.
         context.head = max(context.head, seq)
@@ -123,6 +124,10 @@ class _EventExplainer:
             text, rules = self._why_waiting(), self._current_verdicts()
             verdict = of_waiting(text, rules, effects, finished)
             return replace(explanation, verdict=verdict, text=text, rules=rules, left=tuple(finished))
+        if self.seq <= context.cursor.floor:
+            text = f"{'its drain record' if entry else 'the event'} was pruned: it is older than OUTBOX_EVENT_RETENTION"
+            verdict = of_drained(None, (), effects, finished, "") if effects or finished else text
+            return replace(explanation, stands=Stands.DRAINED, verdict=verdict, text=text, left=tuple(finished))
         entries = context.entries_of(self.seq)
         drained = self._drained(entries)
         rules = self._rules(entries, drained)

@@ -47,6 +47,7 @@ _ENDS = {
     "retry_task": "the task requested a retry",
     "fail": "failed; dead-lettered",
     "park_hung": "dead-lettered without running: expired leases used up its attempts",
+    "quarantine": "held for review after a restore",
     "refuse": "refused: the effect belongs to another tenant",
     "park_malformed": "dead-lettered: the effect is malformed",
     "done": "finished",

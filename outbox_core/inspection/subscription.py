@@ -47,6 +47,7 @@ def explain_subscription(
         why = f": it cannot be read: {unreadable}" if isinstance(unreadable, str) else ""
         raise SubscriptionNotFoundError(f"tenant {store.tenant_id} has no subscription {sub_id[:100]!r}{why}")
     entries = store.log.read_before(context.cursor.seq + 1, limit, bare=True) if context.head else ()
+    entries = [entry for entry in entries if entry.seq > context.cursor.floor]
     journal = store.progress.journal(entries[-1].seq - 1, entries[0].seq, _BATCHES_EACH * limit) if entries else ()
     matched: list[Event] = []
     reasons: dict[str, Reason] = {}
@@ -138,7 +139,7 @@ def _verdict(
     else:
         status = f"is enabled, but {paused}" if paused else "is enabled"
     if not scanned:
-        return f"{status}; no events have been drained yet"
+        return f"{status}; no events have been drained yet, or all were pruned"
     text = f"{status}; matched {matched} of the last {scanned} events"
     if rows:
         text += " (" + ", ".join(f"{count} {name}" for name, count in rows.items()) + ")"

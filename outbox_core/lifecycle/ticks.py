@@ -7,9 +7,9 @@ import logging
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.errors import OutboxError, TransientError
 from outbox_core.domain.limits import TICK_SHARE
 from outbox_core.domain.retention import floor_of
+from outbox_core.pruning import Pass, prune_tenants
 
 if TYPE_CHECKING:
     from outbox_core.ports.lifecycle import LifecycleDatabase, LifecycleStore
@@ -17,10 +17,6 @@ if TYPE_CHECKING:
 
 _MAX_POLLS = 1_000
 
-_PAGE = 1_000
-
-_MAX_FAILURES = 3
-"""Pruning stops after transient errors for this many consecutive tenants."""
 
 _log = logging.getLogger("outbox.lifecycle")
 
@@ -55,36 +51,24 @@ class Pruned:
     letters: int
 
 
-def prune_lifecycle(store: LifecycleDatabase, runtime: Runtime) -> Pruned | None:
-    """Prune all streams, up to PRUNE_BATCH documents in total. Return None if another tick just did so (L13).
+def prune_lifecycle(store: LifecycleDatabase, runtime: Runtime, what: str = "lifecycle") -> Pruned | None:
+    """Start pruning all streams, and return what this call removed, or None if another tick just did so (L13)."""
+    due = store.maintenance.tick_due("prune", runtime.limits.prune_tick * TICK_SHARE)
+    return prune_streams(store, runtime, Pass(what)) if due else None
 
-    A failing tenant is skipped until the next tick. A consumer that registers concurrently and finds its events pruned
-    reconciles (L12). Raises TransientError if the store is unavailable for several consecutive tenants.
-    """
-    limits = runtime.limits
-    if not store.maintenance.tick_due("prune", limits.prune_tick * TICK_SHARE):
-        return None
-    events, letters, failed, after = 0, 0, 0, ""
-    while page := store.maintenance.lifecycle_tenants(after, _PAGE):
-        for tenant_id in page:
-            remaining = limits.prune_batch - events - letters
-            if remaining <= 0:
-                return Pruned(events, letters)
-            try:
-                pruned = _prune(store.tenant(tenant_id), runtime, remaining)
-            except TransientError as error:
-                _log.warning("tenant %s could not be pruned: %s", tenant_id, error)
-                failed += 1
-                if failed >= _MAX_FAILURES:
-                    raise
-            except OutboxError:
-                # One tenant's corrupt data must not block the others.
-                _log.exception("tenant %s cannot be pruned", tenant_id)
-            else:
-                failed = 0
-                events, letters = events + pruned.events, letters + pruned.letters
-        after = page[-1]
-    return Pruned(events, letters)
+
+def prune_streams(store: LifecycleDatabase, runtime: Runtime, start: Pass) -> Pruned:
+    """Continue a pass. A consumer that registers concurrently and finds its events pruned reconciles (L12)."""
+    total, limit = Pruned(0, 0), runtime.limits.prune_batch
+
+    def prune(tenant_id: str) -> bool:
+        nonlocal total
+        pruned = _prune(store.tenant(tenant_id), runtime, limit)
+        total = Pruned(total.events + pruned.events, total.letters + pruned.letters)
+        return pruned.events + pruned.letters >= limit
+
+    prune_tenants(runtime, start, store.maintenance.lifecycle_tenants, prune)
+    return total
 
 
 def _prune(store: LifecycleStore, runtime: Runtime, limit: int) -> Pruned:

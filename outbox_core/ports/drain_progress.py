@@ -21,6 +21,7 @@ class Cursor:
 
     `marks` and `poison` are stored because consecutive drains run in different processes. `now` is the server time of
     the read, `entry_id` identifies the last batch, and `journal` counts the entries still buffered on the cursor.
+    Events up to `floor` may have been pruned.
     """
 
     seq: int
@@ -30,6 +31,7 @@ class Cursor:
     poison: Poison = field(default_factory=Poison)
     entry_id: str = ""
     journal: int = 0
+    floor: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

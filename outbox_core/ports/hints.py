@@ -13,11 +13,12 @@ class Hints(Protocol):
 
     Only `waiting` blocks. The others return whether the hint was accepted; if not, the caller releases its slot.
 
-    Four more methods are optional, because applications may implement this port:
+    These methods are optional, because applications may implement this port:
 
     - `turn_later(tenant_id, seconds)` is like `turn`, but may delay the hint that long.
     - `tasks(tenant_id, queue, token, seconds)` requests a slice of a queue after a delay. The token may be None.
     - `when(ready, send)` calls `send` soon after `ready()` becomes true.
+    - `prune_more(position)` asks a worker to continue pruning.
     - `unconsumed(queues)` returns the queues that no worker consumes. It may block for a few seconds.
     """
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.errors import DefinitiveError
+from outbox_core.domain.errors import OutboxError, TransientError
 from outbox_core.events.append import append_events
 from outbox_core.ports.telemetry import Alarm
 from outbox_core.schedules.cron import Schedule
@@ -45,8 +45,11 @@ def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any])
     now, revision = stored["now"], runtime.entropy.token()
     try:
         fired = _fire(store, runtime, Schedule.of(stored), now)
-    except DefinitiveError as error:
-        text = f"schedule {stored['_id']!r:.140} appends no events until it is set again: {error}"
+    except TransientError as error:
+        _log.warning("schedule %.140r will be retried after the others: %s", stored["_id"], error)
+        return {"check_at": now + _RECHECK, "revision": revision}
+    except OutboxError as error:
+        text = f"schedule {stored['_id']!r:.140} appends no events: {error}"
         runtime.meters.alarm(Alarm.UNREADABLE_SCHEDULE, str(stored["_id"]), text)
         if runtime.said.is_time(text, runtime.clock.monotonic()):
             _log.error(text)

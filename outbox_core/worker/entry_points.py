@@ -17,8 +17,9 @@ from outbox_core.drain.tenant import drain_tenant
 from outbox_core.execution.admission import Admission
 from outbox_core.execution.slice import run_slice
 from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.lifecycle.ticks import dispatch_polls, prune_lifecycle, wake_consumers
+from outbox_core.lifecycle.ticks import dispatch_polls, prune_lifecycle, prune_streams, wake_consumers
 from outbox_core.ports.log_context import bound
+from outbox_core.pruning import MAX_QUEUED, Pass, prune_tenants
 from outbox_core.wiring import Wiring
 from outbox_core.worker.shared_slice import run_shared_slice
 from outbox_core.worker.shared_turn import run_shared_turn
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.limits import Limits
     from outbox_core.drain.tenant import DrainReport
     from outbox_core.execution.slice import SliceReport
+    from outbox_core.ports.lifecycle import LifecycleDatabase
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store, TenantStore
     from outbox_core.worker.turn import TurnReport
@@ -105,10 +107,27 @@ class WorkerEntryPoints(Wiring):
             dispatch_polls(self.lifecycle, self._dispatch_runtime)
 
     def prune(self) -> None:
-        """Delete old lifecycle events that every consumer has acknowledged (L13)."""
-        with self._task_scope("the pruning of lifecycle streams"):
-            for database in self.databases:
-                prune_lifecycle(database, self._dispatch_runtime)
+        """Start deleting old lifecycle events (L13), and old events if OUTBOX_EVENT_RETENTION is set (O15)."""
+        with self._task_scope("pruning"):
+            for what, database in self._streams.items():
+                if prune_lifecycle(database, self._dispatch_runtime, what) and database is self._process.store:
+                    self.prune_more("events", "", [])
+
+    def prune_more(self, what: object, after: object, queued: object) -> None:
+        """Continue pruning where another process stopped."""
+        if not (isinstance(queued, list) and all(map(is_id, queued)) and (after in (None, "") or is_id(after))):
+            _logger.warning("a message for prune_more was refused: it does not list tenants")
+            return
+        start = Pass(str(what), None if after is None else str(after), queued[:MAX_QUEUED])
+        with self._task_scope("pruning"):
+            if database := self._streams.get(start.what):
+                prune_streams(database, self._dispatch_runtime, start)
+            elif start.what == "events" and (retention := self._process.retention):
+                prune_tenants(self._dispatch_runtime, start, retention.tenants, retention.prune)
+
+    @property
+    def _streams(self) -> dict[str, LifecycleDatabase]:
+        return {"lifecycle" if one is self._process.store else "postgres": one for one in self.databases}
 
     def wake_consumers(self, tenant: object) -> None:
         """Dispatch a poll for each of the tenant's idle consumers."""

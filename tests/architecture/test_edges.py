@@ -54,6 +54,7 @@ NAMED_EDGES = {
     "outbox_core/integrations/celery/ticks.py": (1, "a look into a queue: beat sends as it would without one"),
     "outbox_core/integrations/celery/events.py": (2, "publishing task events, and closing after a failure"),
     "outbox_core/integrations/flower/background.py": (1, "an operator's action: its page shows the error"),
+    "outbox_core/integrations/celery/health.py": (1, "any broker error makes the process not ready"),
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
     "outbox_core/integrations/celery/sender.py": (2, "sending a hint and closing after a failure; a tick covers it"),
     "outbox_core/integrations/celery/hints.py": (
@@ -67,7 +68,6 @@ READ_THE_DRIVERS_ERRORS = {
     "errors.py": "the one place that says what is transient",
     "inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",
     "effects/settling.py": "as inserts: a run record that a newer claim has written",
-    "drain_progress.py": "a duplicate of the upsert that creates a cursor: another drain made it",
     "maintenance.py": "a duplicate of the upsert that creates a tick: another beat made it",
     "schema.py": "a collection, or a record of a step, that another process made meanwhile",
     "documents.py": "what does not decode becomes a ValueError, document by document",

@@ -123,3 +123,27 @@ def test_a_delayed_effect_waits_and_can_be_cancelled():
 def test_a_delay_is_part_of_the_version_only_if_set():
     plain = Subscription(tenant_id="acme", sub_id="s", bot_id="work")
     assert replace(plain, delay=HOUR).version != plain.version == "345a7576a2c630cf3a17c501"
+
+
+def test_a_crash_before_the_only_attempt_does_not_dead_letter():
+    test = OutboxTest()
+    bot("work", max_attempts=1)(lambda _: None)
+    test.subscribe("s", "work")
+    test.append(type="t")
+    test.outbox.drain_tenant("test")
+    assert test.outbox.tenant("test").effects.claim_due(1, worker="dead", lease=HOUR).effects
+    test.run_to_the_end()
+    test.assert_delivered("work")
+
+
+def test_the_due_backlog_counts_only_what_more_workers_would_start(world):
+    for name, options in {
+        "a": {},
+        "b": {"queue": "slow", "ordering_key": first_letter},
+        "c": {"concurrency": 1},
+    }.items():
+        world.define(**options)
+        world.append(f"{name}1 {name}2")
+    world.define()
+    world.append("later", "other", delay=HOUR)
+    assert world.store.figures.read(5).due == {"": 2, "slow": 1}

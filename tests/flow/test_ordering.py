@@ -147,14 +147,15 @@ def test_transactions_with_one_key_conflict(echo, mongo_harness):
             echo.apply_async(ordering_key="k", session=second)
 
 
-def test_a_subscribed_task_keeps_event_order(app, kit):
+def test_subscribed_tasks_keep_event_order(app, kit):
     ran = []
-    app.task(name="note", ordering_key=lambda event: event["type"])(lambda event: ran.append(event["event_id"]))
-    kit.subscribe("s", "note", args_var="event")
-    for event_id in "cba":
-        kit.append(type="t", event_id=event_id)
+    for name in "xy":
+        app.task(name=name, ordering_key=lambda event: event["source"])(lambda event: ran.append(event["event_id"]))
+        kit.subscribe(name, name, args_var="event", types=[name])
+    for event_id in (expected := ["x3", "x2", "x1", "y1"]):
+        kit.append(type=event_id[0], event_id=event_id)
     kit.drain_and_run_all()
-    assert ran == list("cba")
+    assert ran == expected
 
 
 def test_an_invalid_key_is_refused_at_the_call(echo, kit):

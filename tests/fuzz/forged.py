@@ -16,6 +16,7 @@ TASKS = (
     "outbox.run_turn",
     "outbox.run_slice",
     "outbox.run_tasks",
+    "outbox.prune_more",
     "outbox.drain_tenant",
     "outbox.poll_consumer",
     "outbox.wake_consumers",

@@ -15,7 +15,7 @@ from outbox_core.lifecycle.consumers import Consumers
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import Pruned, prune_lifecycle
 from tests.harness.examples import said
-from tests.harness.faults import with_calls
+from tests.harness.faults import FaultyStore, with_calls
 from tests.harness.lifecycle import CURSORS, begun, deletion, register, tell, tell_many
 from tests.simulation.observing import Cache, cursor, observer, poll_to_rest, put_cards, watched
 
@@ -111,11 +111,11 @@ def test_a_cursor_below_the_retained_floor_is_told_so_and_never_reads_on_silentl
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
     watched(store, runtime, 6)
     put_cards(store, "live")
-    level(store, "far")
+    level(store, "far", at=6 if gone == "all" else 4)
     harness.advance(LONG)
     # The consumer has not begun: it is taken out of the reckoning, as a restored backup does it, then it is back.
     harness.change(CURSORS, "acme|cache", retired_at=harness.now())
-    assert prune(harness, prune_batch=6 if gone == "all" else 4) == Pruned(6 if gone == "all" else 4, 0)
+    assert prune(harness) == Pruned(6 if gone == "all" else 4, 0)
     harness.change(CURSORS, "acme|cache", retired_at=None, last_acked_sequence=1)
     cache.cards = {"c1", "c2", "live"}
     one = observer(cache) if able else observer(cache, reconcile=None)
@@ -174,12 +174,14 @@ def test_a_delete_that_is_acknowledged_while_a_prune_looks_does_not_pass_for_a_c
 
 
 @pytest.mark.promise("L13")
-def test_a_prune_removes_no_more_than_its_batch_and_the_next_goes_on(harness: Harness) -> None:
+def test_one_tick_prunes_everything_in_bounded_batches(harness: Harness) -> None:
     for store in (harness.acme, harness.other):
         tell_many(store, 4)
         level(store, "cache")
     harness.advance(LONG)
-    assert [prune(harness, prune_batch=3) for _ in range(4)] == [Pruned(3, 0), Pruned(3, 0), Pruned(2, 0), Pruned(0, 0)]
+    counting = FaultyStore(harness.store)
+    assert prune(harness, counting, prune_batch=3) == Pruned(8, 0)
+    assert counting.calls.count("stream.prune") == 4
 
 
 @pytest.mark.promise("L13")

@@ -27,6 +27,7 @@ from outbox_core.domain.overview import (
     standing_of,
 )
 from outbox_core.domain.pause import Paused
+from outbox_core.domain.queues import limited_bot
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -97,6 +98,7 @@ class MemoryMetricsStore:
                 rows=self._rows(top),
                 oldest_due=longest_of(due, top),
                 due_tenants=len(due),
+                due=first_of(self._due_by_queue(now, paused_tenants).items(), top, REST),
                 dead=dead,
                 dead_by_class=first_of(classes.items(), top, REST),
                 undrained=first_of(undrained.items(), top, REST),
@@ -129,6 +131,11 @@ class MemoryMetricsStore:
             if due is not None and due <= now and tenant not in paused:
                 ages[tenant] = max(ages.get(tenant, now - due), now - due)
         return ages
+
+    def _due_by_queue(self, now: datetime, paused: set[str]) -> Counter[str]:
+        due = (row for row in self._all("trigger_effects") if (at := due_time(row)) and at <= now)
+        queues = (row.get("queue") or "" for row in due if row.get("tenant_id") not in paused)
+        return Counter(queue for queue in queues if not limited_bot(queue))
 
     def _dead(self) -> tuple[dict[str, int], Counter[str]]:
         kinds: dict[str, int] = dict.fromkeys((kind.value for kind in LetterKind), 0)

@@ -7,7 +7,6 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from pymongo import ReturnDocument, UpdateOne
-from pymongo.errors import DuplicateKeyError
 
 from outbox_core.adapters.mongo.documents import StoredDocument, Text, Whole, why_invalid
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
 
 
 CURSOR_FIELDS = {
-    **dict.fromkeys(("seq", "rev", "marks", "poison", "poison_at", "entry_id", "journal_items"), 1),
+    **dict.fromkeys(("seq", "rev", "marks", "poison", "poison_at", "entry_id", "journal_items", "floor"), 1),
     "now": "$$NOW",
 }
 
@@ -55,6 +54,7 @@ class CursorDocument(StoredDocument):
     poison_at: datetime | None = None
     entry_id: str = ""
     journal_items: Whole = 0
+    floor: Whole = 0
     now: datetime
 
 
@@ -141,6 +141,7 @@ class MongoDrainProgress:
             poison=Poison(counts, stored.poison_at),
             entry_id=stored.entry_id,
             journal=stored.journal_items,
+            floor=stored.floor,
         )
 
     def commit(
@@ -253,12 +254,7 @@ class MongoDrainProgress:
 
     def _create(self) -> dict[str, Any] | None:
         # A duplicate key means that a concurrent drain created the cursor.
-        with translated(), suppress(DuplicateKeyError):
-            self._cursors.update_one(
-                {"_id": self._tenant},
-                {"$setOnInsert": {"tenant_id": self._tenant, "seq": 0, "rev": 0}},
-                upsert=True,
-            )
+        insert_all(self._cursors, [{"_id": self._tenant, "tenant_id": self._tenant, "seq": 0, "rev": 0}])
         return self._read()
 
     def _entry_document(self, entry: JournalEntry, read: Cursor) -> dict[str, Any]:

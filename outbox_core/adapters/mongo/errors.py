@@ -96,8 +96,8 @@ def server_error(code: int | None, message: str, kind: str) -> OutboxError:
         found = re.search(r'on (\S+) to execute command \{ (\w+)(?:: "([\w.]+)")?', message)
         action = f"{found[2]} on {'.'.join(filter(None, (found[1], found[3])))}" if found else "a command"
         return AccessDeniedError(
-            f"MongoDB did not authorize {action}; OUTBOX_MONGO_URL needs a user with the readWrite role on "
-            "the database in OUTBOX_MONGO_DB"
+            f"MongoDB did not authorize {action}; OUTBOX_MONGO_URL needs a user whose role allows that, such as "
+            "readWrite on the database in OUTBOX_MONGO_DB; `outbox doctor` lists missing privileges"
         )
     if is_permanent_rejection(code):
         return UnstorableRowError(f"MongoDB refused this: {message}")

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import pymongo
+from bson import MinKey
 from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError, PyMongoError
 
 from outbox_core.adapters.mongo.client import TOLERANT
 from outbox_core.adapters.mongo.clock import estimated_now, server_now
-from outbox_core.adapters.mongo.effects.rows import STATE_INDEX
+from outbox_core.adapters.mongo.effects.rows import LIVE_STATES, STATE_INDEX
 from outbox_core.adapters.mongo.effects.transitions import FIRST_DATE, NOW
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.adapters.mongo.lifecycle.rows import CURSORS, LETTERS
@@ -36,6 +38,7 @@ from outbox_core.domain.overview import (
     standing_of,
 )
 from outbox_core.domain.pause import Paused
+from outbox_core.domain.queues import limited_bot
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -107,8 +110,10 @@ class MongoMetricsStore:
             dead, classes = self._dead()
             alarms, conditions = self._standing(top)
             lags = first_of(((key, behind) for key, (behind, _) in consumers.items()), top, (REST, REST))
+            now = server_now(self._database)
             return Overview(
-                now=server_now(self._database),
+                now=now,
+                due=first_of(self._due_by_queue(now, paused_tenants).items(), top, REST),
                 rows=self._rows(top),
                 oldest_due=oldest_due,
                 due_tenants=due_tenants,
@@ -167,6 +172,17 @@ class MongoMetricsStore:
         found = self._of("trigger_effects").aggregate(pipeline).next()
         ages = {str(one["_id"]): timedelta(milliseconds=int(one["age"])) for one in found["first"]}
         return ages, sum(one["n"] for one in found["tenants"])
+
+    def _due_by_queue(self, now: datetime, paused: Sequence[str]) -> Counter[str]:
+        query = {
+            "tenant_id": {"$gt": "", "$nin": list(paused)},
+            "state": {"$in": LIVE_STATES},
+            "not_before": {"$lte": now},
+        }
+        everywhere = {"queue": {"$gte": MinKey()}}  # Without a bound on its first field, the index is not searched.
+        pipeline: list[dict[str, Any]] = [{"$match": {**everywhere, **query}}, {"$sortByCount": "$queue"}]
+        found = self._of("trigger_effects").aggregate(pipeline, hint="queued")
+        return Counter({queue: one["count"] for one in found if not limited_bot(queue := str(one["_id"] or ""))})
 
     def _dead(self) -> tuple[dict[str, int], dict[str, int]]:
         kinds: dict[str, int] = dict.fromkeys((kind.value for kind in LetterKind), 0)

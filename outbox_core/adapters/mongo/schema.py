@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+import pymongo
 from pymongo import ASCENDING, IndexModel
 from pymongo.errors import DuplicateKeyError, OperationFailure
 
@@ -29,6 +30,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from pymongo.database import Database
+
+INDEX_BUILD_S = 6 * 3_600
+"""Building an index on a large collection takes far longer than OP_TIMEOUT."""
 
 _OLDEST_SERVER = (6, 0)
 _NO_SUCH_INDEX = 27
@@ -375,7 +379,7 @@ def apply_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
 
     Raises ConfigurationError if the server is too old or not a replica set, because transactions would not work.
     """
-    _require_fit(database)
+    require_fit(database)
     names = pending_steps(database)
     for step in STEPS:
         if step.name not in names:
@@ -421,7 +425,8 @@ def _create(database: Database[dict[str, Any]], name: str, options: dict[str, An
 def _ensure(database: Database[dict[str, Any]], collection: Collection) -> None:
     _create(database, collection.name, _OF_TENANT if collection.of_tenant else {})
     if indexes := _indexes(collection):
-        database[collection.name].create_indexes(indexes)
+        with pymongo.timeout(INDEX_BUILD_S):
+            database[collection.name].create_indexes(indexes)
     for name in collection.replaces:
         try:
             database[collection.name].drop_index(name)
@@ -430,7 +435,8 @@ def _ensure(database: Database[dict[str, Any]], collection: Collection) -> None:
                 raise
 
 
-def _require_fit(database: Database[dict[str, Any]]) -> None:
+def require_fit(database: Database[dict[str, Any]]) -> None:
+    """Raise ConfigurationError if the server is too old or has no transactions."""
     with translated():
         hello = database.command("hello")
         version = tuple(database.client.server_info()["versionArray"][:2])

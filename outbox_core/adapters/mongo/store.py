@@ -44,12 +44,12 @@ class MongoStore:
     """Implements ports.store.Store over a database handle from `client.connect`."""
 
     def __init__(self, database: Database[dict[str, Any]], limits: Limits, clock: Clock, entropy: Entropy) -> None:
-        self._database = database
+        self.database = database
         self._limits = limits
         self._clock = clock
         self._entropy = entropy
-        self.limiters = MongoLimiters(self._database)
-        self.schedules = MongoSchedules(self._database)
+        self.limiters = MongoLimiters(self.database)
+        self.schedules = MongoSchedules(self.database)
         self._callers = CallersSessions(database, clock)
         self._maintenance = MongoMaintenance(database, limits, entropy)
         self._figures = MongoMetricsStore(database)
@@ -76,14 +76,14 @@ class MongoStore:
     @property
     def search(self) -> MongoSearch:
         """See the port."""
-        return MongoSearch(self._database)
+        return MongoSearch(self.database)
 
     def tenant(self, tenant_id: str) -> TenantStore:
         """See the port."""
         return self._handle(require_id(tenant_id, "tenant"))
 
     def _new_handle(self, tenant_id: str) -> TenantStore:
-        database, limits, clock, entropy = self._database, self._limits, self._clock, self._entropy
+        database, limits, clock, entropy = self.database, self._limits, self._clock, self._entropy
         transactions = MongoTransactions(database, limits, self._callers)
         return TenantStore(
             tenant_id=tenant_id,
@@ -103,4 +103,4 @@ class MongoStore:
     def group(self, tenant_ids: Sequence[str]) -> MongoGroup:
         """See the port."""
         valid = [require_id(tenant_id, "tenant") for tenant_id in tenant_ids]
-        return MongoGroup(self._database, valid, self._limits, self._clock, self._entropy, self._pauses)
+        return MongoGroup(self.database, valid, self._limits, self._clock, self._entropy, self._pauses)

@@ -46,11 +46,16 @@ def waiting_in(producer: Any, queue: str) -> int:
     return int(found.message_count)
 
 
+def bounded_connection(app: Any) -> Any:
+    """Return a new connection to an app's broker that fails within seconds."""
+    return app.connection_for_write(transport_options={**_TIMEOUTS, "read_timeout": 5, "max_retries": 1})
+
+
 def consumed_queues(app: Any) -> set[str] | None:
     """Ask an app's workers which queues they consume. Returns None without remote control. Broker errors propagate."""
     if app is None or not app.conf.worker_enable_remote_control:
         return None
-    with app.connection_for_write(transport_options={**_TIMEOUTS, "max_retries": 1}) as connection:
+    with bounded_connection(app) as connection:
         replies = app.control.inspect(timeout=2, connection=connection).active_queues() or {}
     return {queue["name"] for queues in replies.values() for queue in queues}
 

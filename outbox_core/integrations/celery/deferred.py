@@ -7,6 +7,7 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from outbox_core.adapters.system import call_after_fork
@@ -51,7 +52,9 @@ class DeferredHints:
         """Call `send` after a delay. Calls with one key that are due at about the same time are merged."""
         due = math.ceil((time.monotonic() + seconds) * _TIMERS_PER_SECOND) / _TIMERS_PER_SECOND
         with self._changed:
-            if len(self._timers) < _CAPACITY and self._timers.setdefault((due, key), send) is send:
+            if self._timers.setdefault((due, key), send) is send:
+                if len(self._timers) > _CAPACITY:  # A tick's delay matters least to the longest wait.
+                    del self._timers[max(self._timers, key=itemgetter(0))]
                 self._wake()
 
     def send_ready(self) -> float | None:

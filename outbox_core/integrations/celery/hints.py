@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import logging
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
@@ -13,6 +14,7 @@ import kombu.transport.redis  # noqa: F401
 from kombu.connection import Connection
 from kombu.utils.uuid import uuid
 
+from outbox_core.domain.errors import UnreachableError
 from outbox_core.domain.queues import broker_queue
 from outbox_core.integrations.celery.broker import connection_settings, consumed_queues, waiting_in
 from outbox_core.integrations.celery.deferred import DeferredHints
@@ -22,6 +24,8 @@ from outbox_core.ports.slots import AnyLane, Lane
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from outbox_core.pruning import Pass
+
 QUEUES = {
     "outbox.drain_tenant": "drain",
     TURN: "effects",
@@ -29,6 +33,7 @@ QUEUES = {
     "outbox.run_slice": "effects",
     "outbox.poll_consumer": "lifecycle",
     "outbox.wake_consumers": "lifecycle",
+    "outbox.prune_more": "lifecycle",
 }
 SHORT_TIMEOUTS = {"socket_timeout": 0.25, "socket_connect_timeout": 0.25, "max_retries": 1, "interval_start": 0}
 """Transport options for the hints' own connection. The application's connection may block for minutes."""
@@ -111,7 +116,7 @@ class BrokerHints:
         self._deferred.when(ready, send)
 
     def prune(self) -> None:
-        """Request pruning of the lifecycle streams. It runs only when due, however many workers ask."""
+        """Request pruning. It runs only when due, however many workers ask."""
         self._background.offer("outbox.prune", {})
 
     def waiting(self, lane: AnyLane) -> int:
@@ -125,14 +130,29 @@ class BrokerHints:
         finally:
             close_quietly(producer)
 
+    def prune_more(self, position: Pass) -> bool:
+        """See the port."""
+        return self._background.offer("outbox.prune_more", position._asdict())
+
     def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
-        """See the port. Returns nothing if the workers of `app` cannot be asked."""
+        """See the port. Returns nothing if the workers cannot be asked."""
+        with suppress(UnreachableError):
+            return self.without_workers(queues) or []
+        return []
+
+    def without_workers(self, queues: Sequence[str], *, own: bool = False) -> list[str] | None:
+        """Return the queues that no worker of `app` consumes, with those of the outbox's `own` messages.
+
+        Returns None without remote control. Raises UnreachableError.
+        """
         try:
             consumed = consumed_queues(self.app)
-        except Exception as error:  # noqa: BLE001 - each transport has its own errors
-            _logger.info("could not ask the workers for their queues: %s", type(error).__name__)
-            return []
-        return [queue for queue in queues if consumed is not None and self._queue_of(TASKS, queue) not in consumed]
+        except Exception as error:  # Each transport has its own errors.
+            raise UnreachableError(f"the broker cannot be reached: {type(error).__name__}: {error}") from error
+        needed = {self._queue_of(TASKS, queue): queue for queue in queues}
+        for name in (self._queue_of(task, "") for task in (*QUEUES, "outbox.sweep_tick") if own):
+            needed[name] = name.removesuffix(".outbox-ticks").removesuffix(".outbox")
+        return None if consumed is None else sorted({needed[name] for name in needed.keys() - consumed})
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:
         """See the port."""

@@ -17,6 +17,7 @@ from outbox_core.cli.group import report_error
 from outbox_core.cli.opening import import_from_here
 from outbox_core.domain.errors import ConfigurationError, OutboxError
 from outbox_core.integrations.celery.events import TaskEvents
+from outbox_core.integrations.celery.health import HealthFile
 from outbox_core.integrations.celery.revoking import extend_control, store_broadcast_revocations
 from outbox_core.integrations.celery.running import AppTasks
 from outbox_core.integrations.celery.sending import keep_chains_reusable, send_task
@@ -44,6 +45,7 @@ class Installation:
         self.hints = hints
         self.stopping = StopFlag()
         self.in_worker = False
+        self._health: HealthFile | None = None
         self._tasks = AppTasks(app)
         self.events = TaskEvents(self._tasks)
         self.outbox = Outbox(
@@ -61,6 +63,7 @@ class Installation:
         self.connect(signals.worker_init, self._on_worker_init)
         self.connect(signals.worker_process_init, self._on_process_init)
         self.connect(signals.beat_init, self._forward_notifications)
+        self.connect(signals.beat_init, self._watch_beat)
         self.connect(signals.worker_ready, self._on_ready)
         self.connect(signals.worker_shutting_down, lambda _: self.stopping.set() if self.in_worker else None)
         self.connect(signals.worker_process_shutdown, self._flush)
@@ -80,7 +83,7 @@ class Installation:
 
     def _attach(self, app: Any) -> None:
         self.app = self._tasks.app = self.hints.app = app
-        app.outbox = self.outbox
+        app.outbox, app.outbox_hints = self.outbox, self.hints
         app.send_task = partial(send_task, app, app.send_task)
         extend_control(app)
         keep_chains_reusable()
@@ -103,6 +106,7 @@ class Installation:
             return
         os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit])
         self._start()
+        self._health = HealthFile(self.app, self.settings) if self.settings.health_file else None
         signals.task_received.connect(TaskEvents.tell_pool)
         store_broadcast_revocations(self.settings)
         try:
@@ -129,13 +133,19 @@ class Installation:
             self.stopping.in_pool_process = True
             self._start()
 
-    def _on_ready(self, _consumer: object) -> None:
+    def _on_ready(self, consumer: object) -> None:
+        if self._health:
+            self._health.watch_worker(consumer)
         if self.in_worker:
             bots = ", ".join(sorted(bot.bot_id for bot in registry)) or "none; set OUTBOX_BOTS"
             database = self.settings.mongo_db if self.settings.uses_mongo else "PostgreSQL"
             consumers = ", ".join(sorted(observers.ids())) or "none"
             _logger.info("outbox ready: database %s, bots: %s; observers: %s", database, bots, consumers)
             self.hints.prune()  # A beat that restarts often may never reach the prune interval.
+
+    def _watch_beat(self, beat: Any) -> None:
+        if beat.app is self.app and self.settings.health_file and not self.in_worker:
+            HealthFile(self.app, self.settings).watch_beat(beat.scheduler)
 
     def _forward_notifications(self, beat: Any) -> None:
         """Turn PostgreSQL's notifications into hints. Beat does so because it is one process and does not fork."""

@@ -21,7 +21,9 @@ _logger = logging.getLogger("outbox.bootstrap")
 _TICKS = ("drain_tick", "sweep_tick", "repair_undrained", "consumers_tick", "prune")
 
 
-def register_tasks(app: Any, outbox: Outbox, events: TaskEvents, base: type, *, accept_late: bool) -> dict[str, Any]:
+def register_tasks(  # noqa: C901 - one function per task
+    app: Any, outbox: Outbox, events: TaskEvents, base: type, *, accept_late: bool
+) -> dict[str, Any]:
     """Register the tasks without finalizing the app, and return them by name without the `outbox.` prefix.
 
     With `accept_late`, a hint whose slot has expired asks for a new one. Prefetched behind long tasks, every hint could
@@ -58,7 +60,10 @@ def register_tasks(app: Any, outbox: Outbox, events: TaskEvents, base: type, *, 
     def wake_consumers(*, tenant: object = None, **_newer: object) -> None:
         outbox.wake_consumers(tenant)
 
-    hints = (drain_tenant, run_turn, run_slice, run_tasks, poll_consumer, wake_consumers)
+    def prune_more(*, what: object = None, after: object = None, queued: object = None, **_newer: object) -> None:
+        outbox.prune_more(what, after, queued)
+
+    hints = (prune_more, drain_tenant, run_turn, run_slice, run_tasks, poll_consumer, wake_consumers)
     functions = {**{one.__name__: one for one in hints}, **{name: _tick(outbox, name) for name in _TICKS}}
     # A monitor sees the tasks and bots that these run, instead of the hints and ticks themselves.
     options = {"send_events": False, "before_start": lambda task, *_: events.follow_worker(task.request)}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import re
 from contextvars import ContextVar
 from functools import partial, wraps
@@ -32,6 +33,7 @@ _async_request: ContextVar[tuple[Task, Any] | None] = ContextVar("request", defa
 """The running coroutine's task and request. Celery keeps them per thread, and coroutines share one."""
 
 
+_logger = logging.getLogger("outbox.run")
 _NO_RATE = re.compile(r"0(/[smh])?")
 """Celery's ways to turn a rate limit off."""
 
@@ -73,6 +75,9 @@ class DurableTask(Task):
             )
         except InvalidInputError as error:
             raise ConfigurationError(f"task {cls.name}: {error}") from None
+        for name in ("max_attempts", "backoff"):
+            if hasattr(cls, name):  # Not an error, because it may be the application's own attribute.
+                _logger.warning("task %s: %s is for bots; tasks use max_retries and retry_backoff", cls.name, name)
         cls.outbox_flow = NO_FLOW if flow == NO_FLOW else flow
         return bound
 

@@ -52,7 +52,7 @@ class OverviewPage(Page):
         totals, backlog = Counter[str](), Counter[str]()
         for (state, tenant), count in overview.rows.items():
             totals[state] += count
-            backlog[tenant] += count if state in LIVE else 0
+            backlog[tenant] += count if state in (*LIVE, State.BLOCKED) else 0
         backlog.update(overview.undrained)
         backlog.pop(REST, None)
         overdue, hours = overview.ticks_overdue.get("sweep"), 24 if self.given("hours") == "24" else 1

@@ -77,7 +77,7 @@ def may_take(row: Document, edge: Edge, now: datetime, claim_id: str = "") -> bo
     if claim_id and edge.fence is not Fence.MINT and row.get("claim_id") != claim_id:
         return False
     match edge.guard:
-        case Guard.NONE:
+        case Guard.NONE | Guard.RESTORED:
             return True
         case Guard.DUE | Guard.LEASE_OVER:
             due = due_time(row)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.adapters.mongo.audit import AUDIT, write_audit
 from outbox_core.adapters.mongo.documents import StoredAttributes, decode_leniently, document_id, raw
 from outbox_core.adapters.mongo.effects.documents import new_row_document
-from outbox_core.adapters.mongo.effects.rows import BY_ID, EffectRows
+from outbox_core.adapters.mongo.effects.rows import BY_ID, EffectRows, prefix_range
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.mongo.event_log import whole_number
 from outbox_core.adapters.mongo.inserts import insert_all
@@ -35,7 +35,7 @@ class AuditedRows(EffectRows):
 
     def made(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[Made]:
         """See the port."""
-        ranges = [_prefix_range(join_key(self._tenant, event_id, "")) for event_id in event_ids]
+        ranges = [prefix_range(join_key(self._tenant, event_id, "")) for event_id in event_ids]
         dead = [dead_event_key(self._tenant, stored_id) for stored_id in document_ids]
         clauses = [*ranges, *([{"_id": {"$in": dead}}] if dead else [])]
         if not clauses:
@@ -49,7 +49,7 @@ class AuditedRows(EffectRows):
 
     def walk(self, after: str, limit: int) -> Sequence[Made]:
         """See the port."""
-        key_range = _prefix_range(join_key(self._tenant, ""))["_id"]
+        key_range = prefix_range(join_key(self._tenant, ""))["_id"]
         query = {"_id": {**key_range, "$gt": max(after, key_range["$gt"])}, "tenant_id": self._tenant}
         with translated():
             found = raw(self._rows).find(query, _IDENTITY_FIELDS).sort(BY_ID).hint(BY_ID).limit(limit).batch_size(limit)
@@ -100,11 +100,6 @@ class AuditedRows(EffectRows):
 def _restored(effect: NewEffect, now: datetime, request: OperatorRequest) -> dict[str, Any]:
     entry = {"edge": effect.birth.name, "at": now, "by": request.by, "why": request.why, "operation": request.operation}
     return {**new_row_document(effect, now), "history": [entry]}
-
-
-def _prefix_range(prefix: str) -> dict[str, Any]:
-    """Return the range of the keys that begin with a prefix."""
-    return {"_id": {"$gt": prefix, "$lt": prefix + "\U0010ffff"}}
 
 
 def _made(document: Mapping[str, Any]) -> Made:

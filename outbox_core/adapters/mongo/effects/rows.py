@@ -73,3 +73,8 @@ class EffectRows:
         with translated():
             result = self._rows.update_many(query, edge_update(edge, values), hint=BY_ID)
         return result.matched_count
+
+
+def prefix_range(prefix: str) -> dict[str, Any]:
+    """Return the range of the keys that begin with a prefix."""
+    return {"_id": {"$gt": prefix, "$lt": prefix + "\U0010ffff"}}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.domain.effect import RESTORED
 from outbox_core.domain.effect_lifecycle import REPLAY, UNBLOCK, Attempts, Edge, Fence, Flag, Guard, NotBefore, State
 from outbox_core.domain.errors import InvariantError
 from outbox_core.domain.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
@@ -128,7 +129,8 @@ def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401 - 
         case NotBefore.KEEP:
             return None
         case NotBefore.NOW:
-            return NOW
+            kept = {"$cond": [{"$eq": ["$error_class", RESTORED]}, "$not_before", NOW]}
+            return {"$max": [kept, NOW]} if edge is REPLAY else NOW
         case NotBefore.AT_LEAST_NOW:
             return {"$max": ["$not_before", NOW]}
         case NotBefore.GIVEN_BACK:

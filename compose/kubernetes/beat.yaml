@@ -1,0 +1,31 @@
+# A second beat duplicates no work.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: outbox-beat
+spec:
+  replicas: 2
+  selector:
+    matchLabels: {app: outbox-beat}
+  template:
+    metadata:
+      labels: {app: outbox-beat}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
+      volumes: [{name: tmp, emptyDir: {}}]
+      containers:
+        - name: beat
+          image: effect-outbox
+          command: ["celery", "-A", "tasks", "beat", "--loglevel=INFO"]
+          envFrom:
+            - configMapRef: {name: outbox}
+            - secretRef: {name: outbox-worker}
+          volumeMounts: [{name: tmp, mountPath: /tmp}]
+          securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+          resources:
+            requests: {cpu: 100m, memory: 128Mi}
+          startupProbe: {exec: {command: [outbox, probe, live]}, timeoutSeconds: 5, periodSeconds: 5, failureThreshold: 120}
+          livenessProbe: {exec: {command: [outbox, probe, live]}, timeoutSeconds: 5, periodSeconds: 30}
+          readinessProbe: {exec: {command: [outbox, probe, ready]}, timeoutSeconds: 5, periodSeconds: 15}

@@ -1,0 +1,6 @@
+# See docs/how-to/deploy.md for the secrets that these need.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources: [settings.yaml, schema.yaml, worker.yaml, beat.yaml, flower.yaml, metrics.yaml, scaling.yaml]
+images:
+  - {name: effect-outbox, newName: shop-outbox, newTag: "1"}

@@ -1,0 +1,16 @@
+# Adds a worker for every 200 due effects. The broker's queue length does not show the backlog.
+apiVersion: keda.sh/v1alpha1
+kind: ScaledObject
+metadata:
+  name: outbox-worker
+spec:
+  scaleTargetRef: {name: outbox-worker}
+  minReplicaCount: 1
+  maxReplicaCount: 20
+  triggers:
+    - type: prometheus
+      metadata:
+        serverAddress: http://prometheus.monitoring:9090
+        query: sum(max by (queue) (outbox_due_effects))
+        threshold: "200"
+        ignoreNullValues: "false" # A missing metric must not look like an empty backlog.

@@ -1,0 +1,104 @@
+"""Each component under its own role, with authentication and TLS."""
+
+import pytest
+from pymongo import MongoClient
+from pymongo.errors import OperationFailure, ServerSelectionTimeoutError
+
+from outbox_core import AccessDeniedError
+from outbox_core.embedded import EmbeddedMongo
+from tests.deploy.site import HOSTED
+from tests.integration.test_database_access import AuthenticatedMongo
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.promise("O11")]
+REFUSED = {
+    "monitor": ["insert board_events", "update trigger_effects", "insert pauses", "find orders"],
+    "application": ["update board_events", "delete board_events", "update trigger_cursors", "insert runs"],
+    "worker": ["update board_events", "delete trigger_effects", "update run_audit", "delete run_audit", "drop runs"],
+}
+OPERATIONS = {
+    "find": lambda collection: collection.find_one(),
+    "insert": lambda collection: collection.insert_one({"tenant_id": "acme"}),
+    "update": lambda collection: collection.update_one({}, {"$set": {"x": 1}}),
+    "delete": lambda collection: collection.delete_one({}),
+    "drop": lambda collection: collection.drop(),
+}
+
+
+class SecuredMongo(AuthenticatedMongo):
+    def _prepare(self):
+        files = (f"--{name}={self.folder}/server.pem" for name in ("tlsCertificateKeyFile", "tlsCAFile"))
+        return [*super()._prepare(), "--tlsMode=requireTLS", "--tlsAllowConnectionsWithoutCertificates", *files]
+
+
+@pytest.fixture
+def urls(site):
+    folder = site.folder / "mongo"
+    with EmbeddedMongo(folder) as mongo, MongoClient(mongo.url) as client:
+        client.admin.command({"createUser": "root", "pwd": "secret", "roles": ["root"]})
+    request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1 -keyout -"
+    (folder / "server.pem").write_text(site.run("openssl", *request.split()).stdout)
+    url = site.enter(SecuredMongo(folder)).url
+    with MongoClient(url, timeoutMS=500) as plain, pytest.raises(ServerSelectionTimeoutError):
+        plain.admin.command("ping")
+    urls = {
+        user: url.replace("//", f"//{user}:secret@") + f"&tls=true&tlsCAFile={folder}/server.pem"
+        for user in ("root", *REFUSED)
+    }
+    site.use(urls["root"])
+    for _ in range(2):
+        site.run("outbox", "schema", "--roles")
+    admin, own = (
+        site.database.client.admin,
+        {"resource": {"db": "outbox", "collection": "counted"}, "actions": ["insert"]},
+    )
+    site.database.create_collection("counted")
+    admin.command("createRole", "shop", privileges=[own], roles=[])
+    for user in REFUSED:
+        admin.command({"createUser": user, "pwd": "secret", "roles": [f"outbox-{user}", "shop"]})
+    return urls
+
+
+def test_each_role_does_its_job_and_is_refused_the_rest(site, urls):
+    site.env |= {"OUTBOX_MONGO_URL": urls["worker"], "OUTBOX_PRUNE_TICK": "2s"}
+    worker = site.worker(app=HOSTED, OUTBOX_EVENT_RETENTION="5s", OUTBOX_LIFECYCLE_RETENTION="1s")
+    site.beat(app=HOSTED)
+    site.run("outbox", "consumers", "register", "--tenant=acme", "cache", "--start=beginning")
+    site.run("outbox", "pause", "bot", "in-turn", "--why=test", "--by=me")
+
+    outbox, tally = site.application(urls["application"])
+    outbox.subscribe("acme", "s", "in-turn", types=["thing"])
+    outbox.update_subscription("acme", "s", types=["order"])
+    outbox.schedule("acme", "yearly", "@yearly")
+    with MongoClient(urls["application"]) as client, client.start_session() as session, session.start_transaction():
+        tally.apply_async(task_id="task", ordering_key="key", session=session)
+        outbox.append("acme", type="order", event_id="e", session=session)
+    for task_id in ("revoked", "cancelled"):
+        tally.apply_async(task_id=task_id, countdown=600)
+    assert outbox.revoke("revoked")
+    assert outbox.cancel("default|#task|cancelled", by="me", why="test")
+    boards = outbox.boards("acme")
+    boards.create_board("main", ["todo"])
+    boards.create_card("main", "title", card_id="card")
+    boards.delete_card("card")
+    with pytest.raises(AccessDeniedError):
+        outbox.drain_tenant("acme")
+
+    site.run("outbox", "resume", "bot", "in-turn", "--why=test", "--by=me")
+    site.assert_once(["task", "acme|e|s"])
+    wait_until(lambda: not site.database.board_events.find_one() and not site.database.lifecycle_outbox.find_one(), 90)
+    assert (site.folder / "observed").exists()
+    doctor = ("celery", "-A", HOSTED, "outbox", "doctor")
+    for role in REFUSED:
+        site.run(*doctor, f"--role={role}", OUTBOX_MONGO_URL=urls[role])
+    assert "the user may not insert on" in site.run(*doctor, code=1, OUTBOX_MONGO_URL=urls["monitor"]).stdout
+    for words in ("metrics --once", "audit", "dead list", "stats --tenant=acme", "explain --tenant=default task task"):
+        site.run("outbox", *words.split(), OUTBOX_MONGO_URL=urls["monitor"])
+    worker.stop()
+    assert "did not authorize" not in worker.log.read_text()
+
+    for role, refused in REFUSED.items():
+        with MongoClient(urls[role]) as client:
+            for operation, name in map(str.split, refused):
+                with pytest.raises(OperationFailure, match="not authorized"):
+                    OPERATIONS[operation](client.outbox[name])

@@ -1,0 +1,104 @@
+"""Events and tasks through mongos on two shards."""
+
+import pytest
+from pymongo import MongoClient
+
+from outbox_core.adapters.mongo.sharding import SHARD_KEYS
+from outbox_core.embedded import EmbeddedMongo
+from outbox_core.embedded.programs import find_mongod
+from tests.deploy.site import HOSTED
+from tests.durable.deployment import free_ports
+from tests.integration.test_query_plans import profiled
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.promise("O16")]
+TENANTS = ("a", "m", "z")
+
+
+class Member(EmbeddedMongo):
+    def _prepare(self):
+        return [*super()._prepare(), "--configsvr" if self.replica_set == "config" else "--shardsvr"]
+
+    @property
+    def address(self):
+        return f"{self.replica_set}/127.0.0.1:{self.port}"
+
+
+def move(site, tenant, shard):
+    for name, key in SHARD_KEYS.items():
+        site.database.client.admin.command("moveChunk", f"outbox.{name}", find={key: tenant}, to=shard)
+
+
+@pytest.fixture
+def shards(site):
+    config, *shards = (site.enter(Member(site.folder / name, replica_set=name)) for name in ("config", "one", "two"))
+    (port,) = free_ports(1)
+    options = ("--configdb", config.address, "--port", port, "--bind_ip", "127.0.0.1", "--nounixsocket")
+    site.start(find_mongod().with_name("mongos"), *options, ready="Waiting for connections")
+    site.use(f"mongodb://127.0.0.1:{port}/")
+    admin = site.database.client.admin
+    for shard in shards:
+        admin.command("addShard", shard.address)
+    admin.command("balancerStop")
+    admin.command("enableSharding", "outbox", primaryShard="one")
+    yield [site.enter(MongoClient(shard.url)).outbox for shard in shards]
+    site.outbox.close()
+    site.database.client.close()
+    for member in (*shards, config):
+        member.kill()
+
+
+def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
+    site.run("outbox", "schema")
+    site.database.create_collection("counted")
+    for tenant in TENANTS:
+        for name, bot in {"s": "count-it", "ordered": "in-turn", "plain": "note-it"}.items():
+            site.outbox.subscribe(tenant, name, bot)
+
+    def send(number, tenant=None):
+        tenant = tenant or TENANTS[number % 3]
+
+        def body(session):
+            site.tally.apply_async(task_id=f"t{number}", tenant=tenant, session=session)
+            site.outbox.append(tenant, type="order", event_id=number, session=session)
+
+        with site.database.client.start_session() as session:
+            session.with_transaction(body)
+        return [f"{tenant}|{number}|s", f"{tenant}|{number}|ordered", f"t{number}"]
+
+    early = send(-1)
+    for _ in range(2):
+        assert site.run("outbox", "schema", "--shard", "--json")["sharded"] == list(SHARD_KEYS)
+    for name, key in SHARD_KEYS.items():
+        for tenant in TENANTS[1:]:
+            site.database.client.admin.command("split", f"outbox.{name}", middle={key: tenant})
+    move(site, "z", "two")
+    site.worker(app=HOSTED, OUTBOX_EVENT_RETENTION="1d")
+    beat = site.beat(app=HOSTED)
+    with site.load(send, pause=0.2) as expected:
+        site.progress()
+        site.outbox.pause_bot("note-it", by="me", why="test")
+        move(site, "m", "two")
+        site.outbox.resume_bot("note-it", by="me", why="test")
+        site.progress()
+    site.assert_once(early + expected)
+    wait_until(lambda: not site.database.trigger_effects.find_one({"outcome": {"$ne": "delivered"}}), 90, "the rest")
+    assert shards[1].trigger_effects.distinct("tenant_id") == ["m", "z"]
+    assert site.run("outbox", "audit", "--json")["proven"]
+    assert site.run("celery", "-A", HOSTED, "outbox", "doctor", "--json")["ok"]
+    assert site.outbox.effects("done").rows
+
+    beat.kill()
+    site.outbox.tenant("z").subscriptions.remove("ordered")  # Its limit spans tenants.
+    site.outbox.append("a", type="order", event_id="last")
+    site.assert_once(expected := [*early, *expected, "a|last|s", "a|last|ordered"])
+    site.run("outbox", "stats", "--tenant=z")
+    other, own = [], []
+    with profiled(shards[0], other), profiled(shards[1], own):
+        site.assert_once([*expected, *send(-2, "z")[::2]])
+
+    def touched(commands):
+        return [one for one in commands if one.get("appName") == "outbox" and one["ns"].partition(".")[2] in SHARD_KEYS]
+
+    assert len(touched(own)) > 8
+    assert [one["command"] for one in touched(other)] == []
