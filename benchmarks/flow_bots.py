@@ -1,19 +1,10 @@
 """Bots with flow options. Each sleeps for its event's `seconds`."""
 
 import time
-from typing import Any
 
+from benchmarks.jobs import FLOW_BOTS
 from benchmarks.ledger import count
 from outbox_core import DefinitiveError, Run, bot
-
-RATE, KEYS = 50, 1_000
-OPTIONS: dict[str, dict[str, Any]] = {
-    "plain": {},
-    "limited": {"rate_limit": RATE},
-    "ordered": {"ordering_key": lambda event: event.seq % KEYS},
-    "throttled": {"rate_limit": "1/s"},
-    "blocked": {"ordering_key": lambda event: event.seq % KEYS},
-}
 
 
 def _work(run: Run) -> None:
@@ -25,5 +16,5 @@ def _work(run: Run) -> None:
         time.sleep(seconds)
 
 
-for name, options in OPTIONS.items():
+for name, options in FLOW_BOTS.items():
     bot(name, **options)(_work)

@@ -7,7 +7,8 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Protocol
 
-from outbox_core.drain.tenant import Step, drain_step
+from outbox_core.domain.errors import TransientError
+from outbox_core.drain.tenant import drain_step
 from outbox_core.ports.hints import NoHints
 from outbox_core.schedules.firing import fire_schedules
 
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store, TenantStore
 
+_MAX_STALLS = 50
 _MOMENT = timedelta(milliseconds=1)
 
 
@@ -46,7 +48,7 @@ def declare_restore(store: Store, writer: RestoreWriter, runtime: Runtime, reque
     limits = replace(runtime.limits, op_timeout=_MOMENT, gap_grace=2 * _MOMENT, poison_interval=_MOMENT, poison_ticks=1)
     runtime = replace(runtime, hints=NoHints())
     counts = Counter(counters=sum(map(writer.lift_counters, writer.tenants())), effects=0, consumers=0)
-    while fire_schedules(store, runtime):
+    while fire_schedules(store, runtime, strict=True):
         pass
     for tenant in map(store.tenant, writer.tenants()):
         writer.lift_counters(tenant.tenant_id)  # A schedule may have created the tenant.
@@ -61,8 +63,10 @@ def declare_restore(store: Store, writer: RestoreWriter, runtime: Runtime, reque
 
 def _drain(store: TenantStore, runtime: Runtime) -> None:
     """Drain without a slot, which a paused tenant would not get."""
-    while (report := drain_step(store, runtime, store.progress.load(), "none", None)).step is not Step.CAUGHT_UP or (
-        report.reached_seq < store.log.head().last_seq
-    ):
-        runtime.clock.sleep(runtime.limits.gap_grace.total_seconds())
-    store.log.clear_undrained(report.reached_seq)
+    stalled = 0
+    while (cursor := store.progress.load()).seq < store.log.head().last_seq:
+        stalled = 0 if drain_step(store, runtime, cursor, "none", None).reached_seq > cursor.seq else stalled + 1
+        if stalled > _MAX_STALLS:
+            raise TransientError(f"tenant {store.tenant_id}: the drain does not pass sequence {cursor.seq}; try again")
+        runtime.clock.sleep(stalled * runtime.limits.gap_grace.total_seconds())
+    store.log.clear_undrained(cursor.seq)

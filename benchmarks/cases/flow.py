@@ -9,7 +9,7 @@ from itertools import accumulate
 
 from benchmarks.bench import Bench, Case, Outcome, Table, interleaved
 from benchmarks.figures import Spread, ratios
-from benchmarks.flow_bots import KEYS, OPTIONS, RATE
+from benchmarks.jobs import FLOW_BOTS, KEYS, RATE
 from benchmarks.outbox_stage import CHUNK, OutboxStage, outbox_stage
 from outbox_core.integrations.celery.hints import hints_to
 
@@ -20,7 +20,7 @@ _TIMEOUT_S = 300
 @contextmanager
 def _deployment(bench: Bench, workers: int, processes: int) -> Iterator[OutboxStage]:
     with bench.folder("flow") as folder, outbox_stage(folder, bots="benchmarks.flow_bots") as stage:
-        for name in OPTIONS:
+        for name in FLOW_BOTS:
             stage.outbox.subscribe(TENANT, name, name, types=[name])
         stage.start_beat()
         for _ in range(workers):

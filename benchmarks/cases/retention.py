@@ -39,15 +39,12 @@ def run(bench: Bench) -> Outcome:
             sizes.append(sum(one["size"] for one in stats) / 2**20)
             counts = (sample * period, sent + changes, changes, *(one["count"] for one in stats))
             rows.append([*(f"{count:,}" for count in counts), number(sizes[-1])])
-        stage.database.client.admin.command("fsync")
         kept = {name: _stats(stage, name) for name in ("board_events", "trigger_effects", "runs")}
-    each = [
-        [name, *(number(one[field] / one["count"]) for field in ("size", "totalSize"))] for name, one in kept.items()
-    ]
+    each = [[name, number(one["size"] / one["count"])] for name, one in kept.items()]
     columns = ("seconds", "events written", "lifecycle events written", *(f"in {name}" for name in _PRUNED), "MB")
     tables = [
         Table(f"Storage with a retention of {period} s", columns, rows),
-        Table("Bytes per document", ("collection", "uncompressed", "on disk, with indexes and free space"), each),
+        Table("Bytes per document", ("collection", "uncompressed, without indexes"), each),
     ]
     return Outcome({"growth": sum(sizes[-3:]) / sum(sizes[1:4])}, tables)
 

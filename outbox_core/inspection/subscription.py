@@ -69,7 +69,7 @@ def explain_subscription(
     return SubscriptionExplanation(
         tenant_id=store.tenant_id,
         sub_id=sub_id,
-        verdict=_verdict(rule, paused, len(entries), len(matched), by_frequency, rows),
+        verdict=_verdict(rule, paused, len(entries), len(matched), by_frequency, rows, pruned=context.cursor.floor > 0),
         rule=None if rule is None else replace(rule, vars=names_alone(rule.vars)),
         paused=paused,
         first_seq=entries[-1].seq if entries else 0,
@@ -131,6 +131,8 @@ def _verdict(
     matched: int,
     reasons: Sequence[Reason],
     rows: Mapping[str, int],
+    *,
+    pruned: bool,
 ) -> str:
     if rule is None:
         status = "was removed"
@@ -139,7 +141,7 @@ def _verdict(
     else:
         status = f"is enabled, but {paused}" if paused else "is enabled"
     if not scanned:
-        return f"{status}; no events have been drained yet, or all were pruned"
+        return f"{status}; no events have been drained {'since the last pruning' if pruned else 'yet'}"
     text = f"{status}; matched {matched} of the last {scanned} events"
     if rows:
         text += " (" + ", ".join(f"{count} {name}" for name, count in rows.items()) + ")"

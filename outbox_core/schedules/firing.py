@@ -28,14 +28,20 @@ _RECHECK = timedelta(minutes=1)
 _log = logging.getLogger("outbox.schedules")
 
 
-def fire_schedules(store: Store, runtime: Runtime) -> int:
-    """Fire due schedules for up to half a sweep interval, and return how many advanced."""
+def fire_schedules(store: Store, runtime: Runtime, *, strict: bool = False) -> int:
+    """Fire due schedules for up to half a sweep interval, and return how many advanced.
+
+    One that fails is postponed, or with `strict` raises OutboxError.
+    """
     deadline = runtime.clock.monotonic() + runtime.limits.sweep_tick.total_seconds() / 2
     advanced, before = 0, -1
     while advanced > before:
         before = advanced
         for stored in store.schedules.due(_PAGE):
-            advanced += store.schedules.update(stored, _fire_or_postpone(store, runtime, stored))
+            changes = _fire_or_postpone(store, runtime, stored)
+            if strict and "next_at" not in changes:
+                raise OutboxError(f"schedule {stored['_id']!r:.140} failed; try again, or set or remove it first")
+            advanced += store.schedules.update(stored, changes)
             if runtime.stopping() or runtime.clock.monotonic() >= deadline:
                 return advanced
     return advanced

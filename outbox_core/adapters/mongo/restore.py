@@ -15,6 +15,8 @@ from outbox_core.adapters.mongo.clock import server_now
 from outbox_core.adapters.mongo.effects.rows import STATE_INDEX
 from outbox_core.adapters.mongo.effects.transitions import edge_filter, edge_update
 from outbox_core.adapters.mongo.errors import translated
+from outbox_core.adapters.mongo.lifecycle.rows import LETTERS
+from outbox_core.domain.consumer import LetterState
 from outbox_core.domain.effect import RESTORED, TransitionValues
 from outbox_core.domain.effect_lifecycle import QUARANTINE, UNFINISHED, State
 from outbox_core.domain.identity import is_id, join_key
@@ -98,6 +100,8 @@ class MongoRestore:
                     detail=detail,
                 )
             )
+            replaying = {"tenant_id": tenant_id, "state": LetterState.REPLAYING.value}
+            self._database[LETTERS].update_many(replaying, {"$set": {"state": LetterState.UNRESOLVED.value}})
             ids = (
                 row["_id"]
                 for state, query in queries.items()

@@ -7,21 +7,19 @@ from typing import TYPE_CHECKING, Any
 
 from bson import encode
 from bson.raw_bson import RawBSONDocument
+from pymongo import UpdateOne
 
 from outbox_core.adapters.mongo.documents import decode_leniently, raw
 from outbox_core.adapters.mongo.effects.rows import BY_ID, prefix_range
 from outbox_core.adapters.mongo.effects.transitions import NOW
-from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.adapters.mongo.inserts import insert_all
+from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.system import SystemClock
-from outbox_core.domain.errors import TransientError
 from outbox_core.domain.identity import join_key
 from outbox_core.domain.subscription import VERSION_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from pymongo.collection import Collection
     from pymongo.database import Database
 
     from outbox_core.domain.subscription import Subscription
@@ -85,11 +83,16 @@ class RuleSets:
             there = {document["_id"] for document in self._versions.find(query, {"_id": 1}).batch_size(len(keys) + 1)}
         missing = [(key, *rules[version]) for key, version in keys.items() if key not in there]
         for start in range(0, len(missing), _AT_ONCE):
-            documents = [
-                {"_id": key, "tenant_id": tenant_id, "sub_id": sub_id, "rule": to_document(rule)}
+            writes = [
+                UpdateOne(
+                    {"_id": key},
+                    {"$setOnInsert": {"tenant_id": tenant_id, "sub_id": sub_id, "rule": to_document(rule)}, **_USED},
+                    upsert=True,
+                )
                 for key, sub_id, rule in missing[start : start + _AT_ONCE]
             ]
-            _insert(self._versions, documents)
+            with translated():
+                self._versions.bulk_write(writes, ordered=False)
 
     def read(self, tenant_id: str, name: str) -> Mapping[str, RawBSONDocument] | None:
         """Return a set's raw subscriptions by version, or None if the set does not exist."""
@@ -148,9 +151,3 @@ def _unused_for(age: timedelta) -> dict[str, Any]:
 
 def _unpacked(packed: object) -> list[str]:
     return packed.hex(" ", -VERSION_BYTES).split() if isinstance(packed, bytes) else []
-
-
-def _insert(collection: Collection[dict[str, Any]], documents: list[dict[str, Any]]) -> None:
-    refused = [one for one in insert_all(collection, documents) if one.code != DUPLICATE_KEY]
-    if refused:
-        raise TransientError(f"{collection.name} rejected a document: {refused[0].reason}")

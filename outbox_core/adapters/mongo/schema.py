@@ -395,6 +395,12 @@ def apply_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
     return names
 
 
+def ensure_shard_indexes(database: Database[dict[str, Any]]) -> None:
+    """Index the tenant where no complete index starts with it. Not a step, because only a sharded cluster needs it."""
+    for name in ("trigger_effects", "runs"):
+        _ensure(database, Collection(name=name, indexes=(_index("shard_key", "tenant_id"),)))
+
+
 def _indexes(collection: Collection) -> list[IndexModel]:
     """Return the indexes that no later step replaces."""
     replaced = {

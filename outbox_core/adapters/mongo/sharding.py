@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pymongo
 
 from outbox_core.adapters.mongo.errors import translated
-from outbox_core.adapters.mongo.schema import INDEX_BUILD_S
+from outbox_core.adapters.mongo.schema import INDEX_BUILD_S, ensure_shard_indexes
 from outbox_core.domain.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -33,8 +33,7 @@ def require_router(database: Database[dict[str, Any]]) -> None:
 def shard_by_tenant(database: Database[dict[str, Any]]) -> list[str]:
     """Shard the collections, with or without data, and return their names. Idempotent."""
     with translated(), pymongo.timeout(INDEX_BUILD_S):
-        for name in ("trigger_effects", "runs"):  # They have no complete index that starts with the tenant.
-            database[name].create_index("tenant_id", name="shard_key")
+        ensure_shard_indexes(database)
         for name, key in SHARD_KEYS.items():
             database.client.admin.command("shardCollection", f"{database.name}.{name}", key={key: 1})
     return list(SHARD_KEYS)

@@ -71,7 +71,10 @@ class HealthFile:
         queues = [queue.name for queue in tasks.queues if tasks.consuming_from(queue)] if tasks else []
         if not (responds and queues):
             return "it consumes no queue" if responds else "its event loop has stopped"
-        stalled = not (received or busy) and any(waiting_in(connection.Producer(), queue) for queue in queues)
+        # Ordinary tasks that wait for their rate limit or ETA can use up the prefetch.
+        full = any(bucket and bucket.contents for bucket in list(consumer.task_buckets.values()))
+        full = full or consumer.qos.value == getattr(consumer.qos, "max_prefetch", None)
+        stalled = not (received or busy or full) and any(waiting_in(connection.Producer(), queue) for queue in queues)
         return "it is idle while messages wait in its queues" if stalled else ""
 
     def _start(self, problem_of: Callable[[Any], str]) -> None:
