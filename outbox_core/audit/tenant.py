@@ -195,7 +195,8 @@ class _Audit:
 
     def _record(self, findings: Sequence[Finding]) -> None:
         """Count findings, keep the first MAX_FINDINGS, and pass repairable ones to the repair callback."""
-        if findings and (cursor := self._store.progress.look()):  # Pruning may have overtaken the audit.
+        # Pruning may have overtaken the audit. It deletes no effects, so it cannot explain a missing one.
+        if any(one.fault is not Fault.ROW_MISSING for one in findings) and (cursor := self._store.progress.look()):
             findings = [
                 one
                 for one in findings

@@ -15,7 +15,7 @@ from outbox_core.bots import load_bots, registry
 from outbox_core.cli.group import Exit
 from outbox_core.cli.host_app import import_app
 from outbox_core.cli.opening import celery_app, import_from_here, mongo_database
-from outbox_core.cli.output import echo, json_option, print_json
+from outbox_core.cli.output import echo, json_option, print_json, say
 from outbox_core.cli.programs import READY_MADE
 from outbox_core.domain.errors import OutboxError
 from outbox_core.domain.queues import broker_queue
@@ -66,6 +66,8 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
             echo(f"{one.status:8} {name}: {one.text}")
             if one.fix:
                 echo(f"{'':8} fix: {one.fix}")
+    if not healthy and not celery_app():
+        say("if you use install(app), check that app instead: celery -A APP outbox doctor")
     ctx.exit(Exit.OK if healthy else Exit.REFUSED)
 
 
@@ -120,7 +122,7 @@ class _Doctor:
         self._queues = {*map(broker_queue, self._outbox.store.maintenance.due_queues())}
         self._queues |= {bot.flow.queue for bot in registry if bot.bot_id in used}
         unknown = [name for name in used if not (runtime.bots.get(name) or runtime.tasks.get(name))]
-        fix = "add their modules to OUTBOX_BOTS or to the app, or remove their subscriptions and cancel their effects"
+        fix = "add their modules to OUTBOX_BOTS or to the app, on every worker"
         return _finding(unknown, "unknown bots or tasks:", fix) or Result("ok", f"all {len(used)} in use are known")
 
     def _ticks(self) -> Result:
@@ -130,9 +132,7 @@ class _Doctor:
             for name in ("drain", "sweep")
             if overdue.get(name, _LATE) >= _LATE
         ]
-        return _finding(late, "tick", "start `celery beat`, and a worker with a free process") or Result(
-            "ok", "on time"
-        )
+        return _finding(late, "tick", "start beat, and a worker with a free process") or Result("ok", "on time")
 
     def _alarms(self) -> Result:
         active = [f"{one.alarm} ({one.subject})" for one in self._overview.conditions]
@@ -146,7 +146,7 @@ class _Doctor:
             return Result("error", str(error), "start the broker, or correct its URL")
         if missing is None:
             return Result("warning", "workers cannot be asked", "set worker_enable_remote_control")
-        fix = f"start `celery worker --queues={','.join(missing)}`"
+        fix = f"start a worker with --queues={','.join(missing)}"
         return _finding(missing, "no worker consumes", fix) or Result("ok", "the broker answers, and each has a worker")
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from outbox_core.embedded import EmbeddedMongo
 from tests.deploy.site import HOSTED
+from tests.durable.deployment import deployment
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.promise("O17")]
@@ -75,15 +76,25 @@ def test_doctor_finds_each_fault_and_its_fix_works(site, redis_server, app, queu
         assert all(one["fix"] for one in checks if one["status"] != "ok")
         return {one["check"]: one["fix"] for one in checks if one["status"] == "error"}
 
-    assert errors() == {"schema": "run `outbox schema`", "queues": f"start `celery worker --queues={queues}`"}
+    assert errors() == {"schema": "run `outbox schema`", "queues": f"start a worker with --queues={queues}"}
     site.worker(app=app)
     site.outbox.subscribe("acme", "s", "report")
     assert errors().keys() == {"bots", "ticks"}
     (site.folder / "reports.py").write_text("from outbox_core import bot\nbot('report', queue='slow')(lambda run: 0)\n")
     site.env |= {"OUTBOX_BOTS": "reports", "PYTHONPATH": str(site.folder)}
     site.beat(app=app)
-    wait_until(lambda: errors() == {"queues": "start `celery worker --queues=slow`"}, 60, "ticks")
+    wait_until(lambda: errors() == {"queues": "start a worker with --queues=slow"}, 60, "ticks")
     site.worker(*(["--queues=slow"] if app == HOSTED else []), app=app)
     wait_until(lambda: not errors(), 60, "the new worker")
     redis_server.kill()
     assert "start the broker" in errors()["queues"]
+
+
+def test_probes_and_doctor_on_rabbitmq(site, mongo_server, tmp_path_factory):
+    with deployment(tmp_path_factory.mktemp("rabbit"), mongo_server, rabbit=True) as shop:
+        shop.worker(**health(site, "worker"))
+        time.sleep(20)  # Idle for longer than the probe's maximum age.
+        expect(site, "worker", "ready")
+        doctor = ("celery", "-A", "tasks", "outbox", "doctor", "--json")
+        checks = site.run(*doctor, code=1, cwd=shop.folder, **{**shop.environment, "PATH": site.env["PATH"]})["checks"]
+    assert [one["check"] for one in checks if one["status"] == "error"] == ["ticks"]

@@ -43,11 +43,13 @@ def urls(site):
         plain.admin.command("ping")
     urls = {
         user: url.replace("//", f"//{user}:secret@") + f"&tls=true&tlsCAFile={folder}/server.pem"
-        for user in ("root", *REFUSED)
+        for user in ("root", "schema", *REFUSED)
     }
     site.use(urls["root"])
+    roles = ["userAdminAnyDatabase", {"role": "readWrite", "db": "outbox"}]
+    site.database.client.admin.command({"createUser": "schema", "pwd": "secret", "roles": roles})
     for _ in range(2):
-        site.run("outbox", "schema", "--roles")
+        site.run("outbox", "schema", "--roles", OUTBOX_MONGO_URL=urls["schema"])
     admin, own = (
         site.database.client.admin,
         {"resource": {"db": "outbox", "collection": "counted"}, "actions": ["insert"]},

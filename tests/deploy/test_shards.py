@@ -101,4 +101,5 @@ def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
         return [one for one in commands if one.get("appName") == "outbox" and one["ns"].partition(".")[2] in SHARD_KEYS]
 
     assert len(touched(own)) > 8
+    assert [one["command"] for one in touched(own) if one.get("planSummary") == "IXSCAN { tenant_id: 1 }"] == []
     assert [one["command"] for one in touched(other)] == []

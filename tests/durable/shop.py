@@ -114,7 +114,8 @@ def sleep(self, seconds, catch=None):
     while time.monotonic() < end:
         with suppress(BaseException if catch == "all" else ()):
             try:
-                time.sleep(0.01)
+                # An interrupt between two iterations would escape `suppress`.
+                time.sleep(end - time.monotonic() if catch == "all" else 0.01)
             except SoftTimeLimitExceeded:
                 if catch == "soft":
                     return "cleaned up"

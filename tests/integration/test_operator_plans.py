@@ -108,10 +108,10 @@ def test_the_list_of_all_rows_reads_a_few_events_and_their_rows(many: MongoHarne
 @pytest.mark.promise("O02")
 def test_counting_reads_no_row(many: MongoHarness) -> None:
     read = examined(many, many.acme.effects.counts)
-    assert [one["docsExamined"] for one in read] == [0] * 5
-    assert sum(one["keysExamined"] for one in read) <= EACH * len(State) + 5
+    assert [one["docsExamined"] for one in read] == [0] * len(State)
+    assert sum(one["keysExamined"] for one in read) <= (EACH + 1) * len(State)
     assert many.acme.effects.counts() == {
-        **dict.fromkeys(("pending", "claimed", "paused", "failed"), EACH),
+        **dict.fromkeys(("pending", "blocked", "claimed", "paused", "failed"), EACH),
         "done:delivered": EACH // 2,
         "done:card_gone": EACH // 2,
     }

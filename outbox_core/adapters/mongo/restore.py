@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 _SCAN_S = 86_400
 _CODE = "database:restored"
-_ERROR = "it was unfinished in a restored backup, and may have run since; replay or discard it"
+_ERROR = "it was unfinished in a restored backup, and may have run since"
 _COUNTERS = {
     ("event_sequences", "last_seq"): {
         "board_events": "seq",

@@ -77,9 +77,8 @@ class RuleSets:
         keys = {join_key(tenant_id, version): version for version in rules}
         with translated():
             query = {"_id": {"$in": list(keys)}, "tenant_id": tenant_id}
-            self._versions.update_many(
-                {**query, **_unused_for(_KNOWN_FOR)}, _USED, hint=BY_ID
-            )  # Protects them from `prune`.
+            # Renew them before the check, so that `prune` cannot delete one that is found.
+            self._versions.update_many({**query, **_unused_for(_KNOWN_FOR)}, _USED, hint=BY_ID)
             there = {document["_id"] for document in self._versions.find(query, {"_id": 1}).batch_size(len(keys) + 1)}
         missing = [(key, *rules[version]) for key, version in keys.items() if key not in there]
         for start in range(0, len(missing), _AT_ONCE):

@@ -194,7 +194,8 @@ class ClaimingRows(EffectRows):
         """Dead-letter effects whose due time is out of range or not a date (E45)."""
         query = {"tenant_id": self._tenants, "state": {"$in": LIVE_STATES}, **MALFORMED}
         with translated():
-            found = [document["_id"] for document in self._rows.find(query, {"_id": 1}).limit(self._limits.claim_batch)]
+            documents = self._rows.find(query, {"_id": 1}).hint("live").limit(self._limits.claim_batch)
+            found = [document["_id"] for document in documents]
         return self._park_malformed(found, "not_before: not a date in the supported range", "") if found else 0
 
     def _park_malformed(self, ids: Sequence[Any], reason: str, claim_id: str) -> int:
