@@ -22,7 +22,7 @@ from outbox_core.domain.queues import broker_queue
 from outbox_core.domain.redaction import redact
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from outbox_core.api import Outbox
     from outbox_core.domain.overview import Overview
@@ -45,7 +45,7 @@ class Result(NamedTuple):
 @json_option
 @click.pass_context
 def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
-    """Check connections, replica set, privileges, schema, ticks, queues, bots and alarms. Changes no stored data.
+    """Check connections, replica set, privileges, schema, beat, queues, bots and alarms. Changes no stored data.
 
     Run it with a worker's settings and code. For your own app, use `celery -A APP outbox doctor`. Exits with 1 if any
     check is an error.
@@ -71,30 +71,51 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     ctx.exit(Exit.OK if healthy else Exit.REFUSED)
 
 
+class _InUse(NamedTuple):
+    """The bots and tasks that stored work refers to, and their named queues."""
+
+    bots: Sequence[str]
+    queues: Sequence[str]
+
+
 class _Doctor:
     def __init__(self, app: Any, role: str) -> None:  # noqa: ANN401 - a Celery app
         self._app = app
         self._outbox: Outbox = app.outbox
         self._role = role
-        self._queues: set[str] = set()
 
     def results(self) -> Iterator[tuple[str, Result]]:
-        """Skip the database's remaining checks after one that they depend on fails."""
+        """Run the checks. A database that fails or has an outdated schema is not read any further."""
         mongo = self._outbox.settings.uses_mongo
         basics = {"replica set": self._replica_set, "privileges": self._privileges} if mongo else {}
         others = {"bots": self._bots, "ticks": self._ticks} if mongo else {}
         load_bots(self._outbox.settings.bots)
+        named_queues: Sequence[str] = ()
         for name, check in {**basics, "schema": self._schema, **others, "alarms": self._alarms}.items():
             try:
                 result = check()
             except OutboxError as error:
-                url = "OUTBOX_POSTGRES_URL" if "POSTGRES" in str(error) else "OUTBOX_MONGO_URL"
-                yield name, Result("error", str(error), f"check the server, and the address and user in {url}")
+                yield name, Result("error", str(error), f"check the server, and the address and user in {self._urls}")
                 break
             yield name, result
             if name == "schema" and result.fix:
                 break
-        yield "queues", self._consumers()
+        else:
+            named_queues = self._in_use.queues if mongo else ()
+        yield "queues", self._queues(named_queues)
+
+    @property
+    def _urls(self) -> str:
+        settings = self._outbox.settings
+        configured = {"OUTBOX_MONGO_URL": settings.uses_mongo, "OUTBOX_POSTGRES_URL": settings.postgres_url}
+        return " or ".join(name for name, is_set in configured.items() if is_set)
+
+    @cached_property
+    def _in_use(self) -> _InUse:
+        bots = bots_in_use(mongo_database(self._outbox))
+        queues = {*map(broker_queue, self._outbox.store.maintenance.due_queues())}
+        queues |= {bot.flow.queue for bot in registry if bot.bot_id in bots}
+        return _InUse(bots, sorted(queues - {""}))
 
     @cached_property
     def _overview(self) -> Overview:
@@ -118,9 +139,7 @@ class _Doctor:
         return _finding(pending, "missing steps:", "run `outbox schema`") or Result("ok", "up to date")
 
     def _bots(self) -> Result:
-        runtime, used = self._outbox.runtime, bots_in_use(mongo_database(self._outbox))
-        self._queues = {*map(broker_queue, self._outbox.store.maintenance.due_queues())}
-        self._queues |= {bot.flow.queue for bot in registry if bot.bot_id in used}
+        runtime, used = self._outbox.runtime, self._in_use.bots
         unknown = [name for name in used if not (runtime.bots.get(name) or runtime.tasks.get(name))]
         fix = "add their modules to OUTBOX_BOTS or to the app, on every worker"
         return _finding(unknown, "unknown bots or tasks:", fix) or Result("ok", f"all {len(used)} in use are known")
@@ -132,22 +151,23 @@ class _Doctor:
             for name in ("drain", "sweep")
             if overdue.get(name, _LATE) >= _LATE
         ]
-        return _finding(late, "tick", "start beat, and a worker with a free process") or Result("ok", "on time")
+        fix = "start beat, and a worker with a free process"
+        return _finding(late, "beat's periodic tasks:", fix) or Result("ok", "beat's periodic tasks run on time")
 
     def _alarms(self) -> Result:
         active = [f"{one.alarm} ({one.subject})" for one in self._overview.conditions]
         fix = "see docs/runbook.md; an alarm ends 15 minutes after its cause"
         return _finding(active, "active:", fix, "warning") or Result("ok", "none")
 
-    def _consumers(self) -> Result:
+    def _queues(self, named: Sequence[str]) -> Result:
         try:
-            missing = self._app.outbox_hints.without_workers(sorted(self._queues - {""}), own=True)
+            missing = self._app.outbox_hints.without_workers(named, own=True)
         except OutboxError as error:
             return Result("error", str(error), "start the broker, or correct its URL")
         if missing is None:
             return Result("warning", "workers cannot be asked", "set worker_enable_remote_control")
         fix = f"start a worker with --queues={','.join(missing)}"
-        return _finding(missing, "no worker consumes", fix) or Result("ok", "the broker answers, and each has a worker")
+        return _finding(missing, "no worker consumes", fix) or Result("ok", "each queue has a worker")
 
 
 def _finding(items: list[str], text: str, fix: str, status: str = "error") -> Result | None:

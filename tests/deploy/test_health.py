@@ -8,7 +8,7 @@ import pytest
 
 from outbox_core.embedded import EmbeddedMongo
 from tests.deploy.site import HOSTED
-from tests.durable.deployment import deployment
+from tests.durable.deployment import deployment, free_ports
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.promise("O17")]
@@ -88,6 +88,17 @@ def test_doctor_finds_each_fault_and_its_fix_works(site, redis_server, app, queu
     wait_until(lambda: not errors(), 60, "the new worker")
     redis_server.kill()
     assert "start the broker" in errors()["queues"]
+
+
+@pytest.mark.parametrize(("database", "scheme"), [("MONGO", "mongodb"), ("POSTGRES", "postgresql")])
+def test_doctor_names_the_setting_of_an_unreachable_database_and_still_checks_the_broker(site, database, scheme):
+    del site.env["OUTBOX_MONGO_URL"]
+    setting, (port,) = f"OUTBOX_{database}_URL", free_ports(1)
+    report = site.run("outbox", "doctor", "--json", code=1, **{setting: f"{scheme}://user:hunter2@127.0.0.1:{port}/db"})
+    connection, queues = report["checks"]
+    assert connection["fix"] == f"check the server, and the address and user in {setting}"
+    assert "no worker consumes" in queues["text"]
+    assert "hunter2" not in str(report)
 
 
 def test_probes_and_doctor_on_rabbitmq(site, mongo_server, tmp_path_factory):
