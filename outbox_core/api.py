@@ -12,7 +12,6 @@ from outbox_core.adapters.mongo.async_session import in_thread
 from outbox_core.audit.repair import repair_tenant
 from outbox_core.audit.tenant import audit_tenant
 from outbox_core.boards.api import Boards
-from outbox_core.bots import registry, require_arguments
 from outbox_core.dead_letters.api import DeadLetters, dead_filter, settle_letters, whole_letter
 from outbox_core.dead_letters.sources import BothDatabases, LetterSource
 from outbox_core.domain.callbacks import require_callbacks
@@ -43,7 +42,7 @@ from outbox_core.sources.cloudevents import read_bodies, read_body
 from outbox_core.sources.github import read_delivery
 from outbox_core.sources.ingest import ingest_delivery
 from outbox_core.sources.reach import unmatchable_terms
-from outbox_core.subscriptions import add_subscription, update_subscription
+from outbox_core.subscriptions import add_subscription, check_handler, update_subscription
 from outbox_core.worker.entry_points import WorkerEntryPoints
 
 if TYPE_CHECKING:
@@ -259,10 +258,7 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing, Scheduling):
         return update_subscription(self.store, self.runtime, as_id(tenant), sub_id, fields, self._check_subscription)
 
     def _check_subscription(self, subscription: Subscription) -> None:
-        if (bot := registry.get(subscription.bot_id)) is not None:
-            require_arguments(bot, subscription.vars, subscription.args_var)
-        elif (task := self.tasks.get(subscription.bot_id)) is not None:
-            task.check({**subscription.vars, **({subscription.args_var: None} if subscription.args_var else {})})
+        check_handler(subscription, self.tasks)
         for reason in unmatchable_terms(subscription):
             _logger.warning(
                 "tenant %s: subscription %s will not match: %s", subscription.tenant_id, subscription.sub_id, reason

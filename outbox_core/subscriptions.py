@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.bots import registry, require_arguments
 from outbox_core.domain.errors import InvalidInputError, SubscriptionNotFoundError, TransientError
 from outbox_core.domain.limits import MAX_RULE_BYTES, MAX_VARS_BYTES
 from outbox_core.domain.payload import require_json
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.subscription import Subscription
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store, TenantStore
+    from outbox_core.ports.tasks import Tasks
 
 SECRET_PREFIX = "whsec_"  # noqa: S105 - a prefix, not a secret
 """The prefix of a Standard Webhooks signing secret."""
@@ -29,6 +31,17 @@ class Added:
 
     rule: Subscription
     fresh: bool
+
+
+def check_handler(rule: Subscription, tasks: Tasks) -> bool:
+    """Return whether this process defines the bot or task. Raises InvalidInputError if the arguments do not fit it."""
+    if (bot := registry.get(rule.bot_id)) is not None:
+        require_arguments(bot, rule.vars, rule.args_var)
+        return True
+    if (task := tasks.get(rule.bot_id)) is not None:
+        task.check({**rule.vars, **({rule.args_var: None} if rule.args_var else {})})
+        return True
+    return False
 
 
 def add_subscription(store: TenantStore, rule: Subscription) -> Added:

@@ -116,6 +116,13 @@ def celery_app() -> Any:  # noqa: ANN401 - Celery has no type annotations
     return app if isinstance(getattr(app, "outbox", None), Outbox) else None
 
 
+def load_handlers(outbox: Outbox) -> None:
+    """Import the modules that a worker would: the app's tasks under `celery -A APP`, and OUTBOX_BOTS."""
+    if app := celery_app():
+        app.loader.import_default_modules()
+    load_bots(outbox.settings.bots)
+
+
 def mongo_database(outbox: Outbox) -> Any:  # noqa: ANN401 - the driver's type
     """Return the driver's database, for the commands that administer MongoDB itself."""
     return cast("MongoStore", outbox.store).database

@@ -3,8 +3,7 @@
 import click
 
 from outbox_core.adapters.mongo.restore import MongoRestore
-from outbox_core.bots import load_bots
-from outbox_core.cli.opening import celery_app, login, mongo_database, opened
+from outbox_core.cli.opening import load_handlers, login, mongo_database, opened
 from outbox_core.cli.output import echo, json_option, print_json
 from outbox_core.domain.dead_letter import operator_request
 from outbox_core.domain.effect import RESTORED
@@ -26,9 +25,7 @@ def restored(*, why: str, by: str, as_json: bool) -> None:
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         request = operator_request(by or login(), why, outbox.runtime.entropy.token())
-        if app := celery_app():
-            app.loader.import_default_modules()
-        load_bots(outbox.settings.bots)
+        load_handlers(outbox)
         writer = MongoRestore(mongo_database(outbox))
         counts = declare_restore(outbox.store, writer, outbox.runtime, request)
     if as_json:

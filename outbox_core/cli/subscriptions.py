@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from outbox_core.bots import load_bots, registry, require_arguments
-from outbox_core.cli.opening import opened, warn_if_unknown_tenant
+from outbox_core.bots import registry
+from outbox_core.cli.opening import load_handlers, opened, warn_if_unknown_tenant
 from outbox_core.cli.output import echo, json_option, print_json, print_table, tenant_option
 from outbox_core.cli.subscription_input import from_file, from_options, parse_vars
 from outbox_core.domain.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.domain.limits import duration_text
 from outbox_core.domain.subscription import DIRECT, Match
 from outbox_core.sources.reach import unmatchable_terms
-from outbox_core.subscriptions import add_subscription, enable_subscription, update_subscription
+from outbox_core.subscriptions import add_subscription, check_handler, enable_subscription, update_subscription
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -43,8 +43,13 @@ def _terms(option: str, name: str, text: str) -> Callable[[_Command], _Command]:
 def _subscription_options(command: _Command) -> _Command:
     """Add the options that `add` and `update` share."""
     options = (
-        click.option("--bot", "bot_id", metavar="BOT", help="Bot (handler) to run for each matching event."),
-        _terms("--source", "sources", "Match this source: board, forge (GitHub), app, cloudevents, schedule."),
+        click.option("--bot", "bot_id", metavar="BOT", help="Bot or durable task to run for each matching event."),
+        _terms(
+            "--source",
+            "sources",
+            "Match this source: app, schedule, cloudevents, board (cards, and GitHub issues and pull requests) "
+            "or forge (GitHub comments and reviews).",
+        ),
         _terms("--type", "types", "Match this event type, such as issues or pull_request."),
         _terms("--action", "actions", "Match this action, such as opened."),
         _terms("--state", "subject_states", "Match this issue state or card column, such as closed."),
@@ -69,7 +74,7 @@ def _subscription_options(command: _Command) -> _Command:
             "Remove this label from the card, once, before running. Must also be a --label.",
         ),
         click.option("--delay", default="0", metavar="DURATION", help="Run this long after the event, such as 10m."),
-        click.option("--allow-unknown-bot", is_flag=True, help="Accept a bot that is not defined in OUTBOX_BOTS."),
+        click.option("--allow-unknown-bot", is_flag=True, help="Accept a bot or task that only the workers define."),
         click.option("--anyway", is_flag=True, help="Accept filters that appear unable to match any event."),
     )
     for option in reversed(options):
@@ -291,15 +296,13 @@ def _require_reachable(sub: Subscription) -> None:
 
 
 def _require_bot(outbox: Outbox, sub: Subscription) -> None:
-    load_bots(outbox.settings.bots)
-    found = registry.get(sub.bot_id)
-    if found is None:
+    load_handlers(outbox)
+    if not check_handler(sub, outbox.tasks):
         available = ", ".join(sorted(bot.bot_id for bot in registry)) or "none: OUTBOX_BOTS names no module"
         raise InvalidInputError(
             f"unknown bot {sub.bot_id!r}; available: {available} "
-            "(use --allow-unknown-bot if it is only defined on the workers)"
+            "(for a durable task, use `celery -A APP outbox`; if only the workers define it, --allow-unknown-bot)"
         )
-    require_arguments(found, sub.vars, sub.args_var)
 
 
 def _describe_filters(sub: Subscription) -> str:

@@ -246,7 +246,7 @@ def raise_unknown_alarm(runtime: Runtime, effect: Effect, outcome: PassedOver, n
     runtime.meters.alarm(Alarm.UNKNOWN_KIND, outcome.error, f"effect {effect.effect_id} waits for it")
     if runtime.said.is_time(outcome.error, runtime.clock.monotonic()):
         _log.error(
-            "tenant %s: effect %s has waited for %d s, and %s; start a worker that does, or remove its subscription",
+            "tenant %s: effect %s has waited for %d s, and %s; start a worker that does, or cancel the effect",
             effect.tenant_id,
             effect.effect_id,
             waited.total_seconds(),

@@ -255,3 +255,21 @@ def test_the_readme_example(deploy):
     (order,) = shop.database["orders"].find()
     wait_until(lambda: f"Receipt for order {order['_id']}" in (shop.folder / "dev/logs/worker.log").read_text())
     dev.stop()
+
+
+@pytest.mark.long
+def test_the_command_line_subscribes_a_task_that_the_app_imports(deploy):
+    shop = deploy(imports=["mail"])
+    (shop.folder / "mail.py").write_text("from tasks import app\n@app.task\ndef welcome(event): ...\n")
+    shop.app.outbox.ensure_schema()
+
+    def subscribe(*options):
+        argv = [sys.executable, "-m", "celery", "-A", "tasks", "outbox", "subscriptions", "add", "--tenant=acme", "s"]
+        return subprocess.run(
+            [*argv, *options], cwd=shop.folder, env=shop.environment, capture_output=True, text=True, check=False
+        )
+
+    assert "unknown bot 'mail.missing'" in subscribe("--bot=mail.missing").stderr
+    assert "missing a required argument: 'event'" in subscribe("--bot=mail.welcome").stderr
+    assert subscribe("--bot=mail.welcome", "--args-var=event").returncode == 0
+    assert [one.bot_id for one in shop.app.outbox.tenant("acme").subscriptions.all()] == ["mail.welcome"]
