@@ -215,11 +215,34 @@ def _one_of(*choices: str) -> BeforeValidator:
     return BeforeValidator(check)
 
 
+def _parse_limits() -> tuple[dict[str, Any], list[str]]:
+    """Return the limits that the environment sets, and a message for each invalid one."""
+    limits: dict[str, Any] = {}
+    problems = []
+    for name, default in _limit_defaults().items():
+        if (variable := f"{PREFIX}{name.upper()}") in os.environ:
+            parse: Callable[[str], object] = (
+                parse_duration if isinstance(default, timedelta) else partial(parse_count, example=default)
+            )
+            try:
+                limits[name] = parse(os.environ[variable])
+            except ValueError as error:
+                problems.append(f"{variable}: {error}")
+    return limits, problems
+
+
+def _limits_from_environment() -> Limits:
+    limits, problems = _parse_limits()
+    if problems:
+        raise ConfigurationError("; ".join(problems))
+    return Limits(**limits)
+
+
 class Settings(BaseSettings):
     """A deployment's settings, normally read by `load_settings`. See docs/reference/settings.md.
 
-    URLs are held as secrets because they may contain passwords. Each entry of `webhook_secrets` lists its newest secret
-    first.
+    Fields that are not passed come from the environment. URLs are held as secrets because they may contain passwords.
+    Each entry of `webhook_secrets` lists its newest secret first.
     """
 
     model_config = SettingsConfigDict(
@@ -245,7 +268,7 @@ class Settings(BaseSettings):
     traces: Annotated[str, _one_of("off", "app", "env")] = "off"
     event_retention: Annotated[timedelta | None, BeforeValidator(_retention)] = None
     health_file: str = ""
-    limits: InstanceOf[Limits] = Field(default_factory=Limits)
+    limits: InstanceOf[Limits] = Field(default_factory=_limits_from_environment)
 
     @property
     def uses_mongo(self) -> bool:
@@ -258,21 +281,11 @@ def load_settings() -> Settings:
 
     Unknown OUTBOX_* variables are rejected as typos, except OUTBOX_TEST_* and OUTBOX_DEV_*.
     """
-    variables = {name: text for name, text in os.environ.items() if name.startswith(PREFIX)}
-    problems = [*_unknown(variables)]
-    limits: dict[str, Any] = {}
-    for name, default in _limit_defaults().items():
-        if (variable := f"{PREFIX}{name.upper()}") in variables:
-            parse: Callable[[str], object] = (
-                parse_duration if isinstance(default, timedelta) else partial(parse_count, example=default)
-            )
-            try:
-                limits[name] = parse(variables[variable])
-            except ValueError as error:
-                problems.append(f"{variable}: {error}")
+    limits, invalid_limits = _parse_limits()
+    problems = [*_unknown(name for name in os.environ if name.startswith(PREFIX)), *invalid_limits]
     settings: Settings | None = None
     try:
-        settings = Settings()
+        settings = Settings(limits=Limits())
     except ValidationError as error:
         problems += _error_messages(error)
     if problems or settings is None:

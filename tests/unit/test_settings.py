@@ -214,3 +214,12 @@ def test_a_choice_takes_its_words_in_any_case_and_names_them_to_whoever_gives_an
 
 def _as_declared(word: str) -> int:
     return ["plain", "console", "json", "off", "app", "env"].index(word.lower())
+
+
+def test_settings_built_in_code_read_the_limits_from_the_environment(monkeypatch):
+    monkeypatch.setenv("OUTBOX_TENANT_SLOTS", "4")
+    assert Settings(mongo_db="shop").limits == Limits(tenant_slots=4)
+    assert Settings(limits=Limits()).limits == Limits()
+    monkeypatch.setenv("OUTBOX_TENANT_SLOTS", "many")
+    with pytest.raises(ConfigurationError, match="OUTBOX_TENANT_SLOTS"):
+        Settings(mongo_db="shop")
