@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.callbacks import is_async, require_synchronous
 from outbox_core.domain.consumer import Start, require_consumer_id
+from outbox_core.domain.durations import as_duration
 from outbox_core.domain.errors import ConfigurationError, InvalidInputError
 from outbox_core.domain.flow import NO_FLOW, Flow, RetryPolicy
 from outbox_core.domain.limits import duration_text
@@ -143,7 +144,7 @@ def bot(  # noqa: PLR0913 - one keyword per option
     bot_id: str,
     *,
     transactional: bool = False,
-    time_limit: timedelta | None = None,
+    time_limit: Duration | None = None,
     max_attempts: int | None = None,
     backoff: Duration | Sequence[Duration] | None = None,
     queue: str = "",
@@ -181,13 +182,11 @@ def bot(  # noqa: PLR0913 - one keyword per option
             bot_id=bot_id,
             function=function,
             transactional=transactional,
-            time_limit=time_limit,
+            time_limit=_time_limit(f"bot {bot_id!r}", time_limit),
             retries=retries,
             flow=NO_FLOW if flow == NO_FLOW else flow,
         )
         _require_callable(handler)
-        if time_limit is not None and time_limit <= timedelta(0):
-            raise ConfigurationError(f"bot {bot_id!r}: time_limit must be above 0")
         registry.add(handler)
         return function
 
@@ -219,7 +218,7 @@ def observer(
     reconcile: Callable[[Reconciliation], Any] | None = None,
     transactional: bool = False,
     idempotent: bool = False,
-    time_limit: timedelta | None = None,
+    time_limit: Duration | None = None,
 ) -> Callable[[_Function], _Function]:
     """Register `function(observation)` as a consumer's observer. It receives an `Observation`.
 
@@ -241,10 +240,8 @@ def observer(
             reconcile=reconcile,
             transactional=transactional,
             idempotent=idempotent,
-            time_limit=time_limit,
+            time_limit=_time_limit(f"observer {consumer_id!r}", time_limit),
         )
-        if time_limit is not None and time_limit <= timedelta(0):
-            raise ConfigurationError(f"observer {consumer_id!r}: time_limit must be above 0")
         if handler.start is Start.LATEST and reconcile is None:
             raise ConfigurationError(
                 f'observer {consumer_id!r}: start="latest" needs reconcile= to load the initial state'
@@ -290,6 +287,16 @@ def require_arguments(handler: Bot, fixed: Mapping[str, Any], args_var: str = ""
 def _require_name(name: object, decorator: str) -> None:
     if callable(name):
         raise ConfigurationError(f'@{decorator} needs a name: write @{decorator}("my-name")')
+
+
+def _time_limit(label: str, value: Duration | None) -> timedelta | None:
+    try:
+        limit = value if value is None or isinstance(value, timedelta) else as_duration(value, "time_limit")
+    except InvalidInputError as error:
+        raise ConfigurationError(f"{label}: {error}") from None
+    if limit is not None and limit <= timedelta(0):
+        raise ConfigurationError(f"{label}: time_limit must be above 0")
+    return limit
 
 
 def _require_callable(handler: Bot | Projector | Observer) -> None:

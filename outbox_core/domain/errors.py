@@ -5,11 +5,11 @@ An error is definitive only if the store's response or the caller's input proves
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
-    from datetime import timedelta
 
 
 class OutboxError(Exception):
@@ -148,12 +148,14 @@ class BotOverstayedError(BaseException):
 
 
 class RetryLater(Exception):  # noqa: N818 - a request, not an error
-    """Raise this in a bot to run again after `delay` without using an attempt.
+    """Raise this in a bot to run again after `delay`, a timedelta or seconds, without using an attempt.
 
     The effect fails if the bot still raises it RETRY_LATER_MAX (24 h) after the first time.
     """
 
-    def __init__(self, delay: timedelta, reason: str = "") -> None:
+    def __init__(self, delay: timedelta | float, reason: str = "") -> None:
+        if not isinstance(delay, timedelta):
+            delay = timedelta(seconds=delay)
         if delay.total_seconds() < 0:
             msg = "RetryLater: delay must not be negative"
             raise ValueError(msg)

@@ -11,7 +11,7 @@ import pytest
 
 from outbox_core.bots import BotRegistry, bot, load_bots, projector, projectors, registry
 from outbox_core.domain.bot import Bot
-from outbox_core.domain.errors import ConfigurationError, InvalidInputError
+from outbox_core.domain.errors import ConfigurationError, InvalidInputError, RetryLater
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.projector import Projector
 
@@ -196,3 +196,20 @@ def test_what_cannot_be_a_projector_is_refused() -> None:
 def test_a_decorator_without_a_name_is_refused(decorator):
     with pytest.raises(ConfigurationError, match="needs a name"):
         decorator(reflect)
+
+
+@pytest.mark.parametrize("limit", [600, 600.0, "10m"])
+def test_a_time_limit_may_be_seconds_or_text(limit):
+    bot("export", time_limit=limit)(act)
+    assert registry.get("export").time_limit == timedelta(minutes=10)
+
+
+@pytest.mark.promise("O06")
+@pytest.mark.parametrize("limit", [0, -1, "soon", True, [600]])
+def test_an_invalid_time_limit_names_the_bot(limit):
+    with pytest.raises(ConfigurationError, match="bot 'export': time_limit"):
+        bot("export", time_limit=limit)(act)
+
+
+def test_retry_later_takes_seconds():
+    assert RetryLater(90).delay == timedelta(seconds=90)
