@@ -1,4 +1,4 @@
-"""How many MongoDB commands an effect costs, from its append to its settling: exact on any machine.
+"""How many MongoDB commands an effect costs, from its append to its settlement.
 
 A worker of one process and no beat, so that nothing but the jobs is counted. A lone effect is appended with a hint, and
 counted when MongoDB is left alone again. Full batches: the log is filled first, without hints; then one hint.
