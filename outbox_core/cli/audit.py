@@ -124,7 +124,7 @@ def _print(outbox: Outbox, report: AuditReport, *, repaired: bool) -> None:
         [
             ("tenant", report.tenant_id),
             ("sequence numbers", f"{checked}, cursor at {report.cursor_seq}"),
-            *([("pruned up to", report.floor)] if report.floor else []),
+            *([("pruned, and not checked, up to", report.floor)] if report.floor else []),
             *((f"sequence numbers: {name}", count) for name, count in sorted(report.numbers.items())),
             *((f"effects {name}", count) for name, count in sorted(report.rows.items())),
             *((f"found {fault}", count) for fault, count in sorted(report.found.items())),

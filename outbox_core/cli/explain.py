@@ -140,7 +140,8 @@ def _event_lines(found: EventExplanation, shown: int) -> Iterator[str]:
     yield found.verdict
     yield f"event {found.event_id or '(none)'}, seq {found.seq} of {found.tenant_id}: {_event_summary(found)}"
     yield from _data_lines(found)
-    yield found.text
+    if found.text != found.verdict:
+        yield found.text
     if found.rules:
         yield f"subscriptions ({len(found.rules)}):"
         ordered = sorted(found.rules, key=lambda sub: (sub.verdict is not Verdict.MATCHED, sub.sub_id))
@@ -159,7 +160,7 @@ def _event_summary(found: EventExplanation) -> str:
     """Summarize an event in a few words."""
     attributes = found.event.attributes
     if attributes is None:
-        return "unreadable event"
+        return "unreadable event" if found.event_id else "no event to show"
     snapshot = attributes.snapshot
     fields = {name: getattr(attributes, name) for name in ("source", "type", "action", "subject")}
     summary = ", ".join(f"{name} {value}" for name, value in {**fields, "state": snapshot.state}.items() if value)

@@ -251,3 +251,14 @@ def test_an_explanation_reads_what_it_tells_of(opened: Outbox, busy: Database[di
         assert sum(one.get("docsExamined", 0) for one in read) <= documents, named
         # The journal's keys of a thousand numbers behind one are looked at: of ten batches here.
         assert max(one.get("keysExamined", 0) for one in read) <= 2 * documents, named
+
+
+def test_a_pruned_event_is_reported_once_and_not_as_unreadable(named_outbox):
+    named_outbox.append("t", type="order")
+    named_outbox.drain_tenant("t")
+    named_outbox.store.database["trigger_cursors"].update_one({"_id": "t"}, {"$set": {"floor": 1}})
+    named_outbox.store.database["board_events"].delete_many({})
+    assert CliRunner().invoke(outbox, ["explain", "--tenant=t", "event", "1"]).stdout.splitlines() == [
+        "the event was pruned: it is older than OUTBOX_EVENT_RETENTION",
+        "event (none), seq 1 of t: no event to show",
+    ]
