@@ -116,6 +116,6 @@ def running_browser(folder: Path) -> Iterator[Browser]:
         try:
             yield Browser(loop, socket)
         finally:
-            socket.close()
+            loop.call_soon(socket.close)  # Outside a running loop, it would create another that nothing closes.
             loop.run_until_complete(asyncio.sleep(0))
             loop.close()
