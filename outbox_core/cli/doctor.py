@@ -152,7 +152,7 @@ class _Doctor:
             if overdue.get(name, _LATE) >= _LATE
         ]
         fix = "start beat, and a worker with a free process"
-        return _finding(late, "beat's periodic tasks:", fix) or Result("ok", "beat's periodic tasks run on time")
+        return _finding(late, "the outbox's beat tasks:", fix) or Result("ok", "the outbox's beat tasks run on time")
 
     def _alarms(self) -> Result:
         active = [f"{one.alarm} ({one.subject})" for one in self._overview.conditions]

@@ -301,7 +301,7 @@ def _require_bot(outbox: Outbox, sub: Subscription) -> None:
         available = ", ".join(sorted(bot.bot_id for bot in registry)) or "none: OUTBOX_BOTS names no module"
         raise InvalidInputError(
             f"unknown bot {sub.bot_id!r}; available: {available} "
-            "(for a durable task, use `celery -A APP outbox`; if only the workers define it, --allow-unknown-bot)"
+            "(for a durable task, use `celery -A APP outbox`; if only workers define it, pass --allow-unknown-bot)"
         )
 
 
