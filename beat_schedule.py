@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 
 class Tick(NamedTuple):
-    """A periodic task. `expires_seconds` must far exceed any clock skew, or workers would discard every tick."""
+    """A periodic task. The broker may discard it after `expires_seconds`."""
 
     name: str
     task: str

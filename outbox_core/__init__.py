@@ -63,7 +63,7 @@ if TYPE_CHECKING:
     from outbox_core.ports.log_context import log_context as log_context
     from outbox_core.schedules.cron import Schedule as Schedule
     from outbox_core.sources.ingest import Ingested as Ingested
-    from outbox_core.worker.turn import TurnReport as TurnReport
+    from outbox_core.worker.entry_points import TurnReport as TurnReport
 
 sys.meta_path.insert(0, AliasImporter())
 

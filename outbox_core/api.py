@@ -90,10 +90,9 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing, Scheduling):
     ) -> Self:
         """Create an outbox from `settings`, or from the environment. Raises ConfigurationError for invalid settings.
 
-        `hints` notifies workers of new work, which otherwise waits for a tick. By default they go to OUTBOX_BROKER_URL,
-        if that is set and OUTBOX_HINTS is on. `offers` dispatches the work that ticks find, and defaults to the `hints`
-        argument. `stopping` returns whether the process is shutting down. `scope(name, run_id)` returns a context
-        manager that wraps each call of a bot, projector or observer.
+        Workers find new work themselves. `hints` is an object of your own that is also told about it, and `offers` is
+        told about the work that ticks find; it defaults to `hints`. `stopping` returns whether the process is shutting
+        down. `scope(name, run_id)` returns a context manager that wraps each call of a bot, projector or observer.
 
         `notice` is called at most once for each deletion and restore that this process commits, and `sink` with the
         report of each consumer poll. Both are best effort, and are awaited for at most AUDIT_BOUND (L16).
@@ -103,7 +102,7 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing, Scheduling):
         is_stopping = stopping or (lambda: False)
         return cls(
             resolved,
-            hints=hints or _default_hints(resolved),
+            hints=hints or NoHints(),
             offers=offers or hints or NoHints(),
             stopping=is_stopping,
             outlets=listeners,
@@ -184,10 +183,7 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing, Scheduling):
         return new_event(self.runtime.entropy, **fields)
 
     def hint(self, tenant: Id) -> None:
-        """Ask a worker to drain the tenant now. Appends do this themselves, unless `hints` is your own class.
-
-        If the hint is lost, the next tick finds the events.
-        """
+        """Tell your own `hints` object that the tenant has new events. Celery workers do not need this."""
         self.runtime.hints.turn(self.tenant(tenant).tenant_id)
 
     def run_in_transaction(self, tenant: Id, body: Callable[[OutboxTransaction], _T]) -> _T:
@@ -425,14 +421,6 @@ class Outbox(WorkerEntryPoints, Enqueuing, Operating, Pausing, Scheduling):
         """Ingest an HTTP request in any CloudEvents JSON mode, including batch. One invalid event rejects them all."""
         store = self.tenant(tenant)
         return append_events(store, self.runtime, read_bodies(headers, body, self._settings.limits))
-
-
-def _default_hints(settings: Settings) -> Hints:
-    if not settings.hints or "broker_url" not in settings.model_fields_set:
-        return NoHints()
-    from outbox_core.integrations.celery.hints import hints_to  # noqa: PLC0415 - imports kombu, which is slow
-
-    return hints_to(settings.broker_url.get_secret_value(), settings.limits.tick_expiry.total_seconds())
 
 
 def _as_tuple(values: Any) -> Any:  # noqa: ANN401 - validated by Subscription

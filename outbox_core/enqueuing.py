@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.adapters.mongo.async_session import in_thread
-from outbox_core.dispatch import hint_queue
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.identity import Id, as_id, is_event_id, task_key
 from outbox_core.domain.pause import ALL_TENANTS
 from outbox_core.events.enqueue import TaskBlock, current_batch, enqueue_tasks, transaction_of
+from outbox_core.hinting import hint_queue
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:

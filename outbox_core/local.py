@@ -16,13 +16,12 @@ from outbox_core.adapters.meters import StoredMeters
 from outbox_core.adapters.system import SystemEntropy
 from outbox_core.api import Outbox
 from outbox_core.bots import BotRegistry, ProjectorRegistry, observers, projectors, registry
-from outbox_core.dispatch import unblock
-from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.callbacks import is_async, require_synchronous
 from outbox_core.domain.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.projector import Projector
+from outbox_core.hinting import unblock
 from outbox_core.ports.runtime import Runtime
 from outbox_core.schedules.firing import fire_schedules
 from outbox_core.settings import Settings
@@ -33,7 +32,6 @@ if TYPE_CHECKING:
 
     from outbox_core.domain.overview import Overview
     from outbox_core.ports.runtime import Entropy
-    from outbox_core.ports.slots import AnyLane
     from outbox_core.ports.tasks import Tasks
 
 BotsGiven: TypeAlias = Mapping[str, Callable[..., Any] | Bot] | Iterable[Callable[..., Any] | Bot]
@@ -135,9 +133,8 @@ class LocalOutbox(Outbox):
             projectors=self._projectors,
             observers=observers,
             outlets=self._listeners,
-            # Nothing is shared or survives a crash, and large claims keep effects in event order.
-            limits=replace(self._manual_limits, settle_interval=limits.max_time_limit),
-            pace=BatchSizer(unknown_s=0.0),
+            # Nothing survives a crash, so outcomes are written once per claim.
+            limits=replace(limits, settle_interval=limits.max_time_limit),
             worker="local",
             writer=self._entropy.token(),
             meters=meters,
@@ -174,23 +171,24 @@ class Turns:
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:
         """See the port."""
-        return self._at_once and self._submit(lambda: self._outbox.drain_tenant(tenant_id, token))
+        return self.turn(tenant_id, token)
 
-    def turn(self, tenant_id: str, token: str | None = None) -> bool:
+    def turn(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - the port's names
+        """See the port. The drain sends hints for the effects that it creates."""
+        return self._at_once and self._submit(lambda: self._outbox.drain_tenant(tenant_id))
+
+    def slice(self, tenant_id: str, token: str | None = None) -> bool:
         """See the port."""
-        return self._at_once and self._submit(lambda: self._outbox.run_turn(tenant_id, token))
+        return self.tasks(tenant_id, "", token, 0)
 
-    def slice(self, tenant_id: str, token: str) -> bool:
-        """See the port."""
-        return self._at_once and self._submit(lambda: self._outbox.run_slice(tenant_id, token))
-
-    def tasks(self, tenant_id: str, queue: str, token: str | None, seconds: float) -> bool:
+    def tasks(self, tenant_id: str, queue: str, token: str | None, seconds: float) -> bool:  # noqa: ARG002 - as above
         """See the port. Delayed work waits for `settle_all`."""
-        if not self._at_once or seconds:
-            return False
-        if token is None:
-            return self._submit(lambda: self._outbox.run_shared_slice([tenant_id], queue))
-        return self._submit(lambda: self._outbox.run_slice(tenant_id, token, queue))
+        return self._at_once and not seconds and self._submit(lambda: self._outbox.run_slice(tenant_id, queue=queue))
+
+    def unblock(self, tenant_id: str) -> bool:
+        """See the port."""
+        outbox = self._outbox
+        return self._at_once and self._submit(lambda: unblock(outbox.tenant(tenant_id), outbox.runtime))
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - the port's names
         """Decline the hint: a local consumer is polled by its own LifecycleConsumer."""
@@ -199,10 +197,6 @@ class Turns:
     def wake(self, tenant_id: str) -> bool:  # noqa: ARG002 - the port's name
         """Decline the hint, as `poll` does."""
         return False
-
-    def waiting(self, lane: AnyLane) -> int:  # noqa: ARG002 - the port's name
-        """Return 0: there is no broker queue."""
-        return 0
 
     @contextmanager
     def taken(self) -> Iterator[bool]:

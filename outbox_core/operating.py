@@ -7,13 +7,13 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.dead_letters.api import dead_filter
-from outbox_core.dispatch import hint_queue
 from outbox_core.domain.dead_letter import operator_request
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import InvalidInputError
 from outbox_core.domain.identity import Id, as_id, is_event_id, is_text, split_key, task_key
 from outbox_core.domain.observer import forbid_in_observer
 from outbox_core.events.transaction import retry_transaction
+from outbox_core.hinting import hint_queue
 from outbox_core.inspection.timeline import Timeline
 from outbox_core.ports.search import OWNED
 from outbox_core.wiring import Wiring

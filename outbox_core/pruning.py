@@ -1,7 +1,7 @@
 """Prune every tenant in turn, in bounded batches, until nothing old remains.
 
-A pass runs in one process at a time. After each SLICE_TIME it continues in a new message, so that other work is not
-held up. If that message is lost, the next tick starts again.
+A pass runs in one process at a time. After each SLICE_TIME it is queued again, so that other ticks are not held
+up. If the worker stops, the next tick starts again.
 """
 
 from __future__ import annotations

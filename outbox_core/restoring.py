@@ -31,7 +31,7 @@ class RestoreWriter(Protocol):
         ...
 
     def lift_counters(self, tenant_id: str) -> int:
-        """Raise each counter to the highest number in use, and return how many were lower. Frees the drain slot."""
+        """Raise each counter to the highest number in use, and return how many were lower."""
         ...
 
     def quarantine(self, tenant_id: str, request: OperatorRequest) -> int:
@@ -62,10 +62,10 @@ def declare_restore(store: Store, writer: RestoreWriter, runtime: Runtime, reque
 
 
 def _drain(store: TenantStore, runtime: Runtime) -> None:
-    """Drain without a slot, which a paused tenant would not get."""
+    """Drain the whole log, even if the tenant is paused."""
     stalled = 0
     while (cursor := store.progress.load()).seq < store.log.head().last_seq:
-        stalled = 0 if drain_step(store, runtime, cursor, "none", None).reached_seq > cursor.seq else stalled + 1
+        stalled = 0 if drain_step(store, runtime, cursor).reached_seq > cursor.seq else stalled + 1
         if stalled > _MAX_STALLS:
             raise TransientError(f"tenant {store.tenant_id}: the drain does not pass sequence {cursor.seq}; try again")
         runtime.clock.sleep(stalled * runtime.limits.gap_grace.total_seconds())

@@ -12,19 +12,18 @@ from typing import TYPE_CHECKING
 from outbox_core.adapters.listeners import ProcessListeners
 from outbox_core.adapters.meters import StoredMeters
 from outbox_core.adapters.mongo.client import connect
+from outbox_core.adapters.mongo.finding import MongoWorkFinder
 from outbox_core.adapters.mongo.interrupt import may_interrupt
 from outbox_core.adapters.mongo.retention import EventRetention
 from outbox_core.adapters.mongo.store import MongoStore
 from outbox_core.adapters.system import SignalInterrupt, SystemClock, SystemEntropy, call_after_fork, writer_id
 from outbox_core.bots import observers, projectors, registry
-from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.callbacks import require_callbacks
 from outbox_core.domain.errors import ConfigurationError
 from outbox_core.domain.identity import Id, as_id
 from outbox_core.domain.redaction import register_secrets
-from outbox_core.ports.hints import NoHints
 from outbox_core.ports.runtime import RunScope, Runtime, no_scope
-from outbox_core.ports.telemetry import NoSpans, RunEvents
+from outbox_core.ports.telemetry import NoSpans
 from outbox_core.settings import Settings, secrets_of
 
 if TYPE_CHECKING:
@@ -32,6 +31,7 @@ if TYPE_CHECKING:
 
     from outbox_core.adapters.postgres.store import PostgresStore
     from outbox_core.domain.lifecycle_event import LifecycleEvent
+    from outbox_core.ports.finding import WorkFinder
     from outbox_core.ports.hints import Hints
     from outbox_core.ports.lifecycle import LifecycleDatabase
     from outbox_core.ports.store import Store, TenantStore
@@ -49,6 +49,7 @@ class ProcessResources:
     disconnect: Callable[[], None]
     postgres: PostgresStore | None = None
     retention: EventRetention | None = None
+    finder: WorkFinder | None = None
 
     def close(self) -> None:
         """Flush the metrics and close the connection."""
@@ -61,7 +62,7 @@ class ProcessResources:
 class Wiring:
     """The settings and per-process resources of an `Outbox`."""
 
-    def __init__(  # noqa: PLR0913 - one keyword per dependency
+    def __init__(
         self,
         settings: Settings,
         *,
@@ -71,8 +72,6 @@ class Wiring:
         outlets: ProcessListeners | None = None,
         scope: RunScope = no_scope,
         tasks: Tasks | None = None,
-        runs: RunEvents | None = None,
-        abort: Callable[[], object] = lambda: None,
     ) -> None:
         """Configure the outbox without connecting. Most callers use `from_settings`."""
         self._settings = settings
@@ -80,14 +79,10 @@ class Wiring:
         self._listeners = outlets or ProcessListeners(settings.limits.audit_bound)
         self._hints = hints
         self._offers = offers
-        # Without offers the caller runs turns and slices itself, so they claim full batches and pass nothing on.
-        self._manual = isinstance(offers, NoHints)
         require_callbacks(stopping=stopping, scope=scope)
         self._stopping = stopping
         self._scope = scope
         self.tasks: Tasks = tasks or {}
-        self._runs = runs or RunEvents()
-        self._abort = abort
         self._substitute: Wiring | None = None
         self._schema_ready: set[type] = set()
         self._inherited: list[ProcessResources] = []
@@ -130,6 +125,11 @@ class Wiring:
     def runtime(self) -> Runtime:
         """This process's clock, hints, handler registries and limits."""
         return self._process.runtime
+
+    @property
+    def finder(self) -> WorkFinder | None:
+        """How a worker finds effects and events, or None if only PostgreSQL is configured."""
+        return self._process.finder
 
     def tenant(self, tenant: Id) -> TenantStore:
         """Return one tenant's store. Raises InvalidInputError for an invalid id."""
@@ -213,11 +213,12 @@ class Wiring:
         settings, clock, entropy = self._settings, SystemClock(), SystemEntropy()
         spans = _spans(settings.traces)
         postgres, store, disconnect = _postgres(settings), None, lambda: None
-        retention = None
+        retention = finder = None
         if postgres is None or settings.uses_mongo:
             database = connect(settings.mongo_url.get_secret_value(), settings.mongo_db, settings.limits)
             store, disconnect = MongoStore(database, settings.limits, clock, entropy), database.client.close
             meters = StoredMeters(store.figures, clock)
+            finder = MongoWorkFinder(database, settings.limits.op_timeout)
             if settings.event_retention:
                 retention = EventRetention(database, settings.event_retention, settings.limits.prune_batch)
         else:
@@ -232,7 +233,6 @@ class Wiring:
             outlets=self._listeners,
             interrupt=SignalInterrupt(may_interrupt),
             limits=settings.limits,
-            pace=BatchSizer(unknown_s=0.0) if self._manual else BatchSizer(),
             meters=meters,
             spans=spans,
             worker=f"{socket.gethostname()}:{os.getpid()}:{entropy.token()[:8]}",
@@ -240,10 +240,8 @@ class Wiring:
             stopping=self._stopping,
             scope=self._scope,
             tasks=self.tasks,
-            abort=self._abort,
-            runs=self._runs,
         )
-        return ProcessResources(store, runtime, meters, disconnect, postgres, retention)
+        return ProcessResources(store, runtime, meters, disconnect, postgres, retention, finder)
 
     def _reset_after_fork(self) -> None:
         """Replace the lock, which another thread may have held, and stop using the parent's connection."""

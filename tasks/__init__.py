@@ -1,4 +1,4 @@
-"""The Celery layer: `celery -A tasks worker|beat|flower`, and `from tasks import outbox` with hints wired."""
+"""The Celery layer: `celery -A tasks worker|beat|flower`, and its `outbox`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from outbox_core.domain.errors import ConfigurationError
 
 try:
     from tasks import logs as _logs  # noqa: F401 - connects its signals
-    from tasks import worker as _worker  # noqa: F401 - as above
     from tasks.app import app, outbox
 except ConfigurationError as error:
     if click.get_current_context(silent=True) is None:

@@ -1,29 +1,23 @@
-"""The Celery app, with its queues, beat schedule and settings for surviving broker outages.
-
-`outbox` is the instance that sends hints. Applications and tasks share it.
-"""
+"""The Celery app, with its queues, beat schedule and settings for surviving broker outages."""
 
 from __future__ import annotations
 
 import os
-from contextlib import nullcontext
 from typing import Any
 
 from billiard.context import get_spawning_popen
-from celery import Celery, Task, current_app, signals
+from celery import Celery, current_app, signals
 from kombu.entity import Queue
 
 from beat_schedule import TICKS
-from outbox_core.bots import observers, registry
-from outbox_core.integrations.celery.hints import QUEUES
-from outbox_core.integrations.celery.installation import Installation
-from outbox_core.integrations.celery.messages import register_tasks
-from outbox_core.integrations.celery.task import is_durable
+from outbox_core.bots import registry
+from outbox_core.integrations.celery.installation import Installation, claim_order, queue_names
+from outbox_core.integrations.celery.messages import MessageTask, register_tasks
 from outbox_core.integrations.celery.ticks import ticks
 from outbox_core.settings import load_settings
+from outbox_core.worker.pool import Duties
 from tasks import transport
 from tasks.broker import IsolatedSettings, broker_settings
-from tasks.hints import CeleryHints
 from tasks.host import Host
 
 DRAIN = "drain"
@@ -32,18 +26,11 @@ LIFECYCLE = "lifecycle"
 MAINTENANCE = "maintenance"
 
 _ROUTES = {
-    **{task: {"queue": queue} for task, queue in QUEUES.items()},
+    "outbox.drain_tenant": {"queue": DRAIN},
+    **{f"outbox.{name}": {"queue": EFFECTS} for name in ("run_turn", "run_tasks", "run_slice")},
+    **{f"outbox.{name}": {"queue": LIFECYCLE} for name in ("poll_consumer", "wake_consumers", "prune_more")},
     **{tick.task: {"queue": tick.queue} for tick in TICKS},
 }
-
-
-class WorkerTask(Task):
-    """A task that a SIGTERM to its pool process does not interrupt."""
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:  # noqa: ANN401 - Celery's signature
-        """Run the task."""
-        with nullcontext() if self.request.called_directly or self.request.is_eager else stopping.deferring_sigterm():
-            return super().__call__(*args, **kwargs)
 
 
 class WorkerApp(Celery):
@@ -57,14 +44,13 @@ class WorkerApp(Celery):
     def __reduce__(self) -> Any:  # noqa: ANN401 - pickle's protocol
         if get_spawning_popen() is None:
             return super().__reduce__()
-        return _in_spawned_child, (dict(self.conf.changes), stopping.export())
+        return _in_spawned_child, (dict(self.conf.changes),)
 
 
-def _in_spawned_child(conf: dict[str, Any], stop_byte: object) -> Celery:
+def _in_spawned_child(conf: dict[str, Any]) -> Celery:
     """Return this module's app, so that a spawned pool process has the same tasks and hooks as a forked one."""
     os.environ["FORKED_BY_MULTIPROCESSING"] = "1"  # Celery 5.6 sets up task execution in the child only if told so.
     app.conf.update(conf)
-    stopping.adopt(stop_byte)
     return app
 
 
@@ -77,18 +63,19 @@ class _Dedicated(Installation):
                 app.amqp.queues.select_add(name, routing_key=name)
 
     def load_handlers(self) -> None:
-        """Also find the application's app, and set the limits at which Celery kills a pool process."""
+        """Also find the application's app."""
         super().load_handlers()
         host.attach()
-        limits = settings.limits
-        slice_s, poll_s = (
-            slice_hard_limit_s(one.longest_limit(limits).total_seconds()) for one in (registry, observers)
-        )
-        app.tasks["outbox.poll_consumer"].time_limit = poll_s
-        # A turn drains for up to SLICE_TIME before it runs anything.
-        app.tasks["outbox.run_turn"].time_limit = slice_s + limits.slice_time.total_seconds()
-        if not any(map(is_durable, app.tasks.values())):  # A durable task may run without a limit.
-            app.tasks["outbox.run_slice"].time_limit = slice_s
+
+    def duties(self, consumer: Any) -> Duties:  # noqa: ANN401 - Celery's consumer
+        """See the base class."""
+        names = queue_names(consumer)
+        queues, in_order = claim_order(consumer, names, EFFECTS)
+        return Duties(queues, in_order, drains=DRAIN in names, consumers=LIFECYCLE in names)
+
+    def own_queues(self) -> list[str]:
+        """See the base class."""
+        return [EFFECTS, DRAIN, LIFECYCLE, MAINTENANCE]
 
 
 transport.register()
@@ -96,7 +83,6 @@ settings = load_settings()
 
 app = WorkerApp(
     "outbox",
-    task_cls=WorkerTask,
     # An application that imports this for `outbox` keeps its own current app; a worker sets its own anyway.
     set_as_current=False,
 )
@@ -111,7 +97,7 @@ app.conf.update(
     task_serializer="json",
     result_accept_content=["json"],
     task_ignore_result=True,
-    task_acks_late=False,  # Leases recover lost work; a late ack would only repeat a settled slice.
+    task_acks_late=False,
     task_queues=[Queue(name) for name in (DRAIN, EFFECTS, LIFECYCLE, MAINTENANCE)],  # type: ignore[no-untyped-call]  # kombu's
     task_default_queue=MAINTENANCE,
     task_create_missing_queues=False,
@@ -130,13 +116,7 @@ app.conf.update(
 )
 
 host = Host(app)
-hints = CeleryHints(app, settings.limits.tick_expiry.total_seconds())
-installation = _Dedicated(app, settings, hints, host.scope)
+installation = _Dedicated(app, settings, host.scope)
 installation.connect(signals.celeryd_init, installation.declare_queues)
-outbox, stopping = installation.outbox, installation.stopping
-registered = register_tasks(app, outbox, installation.events, WorkerTask, accept_late=False)
-
-
-def slice_hard_limit_s(longest_bot_s: float) -> float:
-    """Return the hard time limit in seconds, after which a slice's process is killed as a last resort."""
-    return (settings.limits.slice_time + settings.limits.kill_grace).total_seconds() + longest_bot_s
+outbox = installation.outbox
+registered = register_tasks(app, outbox, MessageTask)

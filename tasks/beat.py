@@ -1,6 +1,6 @@
-"""A beat scheduler that keeps ticks from piling up while workers are busy.
+"""A beat scheduler that keeps ticks from piling up while no worker receives them.
 
-One queued tick is as good as many. Other schedulers are safe too, but their ticks accumulate behind slow bots.
+One queued tick is as good as many. Other schedulers are safe too, but their ticks can accumulate.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 from celery.beat import Scheduler as UpstreamScheduler
 
 from outbox_core.integrations.celery.ticks import TickGate
-from tasks import clock
 
 if TYPE_CHECKING:
     from celery.beat import ScheduleEntry
@@ -29,7 +28,6 @@ class Scheduler(UpstreamScheduler):
 
     def apply_entry(self, entry: ScheduleEntry, producer: Any = None) -> None:  # noqa: ANN401 - kombu's
         """Send a due tick unless one may already be queued. Never raises."""
-        clock.check_in_background("beat")
         queue = entry.options.get("queue")
         if queue is None or self._gate.allows(producer, queue, entry.name, self.schedule):
             super().apply_entry(entry, producer=producer)

@@ -6,12 +6,12 @@ import logging
 from typing import TYPE_CHECKING
 
 from outbox_core.audit.tenant import audit_tenant
-from outbox_core.dispatch import dispatch_slice
 from outbox_core.domain.audit_report import Repair
 from outbox_core.domain.effect import DEAD_EVENT, LAUNCH, NewEffect
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.event import Event
 from outbox_core.domain.subscription import Subscription
+from outbox_core.hinting import hint_queue
 from outbox_core.retry import retry_transient
 
 if TYPE_CHECKING:
@@ -64,8 +64,7 @@ def repair_tenant(
 
     report = audit_tenant(store, runtime, first_seq=first_seq, last_seq=last_seq, heed=repair_page, tell=tell)
     if made_due:
-        # If the process dies before this, a sweep dispatches the effects.
-        dispatch_slice(store, runtime)
+        hint_queue(runtime, store.tenant_id)
     return report
 
 

@@ -151,7 +151,7 @@ class _Doctor:
             for name in ("drain", "sweep")
             if overdue.get(name, _LATE) >= _LATE
         ]
-        fix = "start beat, and a worker with a free process"
+        fix = "start a worker"
         return _finding(late, "the outbox's beat tasks:", fix) or Result("ok", "the outbox's beat tasks run on time")
 
     def _alarms(self) -> Result:
@@ -161,7 +161,7 @@ class _Doctor:
 
     def _queues(self, named: Sequence[str]) -> Result:
         try:
-            missing = self._app.outbox_hints.without_workers(named, own=True)
+            missing = self._app.outbox_installation.without_workers(named, own=True)
         except OutboxError as error:
             return Result("error", str(error), "start the broker, or correct its URL")
         if missing is None:

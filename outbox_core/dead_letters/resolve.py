@@ -8,7 +8,6 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from outbox_core.dead_letters.queries import list_dead_letters
-from outbox_core.dispatch import dispatch_slice
 from outbox_core.domain.dead_letter import DeadFilter, LetterKind
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import DefinitiveError, RowsRefusedError
@@ -16,6 +15,7 @@ from outbox_core.domain.event import Event, Tombstone, Undecodable
 from outbox_core.domain.identity import dead_event_key, join_key
 from outbox_core.domain.settling import SettleReport, Settling
 from outbox_core.drain.planning import match_event, read_match_context
+from outbox_core.hinting import hint_queue
 from outbox_core.retry import retry_transient
 
 if TYPE_CHECKING:
@@ -130,8 +130,7 @@ class _PageSettler:
             if letter.kind is LetterKind.DELIVERY:
                 deliveries += self._delivery(letter)
         if due:
-            # If the process dies before this, a sweep dispatches the effects.
-            dispatch_slice(self._store, self._runtime)
+            hint_queue(self._runtime, self._store.tenant_id)
         if deliveries.settled and replays:
             self._runtime.hints.wake(self._store.tenant_id)
         return report + deliveries

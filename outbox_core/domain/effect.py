@@ -38,6 +38,9 @@ DISCARDED = "discarded"
 CANCELLED = "cancelled"
 REMATCHED = "rematched"
 
+SUSPECT_ATTEMPTS = 2
+"""A worker runs one effect at a time that has used this many attempts and was reclaimed after the last one."""
+
 MALFORMED_ROW = "MalformedRow"
 RESTORED = "Restored"
 """The error class of an effect from a restored backup. Its replay keeps a due time in the future."""
@@ -56,6 +59,12 @@ class DropReason(StrEnum):
     IGNORED = "ignored"
 
 
+def expired_twice(row: Mapping[str, Any]) -> bool:
+    """Return `Effect.expired_twice` for a stored effect."""
+    attempts = row.get("attempts")
+    return row.get("runs_alone") is True and isinstance(attempts, int) and attempts >= SUSPECT_ATTEMPTS
+
+
 def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str) -> str | None:
     """Return the effect id of a launch, projection or task, or None for other kinds."""
     match kind:
@@ -70,22 +79,12 @@ def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str) -> str | None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class InitialLease:
-    """The claim of an effect that is created already claimed. `lease` starts at its creation time."""
-
-    claim_id: str
-    worker: str
-    lease: timedelta
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class NewEffect:
     """An effect to be materialized.
 
     A launch has a `sub_id` and a `bot_id`; a projection has neither. A dead event has an error and is created failed.
-    With `hold` a new effect is created claimed, and with `paused` it waits to be resumed. `again` means that it may
-    have existed and run before, so its first claim checks for a finished run. `not_before` is the end of its
-    subscription's delay.
+    With `paused`, it waits to be resumed. `again` means that it may have existed and run before, so its first claim
+    checks for a finished run. `not_before` is the end of its subscription's delay.
     """
 
     tenant_id: str
@@ -99,7 +98,6 @@ class NewEffect:
     error: str = ""
     error_class: str = ""
     trace: Mapping[str, str] = field(default_factory=dict)
-    hold: InitialLease | None = None
     paused: bool = False
     again: bool = False
     placement: Placement | None = None
@@ -120,58 +118,12 @@ class NewEffect:
             return lifecycle.BORN_BLOCKED
         if self.paused:
             return lifecycle.BORN_PAUSED
-        return lifecycle.MATERIALIZE if self.hold is None else lifecycle.BORN_CLAIMED
-
-    @property
-    def is_immediate(self) -> bool:
-        """Whether a claim of the default queue can take the effect as soon as it is stored."""
-        waits = self.paused or self.not_before or (self.placement and (self.placement.queue or self.placement.key))
-        return self.kind != DEAD_EVENT and not waits
+        return lifecycle.MATERIALIZE
 
     def flow_fields(self) -> dict[str, Any]:
         """Return the stored fields that differ from those of an effect without flow options."""
         fields = self.placement.fields() if self.placement else {}
         return {**fields, "not_before": self.not_before} if self.not_before else fields
-
-    def held_by(self, hold: InitialLease) -> NewEffect:
-        """Return a copy to be created claimed. Avoids `replace`, which is several times slower."""
-        return NewEffect(
-            tenant_id=self.tenant_id,
-            seq=self.seq,
-            event_id=self.event_id,
-            kind=self.kind,
-            attributes=self.attributes,
-            sub_id=self.sub_id,
-            bot_id=self.bot_id,
-            document_id=self.document_id,
-            error=self.error,
-            error_class=self.error_class,
-            trace=self.trace,
-            hold=hold,
-            again=self.again,
-        )
-
-    def claimed(self, now: datetime) -> Effect:
-        """Return the claimed effect, created at `now`. Raises InvariantError for a dead event."""
-        if self.attributes is None:
-            raise InvariantError(f"{self.effect_id} is a dead event")
-        return Effect(
-            effect_id=self.effect_id,
-            owner=self.tenant_id,
-            tenant_id=self.tenant_id,
-            seq=self.seq,
-            event_id=self.event_id,
-            kind=self.kind,
-            attributes=self.attributes,
-            sub_id=self.sub_id,
-            bot_id=self.bot_id,
-            attempts=0,
-            claims=1,
-            due_at=now,
-            created_at=now,
-            waiting_since=None,
-            trace=self.trace,
-        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -203,6 +155,12 @@ class Effect:
     call: StoredCall | None = None
     queue: str = ""
     ordering_key: str = ""
+    runs_alone: bool = False
+
+    @property
+    def expired_twice(self) -> bool:
+        """Whether the effect may be what ends its workers."""
+        return self.runs_alone and self.attempts >= SUSPECT_ATTEMPTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,7 +186,6 @@ class Claim:
 
     `claimed_at` is server time. `lease_ends` is the worker's estimate on its monotonic clock, measured from when it
     sent the claim. `more` is true if other effects were due. `lost` counts candidates that other claims took first.
-    A `limited` claim cannot renew an expired lease, because another effect may have its share of a concurrency limit.
     """
 
     claim_id: str
@@ -239,7 +196,6 @@ class Claim:
     more: bool
     parked: int = 0
     lost: int = 0
-    limited: bool = False
 
     def __post_init__(self) -> None:
         if not self.claim_id:
@@ -264,6 +220,7 @@ class Delivered:
     """The effect succeeded. `run` is None if there was no run or an earlier claim already recorded it."""
 
     run: RunRecord | None = None
+    outcome: str = DELIVERED
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,6 +260,13 @@ class Refused:
 
 
 @dataclass(frozen=True, slots=True)
+class Crashed:
+    """The process that ran the effect ended. Uses an attempt, and the effect is due at once."""
+
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
 class Hung:
     """Expired claims used up all attempts. The effect is dead-lettered without running."""
 
@@ -334,7 +298,7 @@ class Rerouted:
     placement: Placement
 
 
-Outcome = Rerouted | Delivered | Dropped | Failed | Retried | Postponed | Refused | Hung | PassedOver | Paused
+Outcome = Rerouted | Delivered | Dropped | Failed | Crashed | Retried | Postponed | Refused | Hung | PassedOver | Paused
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -351,6 +315,7 @@ class TransitionValues:
     by: str = ""
     why: str = ""
     operation: str = ""
+    stopped_workers: tuple[str, ...] = ()
     retry: NewTask | None = None
     placement: Placement | None = None
 
@@ -382,7 +347,7 @@ class Settlement:
         )
 
 
-def settlement(  # noqa: PLR0911 - one return per outcome
+def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
     effect: Effect,
     outcome: Outcome,
     now: datetime,
@@ -395,8 +360,10 @@ def settlement(  # noqa: PLR0911 - one return per outcome
     `now` is the worker's estimate of server time. `jitter` scales the backoff, from 0.8 to 1.2.
     """
     match outcome:
-        case Delivered(run):
-            return Settlement(edge=lifecycle.DONE, outcome=DELIVERED, run=run)
+        case Delivered(run, name):
+            return Settlement(edge=lifecycle.DONE, outcome=name, run=run)
+        case Crashed(error):
+            return Settlement(edge=lifecycle.RETRY, error=bounded(error), error_class="WorkerLostError")
         case Dropped(reason):
             return Settlement(edge=lifecycle.DROP, outcome=reason.value)
         case Refused(error):

@@ -84,6 +84,8 @@ class Edge:
 
     An edge to done frees the effect's ordering key, as does an edge to failed unless its dead letters block. A replay
     of an effect that has freed its key makes it blocked instead of pending.
+
+    A reclaim removes the `claim_id`. It uses no attempt if the claim's worker had been asked to stop.
     """
 
     name: str
@@ -106,11 +108,10 @@ _P, _C, _F, _H, _B = (State.PENDING,), (State.CLAIMED,), (State.FAILED,), (State
 
 # fmt: off
 MATERIALIZE = Edge(name="materialize", sources=(), target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="E12")  # noqa: E501
-BORN_CLAIMED = Edge(name="born_claimed", sources=(), target=State.CLAIMED, fence=Fence.MINT, attempts=Attempts.RESET, not_before=NotBefore.LEASE, promise="E25")  # noqa: E501
 BORN_PAUSED = Edge(name="born_paused", sources=(), target=State.PAUSED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="O09")  # noqa: E501
 BORN_DEAD = Edge(name="born_dead", sources=(), target=State.FAILED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="E08")  # noqa: E501
 CLAIM = Edge(name="claim", sources=_P, guard=Guard.DUE, target=State.CLAIMED, fence=Fence.MINT, not_before=NotBefore.LEASE, due_at=Flag.SET, promise="E25")  # noqa: E501
-RECLAIM = Edge(name="reclaim", sources=_C, guard=Guard.LEASE_OVER, target=State.CLAIMED, fence=Fence.MINT, attempts=Attempts.SPEND, not_before=NotBefore.LEASE, runs_alone=Flag.SET, remembered=True, promise="E28")  # noqa: E501
+RECLAIM = Edge(name="reclaim", sources=_C, guard=Guard.LEASE_OVER, target=State.PENDING, fence=Fence.NONE, attempts=Attempts.SPEND, not_before=NotBefore.GIVEN_BACK, runs_alone=Flag.SET, remembered=True, promise="E28")  # noqa: E501
 RENEW = Edge(name="renew", sources=_C, target=State.CLAIMED, not_before=NotBefore.LEASE, promise="E32")
 MARK_CONSUMED = Edge(name="mark_consumed", sources=_C, target=State.CLAIMED, consumed=Flag.SET, promise="E36")
 PARK_HUNG = Edge(name="park_hung", sources=_C, target=State.FAILED, remembered=True, promise="E29")
@@ -141,7 +142,6 @@ QUARANTINE = Edge(name="quarantine", sources=UNFINISHED, guard=Guard.RESTORED, t
 
 EDGES = (
     MATERIALIZE,
-    BORN_CLAIMED,
     BORN_PAUSED,
     BORN_DEAD,
     CLAIM,

@@ -1,7 +1,7 @@
 """Concurrency and rate limits. Workers share one `Limiter` per limit, and take from it with one atomic write.
 
 A permit is taken before its effect is claimed and needs no release: it counts while that claim can still
-be written, and then while the effect's lease lasts. The rate uses the generic cell rate algorithm.
+be written, and then while it holds the effect. The rate uses the generic cell rate algorithm.
 """
 
 from __future__ import annotations
@@ -35,13 +35,12 @@ class Permit(NamedTuple):
     until: datetime
 
     def has_ended(self, row: Mapping[str, Any] | None, now: datetime) -> bool:
-        """Return whether the permit's claim and lease are over. `row` must be read after `now`."""
+        """Return whether the permit's claim is over. `row` must be read after `now`."""
         if row is None or row.get("state") == State.DONE:
             return True
         if row.get("claim_id") != self.claim_id:
             return now > self.until
-        lease_ends = row.get("not_before")
-        return not (row.get("state") == State.CLAIMED and isinstance(lease_ends, datetime) and lease_ends > now)
+        return row.get("state") != State.CLAIMED
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,9 +101,9 @@ class Limiter:
         return replace(self, rate=flow.rate, permits=tuple(one for one in self.permits if one not in ended))
 
     def available(self, flow: Flow, wanted: int) -> int:
-        """Return how many effects one claim may take. Under a concurrency limit, each runs in its own claim."""
+        """Return how many effects one claim may take."""
         if flow.concurrency:
-            wanted = int(len(self.permits) < flow.concurrency)
+            wanted = max(0, min(wanted, flow.concurrency - len(self.permits)))
         return max(0, min(wanted, math.floor(1 + self._saved))) if self.rate else wanted
 
     @property

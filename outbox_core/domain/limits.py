@@ -10,6 +10,9 @@ from outbox_core.domain.errors import ConfigurationError
 FAILOVER = timedelta(seconds=12)
 """How long a replica set may take to elect a new primary (its election time-out and the catch-up)."""
 
+DEFAULT_LEASE = timedelta(seconds=30)
+"""The lease, unless it is set or the other limits need a longer one."""
+
 DONE_TTL = timedelta(days=7)
 """Retention of done effects. It is fixed by the schema's TTL index."""
 
@@ -22,11 +25,11 @@ ALARM_TTL = timedelta(days=7)
 TICK_SHARE = 0.8
 """A tick is due again after this fraction of its interval, so a slightly early one is not lost."""
 
-QUEUED_SLICES = 4
-"""How many slice messages a tenant may have queued, unless TENANT_SLOTS is set."""
-
 MAX_SHARED_TENANTS = 32
-"""How many tenants one hint may name."""
+"""How many tenants share the commands of one claim or drain."""
+
+MAX_STOPPED_WORKERS = 500
+"""How many workers that were asked to stop are remembered for each tenant."""
 
 MAX_MARKS = 8
 MARKS_PER_GRACE = 6
@@ -53,7 +56,7 @@ CLAIM_WRITE_TIME = timedelta(seconds=2)
 CLAIM_ARRIVAL = timedelta(seconds=3)
 """A claim's write has no effect if it starts more than this long after its candidates were read."""
 
-MAX_CLAIM_BATCH = 200  # Larger claims would save only one message and five commands per 500 effects.
+MAX_CLAIM_BATCH = 200  # Larger claims would save only a few commands per 500 effects.
 MAX_COMMAND_ROWS = 1_000
 MAX_EVENT_BATCH = 1_000
 """Also bounds journal lookups, because entries are indexed by their last sequence number."""
@@ -99,9 +102,9 @@ class Limits:
     command_rows: int = 1_000
     claim_batch: int = 200
     claim_ahead: timedelta = timedelta(milliseconds=50)
-    settle_interval: timedelta = timedelta(milliseconds=10)
+    settle_interval: timedelta = timedelta(milliseconds=25)
     slice_time: timedelta = timedelta(seconds=1)
-    effect_lease: timedelta = timedelta(seconds=60)
+    effect_lease: timedelta = DEFAULT_LEASE
     effect_time_limit: timedelta = timedelta(seconds=60)
     max_time_limit: timedelta = timedelta(hours=1)
     kill_grace: timedelta = timedelta(seconds=30)
@@ -126,6 +129,10 @@ class Limits:
     audit_bound: timedelta = timedelta(seconds=2)
 
     def __post_init__(self) -> None:
+        if self.effect_lease is DEFAULT_LEASE:
+            needed = max(FAILOVER + self.op_timeout, 3 * self.slice_time)
+            if needed >= DEFAULT_LEASE:
+                object.__setattr__(self, "effect_lease", needed + FAILOVER)
         broken = [text for text, holds in self._relations() if not holds]
         if broken:
             raise ConfigurationError("limits: " + "; ".join(broken))
@@ -222,26 +229,12 @@ class Limits:
         ]
 
     def queue_hold(self, others: int) -> timedelta:
-        """Return how long a dispatch holds its slot while its message is queued behind `others`.
-
-        Allows time for one process to handle them all, and as much again for other queues. A message whose slot has
-        expired is ignored, so a shorter hold would starve the end of a long queue.
-        """
+        """Unused; kept for programs written for earlier releases."""
         return max(self.slot_hold, min(2 * others * self.slice_time, self.tick_expiry))
 
     @property
-    def slice_slots(self) -> int:
-        """A tenant's number of slice slots. Running slices occupy one only if TENANT_SLOTS is set."""
-        return self.tenant_slots or QUEUED_SLICES
-
-    @property
-    def lookahead(self) -> timedelta:
-        """How far ahead an idle process claims."""
-        return min(self.claim_ahead, self.slice_time)
-
-    @property
     def longest_hold(self) -> timedelta:
-        """The maximum duration of a single slot hold."""
+        """The longest time for which a dispatched consumer poll is not dispatched again."""
         return max(self.slot_hold, self.tick_expiry)
 
     def idle_delay(self, idle_polls: int) -> timedelta:

@@ -133,7 +133,13 @@ def scopes_of_rule(tenant_id: str, sub_id: str, bot_id: str) -> tuple[Scope, ...
 
 def holds(pauses: Iterable[Scope], sub_id: str, bot_id: str) -> bool:
     """Return whether any of a tenant's subscription or bot pauses covers an effect, even of a removed subscription."""
-    return any(scope.name == (sub_id if scope.kind is Paused.SUBSCRIPTION else bot_id) for scope in pauses)
+    names = {Paused.SUBSCRIPTION: sub_id, Paused.BOT: bot_id}
+    return any(scope.name == names.get(scope.kind) for scope in pauses)
+
+
+def holds_tenant(pauses: Iterable[Scope]) -> bool:
+    """Return whether any of a tenant's pauses is of the tenant itself."""
+    return any(scope.kind is Paused.TENANT for scope in pauses)
 
 
 def may_hold_tasks(scopes: Iterable[Scope], tenant_id: str) -> bool:

@@ -3,27 +3,22 @@
 from __future__ import annotations
 
 import logging
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from enum import Enum
 from itertools import islice
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import dispatch_slice, hint_effects, hint_later, release_slot
 from outbox_core.domain.effect import DEAD_EVENT
 from outbox_core.domain.errors import RowsRefusedError, TransientError
 from outbox_core.domain.sequence import Mark, contiguous_length, missing_between, over_age, with_mark
 from outbox_core.drain.planning import plan_batch
-from outbox_core.ports.drain_progress import Kept
+from outbox_core.hinting import hint_effects
 from outbox_core.ports.log_context import bound
-from outbox_core.ports.slots import Lane
 from outbox_core.ports.telemetry import Alarm, Count
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Sequence
-    from datetime import datetime
+    from collections.abc import Sequence
 
-    from outbox_core.domain.effect import NewEffect
     from outbox_core.domain.event import LogEntry
     from outbox_core.drain.planning import Batch
     from outbox_core.ports.drain_progress import Cursor
@@ -56,132 +51,57 @@ class DrainReport:
     rows: int = 0
 
 
-class Preclaimer(Protocol):
-    """Lets a worker insert new effects already claimed, which saves it a claim and a message."""
-
-    @property
-    def claimed(self) -> object | None:
-        """The claim on inserted effects, or None while there are none."""
-
-    def before_cursor_read(self) -> None:
-        """Note that the drain is about to read the cursor again."""
-
-    def preclaim(self, batches: Sequence[tuple[Batch, Sequence[LogEntry]]], now: datetime) -> Sequence[NewEffect]:
-        """Return the batches' effects, with a lease on those that this worker will run."""
-
-    def record_inserted(self, new_ids: Collection[str]) -> bool:
-        """Record which effects were new, and return whether this worker holds all of them."""
-
-
-def drain_tenant(store: TenantStore, runtime: Runtime, token: str | None = None) -> DrainReport | None:
-    """Drain one tenant for about SLICE_TIME. Returns None if its drain slot is taken or `token` is not held.
+def drain_tenant(store: TenantStore, runtime: Runtime) -> DrainReport | None:
+    """Drain one tenant for about SLICE_TIME. Returns None if it is paused.
 
     Concurrent drains are safe: effects are deduplicated by key, and only one drain advances the cursor (E13). Draining
     again after a crash produces the same effects (E14). Raises TransientError without advancing the cursor (E10). See
     docs/decisions/0001 for the order of writes.
     """
-    return drain_into(None, store, runtime, token)
-
-
-def drain_into(
-    preclaimer: Preclaimer | None, store: TenantStore, runtime: Runtime, token: str | None = None
-) -> DrainReport | None:
-    """Like `drain_tenant`, but stop once `preclaimer` has a claim and leave the rest to another worker."""
-    with bound(tenant=store.tenant_id, worker=runtime.worker):
-        return _drain(preclaimer, store, runtime, token)
-
-
-def _drain(
-    preclaimer: Preclaimer | None, store: TenantStore, runtime: Runtime, token: str | None
-) -> DrainReport | None:
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
-    backoff, created, advanced, report = _INITIAL_BACKOFF_S, 0, False, None
-    entered = store.progress.enter(token, runtime.limits.slot_hold)
-    while entered is not None:
-        cursor, slot = entered
-        report = drain_step(store, runtime, cursor, slot, preclaimer)
-        has_claim = preclaimer is not None and preclaimer.claimed is not None
-        if preclaimer is not None and not has_claim:
-            preclaimer.before_cursor_read()
+    backoff = _INITIAL_BACKOFF_S
+    created = 0
+    advanced = False
+    last = None
+    while report := drain_batch(store, runtime):
         created += report.rows
-        advanced = advanced or report.step in {Step.ADVANCED, Step.CAUGHT_UP}
-        must_stop = (
-            has_claim or report.step is Step.BLOCKED or runtime.clock.monotonic() >= deadline or runtime.stopping()
-        )
-        if report.step is Step.CAUGHT_UP:
-            entered = _clear_undrained(store, runtime, cursor, report.reached_seq, must_stop=must_stop)
-        elif must_stop:
-            _requeue(store, runtime, slot, report.step, advanced=advanced or has_claim)
-            entered = None
+        advanced = advanced or report.step is Step.ADVANCED
+        last = replace(report, rows=created)
+        if report.step in {Step.CAUGHT_UP, Step.BLOCKED}:
+            break
+        if runtime.clock.monotonic() >= deadline or runtime.stopping():
+            if advanced:  # Without any progress, a gap is left to wait for GAP_GRACE.
+                runtime.hints.turn(store.tenant_id)
+            break
+        if report.step is Step.ADVANCED:
+            backoff = _INITIAL_BACKOFF_S
         else:
-            entered = _reload_cursor(store, runtime, slot, 0.0 if report.step is Step.ADVANCED else backoff)
-        backoff = _INITIAL_BACKOFF_S if report.step is Step.ADVANCED else min(2 * backoff, _MAX_BACKOFF_S)
-    return None if report is None else replace(report, rows=created)
+            runtime.clock.sleep(backoff)
+            backoff = min(2 * backoff, _MAX_BACKOFF_S)
+    return last
 
 
-def _reload_cursor(store: TenantStore, runtime: Runtime, slot: str, backoff: float) -> tuple[Cursor, str]:
-    if backoff:
-        runtime.clock.sleep(backoff)
-    with _release_on_error(store, slot):
-        return store.progress.load(), slot
+def drain_batch(store: TenantStore, runtime: Runtime) -> DrainReport | None:
+    """Take one step from the current cursor, and clear the undrained flag at the end. Returns None if paused."""
+    with bound(tenant=store.tenant_id, worker=runtime.worker):
+        cursor = store.progress.load()
+        if cursor.paused:
+            return None
+        report = drain_step(store, runtime, cursor)
+        if report.step is Step.CAUGHT_UP and not store.log.clear_undrained(report.reached_seq):
+            # More sequence numbers were allocated meanwhile.
+            return replace(report, step=Step.ADVANCED if report.reached_seq > cursor.seq else Step.WAITING)
+        return report
 
 
-def _clear_undrained(
-    store: TenantStore, runtime: Runtime, read: Cursor, reached_seq: int, *, must_stop: bool
-) -> tuple[Cursor, str] | None:
-    """Clear the undrained flag, or continue, now or in a later turn, if more sequence numbers were allocated meanwhile.
-
-    The slot must already be free, because the next append after the flag is cleared starts a drain that needs it.
-    """
-    if store.log.clear_undrained(reached_seq):
-        return None
-    if not must_stop:
-        handed_on = reached_seq > read.seq and hint_later(runtime, store.tenant_id, reached_seq - read.seq)
-        return None if handed_on else store.progress.enter(None, runtime.limits.slot_hold)
-    # Appends send no hint while the flag is set, so one in progress would otherwise wait for a tick.
-    runtime.hints.turn(store.tenant_id)
-    return None
-
-
-def _requeue(store: TenantStore, runtime: Runtime, slot: str, step: Step, *, advanced: bool) -> None:
-    """Queue a turn that continues in the same slot. A drain that made no progress is left to the next tick.
-
-    Always a turn, because it drains only one batch; a drain would run for SLICE_TIME and leave its effects to slices.
-    """
-    if step is Step.ADVANCED and runtime.hints.turn(store.tenant_id, slot):
-        return
-    release_slot(store, Lane.DRAIN, slot)
-    if advanced and step in {Step.WAITING, Step.AGAIN}:
-        # Hint as in _clear_undrained. Without any progress, the gap is left to wait for GAP_GRACE.
-        runtime.hints.turn(store.tenant_id)
-
-
-@contextmanager
-def _release_on_error(store: TenantStore, slot: str) -> Iterator[None]:
-    try:
-        yield
-    except BaseException:
-        release_slot(store, Lane.DRAIN, slot)
-        raise
-
-
-def drain_step(
-    store: TenantStore, runtime: Runtime, cursor: Cursor, slot: str, preclaimer: Preclaimer | None
-) -> DrainReport:
-    """Materialize the contiguous entries after the cursor, or handle the gap that follows it.
-
-    Releases the slot when caught up and on any error.
-    """
-    with _release_on_error(store, slot):
-        entries = store.log.read_after(cursor.seq, runtime.limits.event_batch)
-        length = contiguous_length(cursor.seq, [entry.seq for entry in entries])
-        if length:
-            at_log_end = length == len(entries) < runtime.limits.event_batch
-            return _materialize(store, runtime, cursor, slot, entries[:length], preclaimer, at_log_end=at_log_end)
-        report = _handle_gap(store, runtime, cursor, [entry.seq for entry in entries])
-    if report.step is Step.CAUGHT_UP:
-        release_slot(store, Lane.DRAIN, slot)
-    return report
+def drain_step(store: TenantStore, runtime: Runtime, cursor: Cursor) -> DrainReport:
+    """Materialize the contiguous entries after the cursor, or handle the gap that follows it."""
+    entries = store.log.read_after(cursor.seq, runtime.limits.event_batch)
+    length = contiguous_length(cursor.seq, [entry.seq for entry in entries])
+    if not length:
+        return _handle_gap(store, runtime, cursor, [entry.seq for entry in entries])
+    at_log_end = length == len(entries) < runtime.limits.event_batch
+    return _materialize(store, runtime, cursor, entries[:length], at_log_end=at_log_end)
 
 
 def _handle_gap(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Sequence[int]) -> DrainReport:
@@ -237,19 +157,9 @@ def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]
 
 
 def _materialize(
-    store: TenantStore,
-    runtime: Runtime,
-    cursor: Cursor,
-    slot: str,
-    entries: Sequence[LogEntry],
-    preclaimer: Preclaimer | None,
-    *,
-    at_log_end: bool,
+    store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry], *, at_log_end: bool
 ) -> DrainReport:
-    batch, subscription_set_id, new_ids = _insert_effects(store, runtime, cursor, entries, preclaimer)
-    waiting = [effect for effect in batch.rows if not effect.is_immediate]
-    due_ids = new_ids - {effect.effect_id for effect in waiting}
-    all_preclaimed = preclaimer is not None and preclaimer.record_inserted(due_ids)
+    batch, subscription_set_id, new_ids = _insert_effects(store, runtime, cursor, entries)
     if not batch.length:
         if batch.poison != cursor.poison:
             store.progress.commit(cursor, seq=cursor.seq, marks=cursor.marks, poison=batch.poison, entry=None)
@@ -258,17 +168,9 @@ def _materialize(
     entry = batch.journal_entry(runtime.entropy.token(), cursor, subscription_set_id)
     marks = tuple(mark for mark in cursor.marks if mark.last_seq > reached_seq)
     caught_up = at_log_end and batch.length == len(entries)
-    advanced = store.progress.commit(
-        cursor,
-        seq=reached_seq,
-        marks=marks,
-        poison=batch.poison.above(reached_seq),
-        entry=entry,
-        slot=Kept(slot) if caught_up else Kept(slot, runtime.limits.slot_hold),
-    )
-    if due_ids and not all_preclaimed:
-        dispatch_slice(store, runtime)
-    hint_effects(store, runtime, waiting, cursor.now)
+    poison = batch.poison.above(reached_seq)
+    advanced = store.progress.commit(cursor, seq=reached_seq, marks=marks, poison=poison, entry=entry)
+    hint_effects(store, runtime, [effect for effect in batch.rows if effect.effect_id in new_ids], cursor.now)
     if new_ids:
         runtime.meters.count(Count.ROWS_MADE, len(new_ids))
     if not advanced:
@@ -278,7 +180,7 @@ def _materialize(
 
 
 def _insert_effects(
-    store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry], preclaimer: Preclaimer | None
+    store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry]
 ) -> tuple[Batch, str, frozenset[str]]:
     """Plan a batch and insert its effects. Returns the batch, its subscription set's id, and the new effect ids.
 
@@ -290,9 +192,8 @@ def _insert_effects(
     while True:
         batch = plan_batch(store, runtime, cursor, entries, refused)
         subscription_set_id = store.subscriptions.remember(batch.rules) if batch.length else ""
-        effects = batch.rows if preclaimer is None else preclaimer.preclaim([(batch, entries)], cursor.now)
         try:
-            new_ids |= store.effects.materialize(effects, cursor.now) if effects else frozenset()
+            new_ids |= store.effects.materialize(batch.rows, cursor.now) if batch.rows else frozenset()
         except RowsRefusedError as error:
             new_ids |= error.inserted
             newly_refused = {

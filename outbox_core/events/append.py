@@ -8,12 +8,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import hint_when
 from outbox_core.domain.errors import EventConflictError, InvalidInputError, OutboxError, TransientError
 from outbox_core.domain.event import APP, Attributes, Event, NewEvent, Snapshot
 from outbox_core.domain.identity import Id, as_id
 from outbox_core.domain.limits import MAX_RULE_ATTRIBUTES_BYTES
 from outbox_core.domain.payload import require_json, to_json
+from outbox_core.hinting import hint_when
 from outbox_core.retry import retry_transient
 
 if TYPE_CHECKING:

@@ -7,11 +7,11 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import hint_tasks, hint_when
 from outbox_core.domain.errors import OutboxError
 from outbox_core.domain.limits import MAX_COMMAND_ROWS
 from outbox_core.events.context import assigned, current_transaction
 from outbox_core.events.transaction import OutboxTransaction
+from outbox_core.hinting import hint_tasks, hint_when
 from outbox_core.retry import retry_transient
 
 if TYPE_CHECKING:

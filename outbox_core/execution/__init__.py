@@ -1,1 +1,1 @@
-"""Claim, run and settle effects. Read `slice`, `claim`, `effect` and `handlers`, in that order."""
+"""Claim, run and settle effects. Read `job`, `claiming`, `effect` and `held`, in that order."""

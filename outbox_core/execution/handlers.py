@@ -1,7 +1,4 @@
-"""Call bots and projectors, and convert their results and exceptions to outcomes.
-
-They run in the process that holds the claim, so there is no second message to lose.
-"""
+"""Call bots and projectors, and convert their results and exceptions to outcomes."""
 
 from __future__ import annotations
 
@@ -12,7 +9,6 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.dispatch import hint_tasks
 from outbox_core.domain.bot import Run, launch_arguments
 from outbox_core.domain.callbacks import require_finished
 from outbox_core.domain.effect import Delivered, Failed, PassedOver, Postponed, RunRecord, bounded, settlement
@@ -32,18 +28,16 @@ from outbox_core.domain.projector import Projection
 from outbox_core.events.context import acting_for
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
 from outbox_core.execution.event_loop import run_coroutine, time_limits
-from outbox_core.ports.telemetry import Count
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator
     from datetime import datetime
 
     from outbox_core.domain.bot import Bot, BotTransaction
-    from outbox_core.domain.effect import Effect, Outcome, Settlement
+    from outbox_core.domain.effect import Effect, Outcome
     from outbox_core.domain.event import Event
     from outbox_core.domain.subscription import Subscription
-    from outbox_core.domain.task import NewTask
-    from outbox_core.execution.claim import ClaimState, ExecutionContext
+    from outbox_core.execution.job import Job, Stores
     from outbox_core.ports.runtime import Runtime, SoftLimit
     from outbox_core.ports.store import TenantStore
 
@@ -79,9 +73,9 @@ class Launch:
             awaited = transaction is None and inspect.iscoroutine(result)
             return result_as_json(run_coroutine(result) if awaited else result)
 
-    def failure_recorder(self, state: ClaimState) -> Callable[[str], RunRecord]:
+    def failure_recorder(self, job: Job) -> Callable[[str], RunRecord]:
         """Return a function that builds a failed run's record from its error message."""
-        return lambda error: self.record(state.server_now(), error=error)
+        return lambda error: self.record(job.now(), error=error)
 
     def record(self, finished_at: datetime, result: Any = None, error: str | None = None) -> RunRecord:  # noqa: ANN401
         """Return the record of the run."""
@@ -95,107 +89,105 @@ class Launch:
         )
 
 
-def launch_bot(store: TenantStore, runtime: Runtime, state: ClaimState, launch: Launch) -> Outcome | None:
-    """Run the bot and return its outcome, or None if its transaction committed or may have.
+def launch_bot(stores: Stores, runtime: Runtime, job: Job, launch: Launch) -> Outcome | None:
+    """Run the bot and return its outcome, or None if its transaction may have committed.
 
     Bot errors become outcomes. Raises ClaimLostError if another worker has claimed the effect.
     """
     if launch.bot.transactional:
-        return _in_transaction(store, runtime, state, launch)
+        return _in_transaction(stores(job.effect.tenant_id), runtime, job, launch)
     try:
         with (
             attempt(runtime, launch.effect, launch.bot.bot_id),
-            running(runtime, launch.effect, launch.bot.bot_id, launch.bot.limit(runtime.limits)),
+            running(runtime, job, launch.bot.bot_id, launch.bot.limit(runtime.limits)),
         ):
             result = launch.call()
     except BaseException as error:  # noqa: BLE001 - user code may raise anything
-        return outcome_from_exception(error, launch.failure_recorder(state))
-    return Delivered(launch.record(state.server_now(), result))
+        return outcome_from_exception(error, launch.failure_recorder(job))
+    return Delivered(launch.record(job.now(), result))
 
 
-def _in_transaction(store: TenantStore, runtime: Runtime, state: ClaimState, launch: Launch) -> Outcome | None:
+def _in_transaction(store: TenantStore, runtime: Runtime, job: Job, launch: Launch) -> Outcome | None:
     """Commit the bot's writes, its run record and the done mark together, so the launch happens exactly once (E37)."""
     effect, limits = launch.effect, runtime.limits
     limit = launch.bot.limit(limits)
     try:
         with (
             attempt(runtime, effect, launch.bot.bot_id, ClaimLostError, TransientError, EventConflictError),
-            claim_transaction(store, runtime, state, effect, limit) as transaction,
+            claim_transaction(store, runtime, job, limit) as transaction,
         ):
-            with running(runtime, effect, launch.bot.bot_id, limit):
+            with running(runtime, job, launch.bot.bot_id, limit):
                 result = launch.call(transaction)
-            outcome = Delivered(launch.record(state.server_now(), result))
-            done = settlement(effect, outcome, state.server_now(), limits, jitter=1.0)
-            commit_settlement(store, runtime, state, transaction, effect, done)
+            outcome = Delivered(launch.record(job.now(), result))
+            commit_outcome(store, runtime, job, transaction, outcome)
     except ClaimLostError:
         raise
     except UnclearCommitError:
         # The next claim either finds the run record or runs the bot again.
         return None
     except (TransientError, EventConflictError) as error:
-        return contended(runtime, effect, state.server_now(), error)
+        return contended(runtime, effect, job.now(), error)
     except BaseException as error:  # noqa: BLE001 - user code may raise anything
-        return outcome_from_exception(error, launch.failure_recorder(state))
-    return None
+        return outcome_from_exception(error, launch.failure_recorder(job))
+    return outcome
 
 
 @contextmanager
-def claim_transaction(
-    store: TenantStore, runtime: Runtime, state: ClaimState, effect: Effect, limit: timedelta
-) -> Iterator[OutboxTransaction]:
+def claim_transaction(store: TenantStore, runtime: Runtime, job: Job, limit: timedelta) -> Iterator[OutboxTransaction]:
     """Open the transaction of a transactional bot or task. Raises ClaimLostError."""
     # A renewal would abort the transaction, so extend the lease for the whole run first.
-    state.exclude_from_renewal(effect.effect_id)
-    if store.effects.renew(state.claim, [effect.effect_id], limit + TRANSACTIONAL_MARGIN) != 1:
-        raise ClaimLostError(f"{effect.effect_id}: the claim no longer holds the effect")
+    effect_id = job.effect.effect_id
+    if store.effects.renew(job.claim, [effect_id], limit + TRANSACTIONAL_MARGIN) != 1:
+        raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
     with open_transaction(store, runtime) as transaction:
         yield transaction
 
 
-def commit_settlement(
-    store: TenantStore,
-    runtime: Runtime,
-    state: ClaimState,
-    transaction: OutboxTransaction,
-    effect: Effect,
-    settled: Settlement,
-    follow_ons: Sequence[NewTask] = (),
+def commit_outcome(
+    store: TenantStore, runtime: Runtime, job: Job, transaction: OutboxTransaction, outcome: Outcome
 ) -> None:
-    """Commit a transaction with an effect's settlement and follow-on tasks. Raises ClaimLostError."""
-    if follow_ons:
-        store.effects.enqueue(follow_ons, transaction.transaction)
-    transaction.commit(lambda txn: store.effects.settle_in(txn, state.claim, effect.effect_id, settled))
-    runtime.meters.settled(effect, settled)
-    runtime.runs.settled(effect, settled)
-    hint_tasks(runtime, [*follow_ons, *([settled.retry] if settled.retry else [])], state.server_now())
+    """Commit a transaction with the job's outcome and follow-on tasks. Raises ClaimLostError."""
+    settled = settlement(job.effect, outcome, job.now(), runtime.limits, jitter=1.0)
+    if job.result.follow_ons:
+        store.effects.enqueue(job.result.follow_ons, transaction.transaction)
+    transaction.commit(lambda opened: store.effects.settle_in(opened, job.claim, job.effect.effect_id, settled))
+    job.result.committed = True
 
 
-def project_move(runtime: Runtime, effect: Effect, event: Event, context: ExecutionContext) -> Outcome:
-    """Call the projector for the board's binding. Projector errors become outcomes.
-
-    An unbound board is a failure (E22). Projectors run at least once, with the effect id as their idempotency key.
-    """
-    board = effect.attributes.snapshot.board
-    binding = context.bindings.get(board)
+def check_projection(runtime: Runtime, job: Job) -> Outcome | None:
+    """Return the outcome of a projection that cannot run. An unbound board is a failure (E22)."""
+    board = job.effect.attributes.snapshot.board
+    binding = job.context.bindings.get(board)
     if binding is None:
         return Failed(f"board {board!r} has no binding, so the move cannot be projected", error_class="BoardNotBound")
     if isinstance(binding, str):
         return Failed(f"the binding of board {board!r} cannot be read: {binding}", error_class="UnreadableBinding")
+    if runtime.projectors.get(binding.kind) is None:
+        return PassedOver(f"this worker does not know a projector of kind {binding.kind!r}")
+    return None
+
+
+def project_move(runtime: Runtime, job: Job, event: Event) -> Outcome:
+    """Call the projector for the board's binding. Projector errors become outcomes.
+
+    Projectors run at least once, with the effect id as their idempotency key.
+    """
+    effect, binding = job.effect, job.binding
     projector = runtime.projectors.get(binding.kind)
     if projector is None:
-        return PassedOver(f"this worker does not know a projector of kind {binding.kind!r}")
+        return PassedOver(f"this process does not know a projector of kind {binding.kind!r}")
     projection = Projection(
         effect_id=effect.effect_id,
         tenant=effect.tenant_id,
         event=event.copy(),
-        board=board,
+        board=effect.attributes.snapshot.board,
         target=binding.target,
         attempt=effect.attempts + 1,
     )
     try:
         with (
             attempt(runtime, effect, binding.kind),
-            running(runtime, effect, binding.kind, runtime.limits.effect_time_limit),
+            running(runtime, job, binding.kind, runtime.limits.effect_time_limit),
         ):
             require_finished(projector.function(projection), "the projector")
     except BaseException as error:  # noqa: BLE001 - user code may raise anything
@@ -220,23 +212,20 @@ def attempt(runtime: Runtime, effect: Effect, name: str, *not_failures: type[Exc
 
 @contextmanager
 def running(
-    runtime: Runtime, effect: Effect, bot_id: str, limit: timedelta | None, soft: SoftLimit | None = None
+    runtime: Runtime, job: Job, bot_id: str, limit: timedelta | None, soft: SoftLimit | None = None
 ) -> Iterator[None]:
-    """Trace the block, interrupt it after `limit`, and record run metrics even if it fails."""
+    """Trace the block, interrupt it after `limit`, and record its duration even if it fails."""
     started = runtime.clock.monotonic()
-    runtime.runs.started(effect, bot_id)
     token = time_limits.set((limit, soft))
     try:
         with (
-            runtime.spans.run(effect, bot_id),
+            runtime.spans.run(job.effect, bot_id),
             runtime.interrupt.limit(limit, soft) if limit or soft else nullcontext(),
         ):
             yield
     finally:
         time_limits.reset(token)
-        runtime.runs.ended(effect)
-        runtime.meters.count(Count.RUNS, 1, bot_id)
-        runtime.meters.count(Count.RUN_SECONDS, runtime.clock.monotonic() - started, bot_id)
+        job.result.ran = (bot_id, runtime.clock.monotonic() - started)
 
 
 def outcome_from_exception(error: BaseException, record: Callable[[str], RunRecord] | None = None) -> Outcome:

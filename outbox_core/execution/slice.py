@@ -1,137 +1,146 @@
-"""Run a slice: claim, run and settle one tenant's due effects for about SLICE_TIME."""
+"""Claim, run and settle one tenant's due effects in the calling thread, for local mode and `Outbox.run_slice`."""
 
 from __future__ import annotations
 
 import logging
-from contextlib import contextmanager
-from datetime import timedelta
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import dispatch_slice, hint_slice, release_slot
-from outbox_core.domain.errors import TransientError
-from outbox_core.domain.queues import limited_bot
-from outbox_core.execution.runner import ClaimRunner, SliceReport
+from outbox_core.domain.pause import holds_tenant
+from outbox_core.execution.claiming import accept_claim
+from outbox_core.execution.effect import run_effect
+from outbox_core.execution.held import HeldJobs
+from outbox_core.heartbeat import MAX_WAIT_S, Heartbeat
+from outbox_core.hinting import hint_queue
 from outbox_core.ports.log_context import bound
+from outbox_core.retry import retry_transient
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.domain.effect import Claim
+    from outbox_core.domain.pause import Scope
     from outbox_core.execution.admission import Admission
-    from outbox_core.execution.claim import ExecutionContext
+    from outbox_core.execution.job import Job, Stores
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import TenantStore
 
 _log = logging.getLogger("outbox.slice")
 
-__all__ = ["SliceReport", "run_admitted", "run_slice", "slice_in", "work_claim"]
+
+@dataclass(slots=True)
+class SliceReport:
+    """Counts of a slice's claimed, settled and fenced-out effects. `more` is true if others are still due."""
+
+    claimed: int = 0
+    settled: int = 0
+    fenced_out: int = 0
+    more: bool = False
 
 
 def run_slice(
-    store: TenantStore, runtime: Runtime, token: str | None = None, admission: Admission | None = None
+    store: TenantStore, runtime: Runtime, queue: str = "", admission: Admission | None = None
 ) -> SliceReport | None:
-    """Run a tenant's due effects for about SLICE_TIME. Returns None if no slot is free or `token` is not held.
+    """Run a tenant's due effects for about SLICE_TIME. Returns None if the tenant is paused.
 
-    If effects are still due afterwards, the slice is requeued. A crashed worker's effects are reclaimed
-    when their leases expire (E28). Raises TransientError if the store is unavailable; claimed effects are then released
-    or left to expire. A queue with a limit needs `admission`.
+    Expired leases are reclaimed first (E28). Raises TransientError if the store is unavailable; claimed effects are
+    then released or left to expire. A queue with a limit needs `admission`.
     """
-    # Without TENANT_SLOTS, slots bound only the queued messages, so a slice gives up its own as it starts.
-    slots, hold = store.slots, runtime.limits.slot_hold if runtime.limits.tenant_slots else timedelta(0)
-    admitted = slots.take(runtime.lane, hold) if token is None else slots.rotate(runtime.lane, token, hold)
-    if admitted is None:
+    pauses = store.subscriptions.pauses()
+    if holds_tenant(pauses):
         return None
-    return run_admitted(store, runtime, admitted if hold else None, admission)
-
-
-def run_admitted(
-    store: TenantStore, runtime: Runtime, slot: str | None, admission: Admission | None = None
-) -> SliceReport:
-    """Run a slice that holds `slot` or needs none."""
-    report = SliceReport()
-    with bound(tenant=store.tenant_id), slice_in(store, runtime, slot, report):
-        _claim_loop(store, runtime, slot, report, admission)
+    stores: Stores = admission.store.tenant if admission else lambda _: store
+    held = HeldJobs(stores, runtime)
+    report = SliceReport(more=True)
+    deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
+    crowded = False
+    with bound(tenant=store.tenant_id):
+        store.effects.reclaim()
+        while report.more and not runtime.stopping():
+            claim = _claim(store, runtime, queue, admission, crowded=crowded)
+            if claim is None:
+                report.more = False
+                break
+            crowded = claim.lost > 0
+            released = held.released
+            report.claimed += len(claim.effects)
+            _run_claim(stores, runtime, held, claim, {store.tenant_id: pauses})
+            report.more = claim.more or claim.parked > 0 or admission is not None or held.released > released
+            if runtime.clock.monotonic() >= deadline:
+                break
+            if report.more:
+                pauses = store.subscriptions.pauses()
+                report.more = not holds_tenant(pauses)
+    if report.more:
+        hint_queue(runtime, store.tenant_id, queue)
+    report.settled = held.writer.settled
+    report.fenced_out = held.writer.fenced_out
     return report
 
 
-def _claim_loop(
-    store: TenantStore, runtime: Runtime, slot: str | None, report: SliceReport, admission: Admission | None
+def _claim(
+    store: TenantStore, runtime: Runtime, queue: str, admission: Admission | None, *, crowded: bool
+) -> Claim | None:
+    limits = runtime.limits
+    if admission is None:
+        return store.effects.claim_due(
+            limits.claim_batch, worker=runtime.worker, lease=limits.effect_lease, crowded=crowded, queue=queue
+        )
+    claim = admission.claim(store.tenant_id, 1)  # Permits are taken only for effects that start at once.
+    if claim is None and admission.wait_s:
+        hint_queue(runtime, store.tenant_id, queue, admission.wait_s)
+    return claim
+
+
+def _run_claim(
+    stores: Stores, runtime: Runtime, held: HeldJobs, claim: Claim, pauses: Mapping[str, frozenset[Scope]]
 ) -> None:
-    limits, clock = runtime.limits, runtime.clock
-    deadline = clock.monotonic() + limits.slice_time.total_seconds()
-    store_of = admission.store.tenant if admission else lambda _: store
-    crowded = False
-    while not runtime.stopping():
-        lookahead = runtime.pace.lookahead(limits, clock.monotonic())
-        batch_size = runtime.pace.rows(store.tenant_id, limits.claim_batch, lookahead)
-        if admission is None:
-            claim = store.effects.claim_due(
-                batch_size, worker=runtime.worker, lease=limits.effect_lease, crowded=crowded, queue=runtime.queue
-            )
-        elif permitted := admission.claim():
-            claim = permitted
-        else:
-            report.more = False
-            return
-        crowded = claim.lost > 0
-        report.more = claim.more or claim.parked > 0 or admission is not None
-        if claim.effects:
-            if claim.more and not report.claimed:
-                # Each slice dispatches one more, until every idle process has one.
-                dispatch_slice(store, runtime)
-            report.claimed += len(claim.effects)
-            effects = store_of(claim.effects[0].tenant_id).effects
-            ClaimRunner(store_of, effects, runtime, claim, report).run(lookahead, slot=slot, slot_owner=store)
-        if not report.more or clock.monotonic() >= deadline:
-            return
-    report.more = True
-
-
-def work_claim(
-    store: TenantStore,
-    runtime: Runtime,
-    slot: str,
-    claim: Claim,
-    report: SliceReport,
-    *,
-    slice_ends: float,
-    known: ExecutionContext | None = None,
-) -> None:
-    """Run a claim, releasing the effects that have not started by `slice_ends`. Kept for callers of release 0.1.0."""
-    remaining = timedelta(seconds=max(0.0, slice_ends - runtime.clock.monotonic()))
-    contexts = None if known is None else {store.tenant_id: known}
-    ClaimRunner(lambda _: store, store.effects, runtime, claim, report).run(remaining / 2, slot=slot, contexts=contexts)
-
-
-@contextmanager
-def slice_in(store: TenantStore, runtime: Runtime, slot: str | None, report: SliceReport) -> Iterator[None]:
-    """Requeue the slice after the block if more is due. Otherwise, or on error, release its slot if it has one."""
-    if slot is None:
-        yield
-        if report.more:
-            dispatch_slice(store, runtime)
+    if not claim.effects:
         return
     try:
-        yield
-    except BaseException:
-        release_slot(store, runtime.lane, slot)
-        raise
-    requeue = report.more and store.slots.extend(runtime.lane, slot, runtime.limits.slot_hold)
-    if requeue and hint_slice(runtime, store.tenant_id, slot):
-        return
-    if release_slot(store, runtime.lane, slot) and not report.more and not limited_bot(runtime.queue):
-        _dispatch_if_due(store, runtime)
+        with _Upkeep(held):
+            _run_jobs(stores, runtime, held, accept_claim(stores, runtime, held, claim, pauses))
+    finally:
+        held.give_up_waiting()
+        try:
+            _patiently(runtime, held.write_outcomes)
+        finally:
+            _patiently(runtime, held.release)
 
 
-def _dispatch_if_due(store: TenantStore, runtime: Runtime) -> None:
-    """Dispatch a slice for effects that became due while every slot was held by a finishing slice.
+def _run_jobs(stores: Stores, runtime: Runtime, held: HeldJobs, jobs: Sequence[Job]) -> None:
+    """Run the jobs in order, writing their outcomes after each SETTLE_INTERVAL (E50)."""
+    interval_s = runtime.limits.settle_interval.total_seconds()
+    written_at = runtime.clock.monotonic()
+    for job in jobs:
+        if runtime.clock.monotonic() - written_at >= interval_s:
+            _patiently(runtime, held.write_outcomes)
+            written_at = runtime.clock.monotonic()
+        if runtime.stopping():
+            return
+        if held.start(job):
+            held.finish(job, run_effect(stores, runtime, job))
 
-    Their creator could not get a slot, and none of those slices saw them.
-    """
-    try:
-        due = store.effects.is_due(runtime.queue)
-    except TransientError as error:
-        _log.info("tenant %s: could not check for due effects; the sweep tick will retry: %s", store.tenant_id, error)
-        return
-    if due:
-        dispatch_slice(store, runtime)
+
+def _patiently(runtime: Runtime, write: Callable[[], None]) -> None:
+    """Retry for one lease. If the write were given up, its effects would each use an attempt."""
+    deadline = runtime.clock.monotonic() + runtime.limits.effect_lease.total_seconds()
+    retry_transient(runtime.clock, deadline, write, retry_denied=True)
+
+
+class _Upkeep(Heartbeat):
+    """While a job runs, renews its lease, releases the jobs that wait too long, and stores earlier outcomes."""
+
+    def __init__(self, held: HeldJobs) -> None:
+        self._held = held
+        super().__init__("outbox-heart")
+
+    def _beat(self) -> None:
+        while not self._stopped_within(MAX_WAIT_S):
+            try:
+                self._held.renew()
+                if self._held.give_up_waiting(only_late=True):
+                    self._held.write_outcomes()
+                self._held.release()
+            except Exception:  # noqa: BLE001 - the next beat tries again
+                _log.exception("the leases of a claim could not be maintained")

@@ -24,7 +24,7 @@ _log = logging.getLogger("outbox.lifecycle")
 def dispatch_polls(store: LifecycleDatabase, runtime: Runtime) -> int:
     """Dispatch a poll for each due consumer that has an observer in this process. Return the count.
 
-    Idle consumers are deferred without a message (L15). Workers with different observers have separate ticks.
+    Idle consumers are deferred without a poll (L15). Workers with different observers have separate ticks.
     """
     limits, ids = runtime.limits, sorted(runtime.observers.ids())
     if not ids:

@@ -6,9 +6,9 @@ import logging
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import dispatch_slice
 from outbox_core.domain.errors import ConsumerNotFoundError, ConsumerRetiredError
 from outbox_core.domain.pause import Paused
+from outbox_core.hinting import hint_queue
 from outbox_core.pausing.release import free_rules, release_paused
 from outbox_core.retry import retry_transient
 
@@ -82,9 +82,9 @@ def resume_work(
     _log.warning("%s is resumed by %s: %s", scope, said.by, said.why)
     match scope.kind:
         case Paused.TENANT:
-            # If the process dies before this, the ticks dispatch the work.
+            # If the process dies before this, a worker's next poll finds the work.
             runtime.hints.turn(scope.tenant_id)
-            dispatch_slice(store.tenant(scope.tenant_id), runtime)
+            hint_queue(runtime, scope.tenant_id)
         case Paused.SUBSCRIPTION:
             subscription = [(scope.tenant_id, scope.name)]
             return Resumed(

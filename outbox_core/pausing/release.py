@@ -9,10 +9,10 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, TypeVar
 
-from outbox_core.dispatch import dispatch_slice
 from outbox_core.domain.identity import is_id
 from outbox_core.domain.pause import Paused, holds
 from outbox_core.domain.subscription import Subscription
+from outbox_core.hinting import hint_queue
 from outbox_core.retry import retry_transient
 
 if TYPE_CHECKING:
@@ -69,11 +69,11 @@ def release_paused(
                 if tell is not None:
                     tell(rows + resumed)
                 if runtime.stopping() or (deadline is not None and runtime.clock.monotonic() >= deadline):
-                    dispatch_slice(handle, runtime)
+                    hint_queue(runtime, tenant_id)
                     return Released(rows + resumed, whole=False)
         if resumed:
             _log.info("tenant %s: resumed %d paused effects", tenant_id, resumed)
-            dispatch_slice(handle, runtime)
+            hint_queue(runtime, tenant_id)
         rows += resumed
     return Released(rows, whole=True)
 

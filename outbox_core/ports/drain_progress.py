@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from datetime import timedelta
 from typing import TYPE_CHECKING, Protocol
 
 from outbox_core.domain.poison import Poison
@@ -32,6 +31,7 @@ class Cursor:
     entry_id: str = ""
     journal: int = 0
     floor: int = 0
+    paused: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,14 +56,6 @@ class JournalEntry:
     drained_at: datetime | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Kept:
-    """The drain slot's expiry after a commit: `hold` after the server time of the read, or now if zero."""
-
-    token: str
-    hold: timedelta = timedelta(0)
-
-
 JOURNAL_ITEMS = 64
 """How many entries and skips a cursor buffers before the next batch flushes them to the journal."""
 
@@ -79,14 +71,6 @@ class DrainProgress(Protocol):
         """Return the majority-committed cursor, creating it at 0 if it is missing."""
         ...
 
-    def enter(self, token: str | None, hold: timedelta) -> tuple[Cursor, str] | None:
-        """Take the drain's slot for `hold`, or rotate `token`; return the cursor and the fresh token.
-
-        Returns None if the slot is taken or `token` is not held. The cursor is read from the primary; if a failover
-        rolls it back, a `commit` based on it fails.
-        """
-        ...
-
     def commit(
         self,
         read: Cursor,
@@ -95,12 +79,11 @@ class DrainProgress(Protocol):
         marks: tuple[Mark, ...],
         poison: Poison,
         entry: JournalEntry | None,
-        slot: Kept | None = None,
     ) -> bool:
         """Move the cursor if it still equals `read`, and record the entry. Return whether it moved (E13).
 
-        The same write applies `slot`, only if the cursor moves. `seq` must not be below `read.seq`. False means that
-        another drain wrote first, or that this is a retry after a lost response: read the cursor again.
+        `seq` must not be below `read.seq`. False means that another drain wrote first, or that this is a retry after a
+        lost response: read the cursor again.
         """
         ...
 

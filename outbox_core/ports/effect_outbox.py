@@ -86,11 +86,12 @@ class EffectOutbox(Protocol):
         crowded: bool = False,
         queue: str = "",
         reserved: Reservation | None = None,
+        suspects: bool = True,
     ) -> Claim:
-        """Claim up to `limit` due effects of a queue, by rank and then in due order, under a new claim_id.
+        """Claim up to `limit` due pending effects of a queue, by rank and then in due order, under a new claim_id.
 
-        Pending effects and expired leases share one order. If the oldest has an expired lease or must run alone, it is
-        claimed by itself; otherwise the batch is filled from the others.
+        If the oldest was reclaimed, it is claimed by itself; otherwise the batch is filled from the others. Without
+        `suspects`, those that have `expired_twice` are skipped.
 
         `crowded` reduces contention between workers: if four times `limit` are due, an eighth of the batch is the
         oldest and the rest is sampled. `Claim.lost` reports contention.
@@ -122,6 +123,21 @@ class EffectOutbox(Protocol):
         """Extend the leases that the claim still holds to at least `lease` from now. Return the count."""
         ...
 
+    def reclaim(self, *, except_worker: str = "") -> int:
+        """Make up to CLAIM_BATCH effects with expired leases pending again, in their due order. Return the count."""
+        ...
+
+    def mark_shutdown(self, worker: str) -> None:
+        """Record that a worker was asked to stop, so that reclaiming its effects uses no attempt.
+
+        The effects themselves are not written, because that would abort their transactions.
+        """
+        ...
+
+    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
+        """Like `settle`, for several claims with the same commands. An effect must appear only once."""
+        ...
+
     def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
         """Release effects that have not run, keeping their due order and attempts. Return how many were still held."""
         ...
@@ -150,10 +166,6 @@ class EffectOutbox(Protocol):
 
         Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
         """
-        ...
-
-    def is_due(self, queue: str = "") -> bool:
-        """Return whether a live effect of the queue is due, by server time."""
         ...
 
     def next_due(self) -> datetime | None:

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from outbox_core.domain.task import NewTask, Revoked
     from outbox_core.ports.drain_progress import Cursor, JournalEntry
     from outbox_core.ports.effect_outbox import Settled
-    from outbox_core.ports.slots import AnyLane
     from outbox_core.ports.transactions import Transaction
 
 MAX_SUBSCRIPTIONS = 50
@@ -47,7 +46,16 @@ class EffectWriter(Protocol):
         """Mark unfinished tasks as revoked."""
         ...
 
-    def claim_due(self, limit: int, *, worker: str, lease: timedelta, queue: str = "") -> Claim:
+    def claim_due(
+        self,
+        limit: int,
+        *,
+        worker: str,
+        lease: timedelta,
+        crowded: bool = False,
+        queue: str = "",
+        suspects: bool = True,
+    ) -> Claim:
         """Claim up to `limit` due effects of a queue."""
         ...
 
@@ -59,7 +67,7 @@ class EffectWriter(Protocol):
         """Release unstarted effects and return how many were still held."""
         ...
 
-    def settle(self, claim: Claim, settlements: Mapping[str, Settlement]) -> Settled:
+    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
         """Write the run records, then the effects."""
         ...
 
@@ -75,7 +83,7 @@ class TenantGroup(Protocol):
     def read(self, limit: int) -> Mapping[str, Undrained]:
         """Read up to `limit` entries per tenant from a majority.
 
-        Omits a tenant that is paused, has a drain slot in use, has no readable cursor, or has unreadable or more than
+        Omits a tenant that is paused, has no readable cursor, or has unreadable or more than
         MAX_SUBSCRIPTIONS subscriptions.
         """
         ...
@@ -88,10 +96,6 @@ class TenantGroup(Protocol):
         """Clear the flag of each tenant whose counter equals its number. Return the tenants that have more to drain."""
         ...
 
-    def with_free_slot(self, lane: AnyLane) -> Sequence[str]:
-        """Return the tenants that are not paused and have a free slot."""
-        ...
-
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
-        """Return each tenant's active pauses of subscriptions and bots."""
+        """Return each tenant's active pauses: its own, and those of its subscriptions and bots."""
         ...

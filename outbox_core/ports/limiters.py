@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
     from outbox_core.domain.limiter import Limiter, Request
 
-ROW_FIELDS = ("_id", "tenant_id", "state", "not_before", "claim_id", "runs_alone")
+ROW_FIELDS = ("_id", "tenant_id", "state", "not_before", "claim_id", "runs_alone", "attempts")
 
 
 class Limiters(Protocol):
@@ -26,7 +26,7 @@ class Limiters(Protocol):
     def waiting(
         self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
     ) -> Sequence[Mapping[str, Any]]:
-        """Return a tenant's due effects without a permit, in claim order.
+        """Return a tenant's due pending effects without a permit, in claim order.
 
         Without `tenant_id`, use the next tenant after the limiter's last one that has any and is not `paused`.
         """

@@ -8,8 +8,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime, timedelta
 
-    from outbox_core.ports.slots import AnyLane
-
 
 class LifecycleMaintenance(Protocol):
     """The part of `Maintenance` that every database provides."""
@@ -52,10 +50,6 @@ class LifecycleMaintenance(Protocol):
         """
         ...
 
-    def identity(self) -> str:
-        """Return a name that distinguishes this database from all others; "" while it has no schema."""
-        ...
-
     def pending_schema(self) -> Sequence[str]:
         """Return the names of the steps that are not applied yet."""
         ...
@@ -93,10 +87,6 @@ class Maintenance(LifecycleMaintenance, Protocol):
 
         Scans up to `limit` counters after `after`. The second value is "" when none remain.
         """
-        ...
-
-    def take_slots(self, lane: AnyLane, tenants: Sequence[str], hold: timedelta) -> Mapping[str, str]:
-        """Take one free slot of each tenant; return the tokens of those that had one."""
         ...
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:

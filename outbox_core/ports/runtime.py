@@ -6,12 +6,10 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
-from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.flow import NO_FLOW, Flow
 from outbox_core.domain.limits import Limits
 from outbox_core.domain.throttle import LogThrottle
-from outbox_core.ports.slots import AnyLane, Lane, QueueLane
-from outbox_core.ports.telemetry import NoMeters, NoSpans, RunEvents
+from outbox_core.ports.telemetry import NoMeters, NoSpans
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -167,9 +165,7 @@ class Runtime:
     """The process-level dependencies of a use case.
 
     `worker` identifies this process in effects, and `writer` in lifecycle events. `stopping` returns True during
-    shutdown. `said` throttles repeated alarms, `pace` sizes claims, and `meters` and `spans` record
-    telemetry. `abort` ends a process whose handler is still running KILL_GRACE after its time limit. `queue` is the
-    queue that slices claim from and are dispatched to; "" is the default one.
+    shutdown. `said` throttles repeated alarms, and `meters` and `spans` record telemetry.
     """
 
     clock: Clock
@@ -182,7 +178,6 @@ class Runtime:
     interrupt: Interrupt = field(default_factory=NoInterrupt)
     limits: Limits = field(default_factory=Limits)
     said: LogThrottle = field(default_factory=LogThrottle)
-    pace: BatchSizer = field(default_factory=BatchSizer)
     meters: Meters = field(default_factory=NoMeters)
     spans: Spans = field(default_factory=NoSpans)
     worker: str = "local"
@@ -190,14 +185,6 @@ class Runtime:
     stopping: Callable[[], bool] = _never
     scope: RunScope = no_scope
     tasks: Tasks = field(default_factory=dict[str, "TaskHandler"])
-    abort: Callable[[], object] = _never
-    runs: RunEvents = field(default_factory=RunEvents)
-    queue: str = ""
-
-    @property
-    def lane(self) -> AnyLane:
-        """The lane of the slices of `queue`."""
-        return QueueLane(self.queue) if self.queue else Lane.SLICE
 
     def flow(self, bot_id: str) -> Flow:
         """Return the flow options of a bot or task, or NO_FLOW if this process does not know it."""

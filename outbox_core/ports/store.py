@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from outbox_core.ports.pauses import Pauses
     from outbox_core.ports.schedules import Schedules
     from outbox_core.ports.search import Search
-    from outbox_core.ports.slots import Slots
     from outbox_core.ports.subscriptions import Subscriptions
     from outbox_core.ports.transactions import Transactions
 
@@ -41,7 +40,6 @@ class TenantStore:
     subscriptions: Subscriptions
     boards: Boards
     cards: Cards
-    slots: Slots
     stream: LifecycleStream
     consumers: Consumers
     audit: AuditLog

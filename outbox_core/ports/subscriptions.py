@@ -69,7 +69,7 @@ class Subscriptions(Protocol):
         ...
 
     def pauses(self) -> frozenset[Scope]:
-        """Return the active subscription and bot pauses for this tenant, including bots paused for all tenants.
+        """Return the active pauses of this tenant, its subscriptions and its bots, and of bots for all tenants.
 
         Needed for effects whose subscription was removed. An existing subscription has its own `paused` flag.
         """

@@ -25,6 +25,8 @@ class TaskRun(Protocol):
     call: StoredCall
     follow_ons: list[NewTask]
     exhausted: bool
+    pool_limits: bool
+    """Whether the worker's pool enforces the time limits."""
 
     def now(self) -> datetime:
         """Estimate the server time."""
@@ -50,8 +52,13 @@ class TaskHandler(Protocol):
         """The task's limits and ordering. Its queue and priority are chosen for each call."""
         ...
 
-    def run(self, run: TaskRun) -> Outcome | None:
-        """Run the task and return its outcome, or None if `transact` has recorded it."""
+    def run(self, run: TaskRun) -> Outcome:
+        """Run the task and return its outcome."""
+        ...
+
+    @property
+    def transactional(self) -> bool:
+        """Whether the task runs in a transaction."""
         ...
 
     def check(self, kwargs: Mapping[str, Any]) -> None:

@@ -64,15 +64,10 @@ class Alarm(StrEnum):
     UNKNOWN_LIFECYCLE_EVENT = "unknown_lifecycle_event"
     """A newer version wrote a type of event that a consumer's process does not know."""
 
-    SHARED_BROKER = "shared_broker"
-    """Workers of another deployment consume from the same broker database."""
-
     UNCONSUMED_QUEUE = "unconsumed_queue"
     """A named queue has due effects and no worker."""
     UNREADABLE_SCHEDULE = "unreadable_schedule"
     """A stored schedule is invalid, so it appends no events."""
-    CLOCK_OFF = "clock_off"
-    """A process's clock is off by so much that messages may expire early."""
 
 
 class Meters(Protocol):
@@ -102,19 +97,6 @@ class NoMeters:
 
     def settled(self, effect: Effect, settlement: Settlement) -> None:
         """Do nothing."""
-
-
-class RunEvents:
-    """Receives the progress of each run, for a monitor. This base class ignores it."""
-
-    def started(self, effect: Effect, name: str) -> None:
-        """The bot, task or projector called `name` has started."""
-
-    def ended(self, effect: Effect, result: str | None = None) -> None:
-        """It has returned or raised. A second call may add a task's result."""
-
-    def settled(self, effect: Effect, settlement: Settlement) -> None:
-        """An effect's settlement was written, whether or not it ran."""
 
 
 class Spans(Protocol):

@@ -1,1 +1,1 @@
-"""The work that Celery messages start: ticks, and turns that drain and run in one step."""
+"""A worker's dispatcher, which finds, claims and settles work in the main process. Start with `dispatcher`."""

@@ -1,56 +1,60 @@
-"""The methods that the Celery tasks call."""
+"""The methods that do a worker's steps in the calling thread."""
 
 from __future__ import annotations
 
 import logging
 from contextlib import contextmanager
-from dataclasses import replace
-from functools import cached_property
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.bots import observers
 from outbox_core.domain.errors import InvalidInputError, OutboxError
 from outbox_core.domain.identity import is_id, require_id
-from outbox_core.domain.limits import MAX_SHARED_TENANTS
-from outbox_core.domain.queues import ORDERING, limited_bot
 from outbox_core.drain.tenant import drain_tenant
 from outbox_core.execution.admission import Admission
 from outbox_core.execution.slice import run_slice
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import dispatch_polls, prune_lifecycle, prune_streams, wake_consumers
+from outbox_core.ports.hints import NoHints
 from outbox_core.ports.log_context import bound
 from outbox_core.pruning import MAX_QUEUED, Pass, prune_tenants
 from outbox_core.wiring import Wiring
-from outbox_core.worker.shared_slice import run_shared_slice
-from outbox_core.worker.shared_turn import run_shared_turn
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
-from outbox_core.worker.turn import run_turn
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.domain.consumer import PollReport
-    from outbox_core.domain.limits import Limits
     from outbox_core.drain.tenant import DrainReport
     from outbox_core.execution.slice import SliceReport
     from outbox_core.ports.lifecycle import LifecycleDatabase
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store, TenantStore
-    from outbox_core.worker.turn import TurnReport
 
 _logger = logging.getLogger("outbox.bootstrap")
 _T = TypeVar("_T")
 
 
+@dataclass(frozen=True, slots=True)
+class TurnReport:
+    """The reports of a turn's drain and, if it claimed effects, its slice."""
+
+    drained: DrainReport
+    worked: SliceReport | None
+
+
 class WorkerEntryPoints(Wiring):
-    """The worker's part of `Outbox`. Arguments come from broker messages; invalid ones are logged and ignored."""
+    """The worker's part of `Outbox`. Arguments may come from messages; invalid ones are logged and ignored.
+
+    `token` arguments are accepted for programs written for earlier releases, and have no effect.
+    """
 
     def drain_tick(self) -> None:
-        """Dispatch a drain for every tenant with undrained events."""
+        """Tell `offers` about every tenant with undrained events."""
         self._effects_tick("the drain tick", dispatch_drains)
 
     def sweep_tick(self) -> None:
-        """Dispatch a slice for every tenant with due effects."""
+        """Fire schedules, and tell `offers` about every tenant with due effects."""
         self._effects_tick("the sweep tick", dispatch_slices)
 
     def repair_undrained(self) -> None:
@@ -63,43 +67,34 @@ class WorkerEntryPoints(Wiring):
                 tick(self.store, self._dispatch_runtime)
 
     def drain_tenant(self, tenant: object, token: object = None) -> DrainReport | None:
-        """Drain one tenant for about SLICE_TIME. Returns None for an invalid message or an unavailable slot."""
-        return self._run_tenant_task("drain_tenant", "a drain", drain_tenant, tenant, token)
-
-    def run_turn(self, tenant: object, token: object = None) -> TurnReport | None:
-        """Drain one tenant until there are new effects, and run them. Returns None as `drain_tenant` does."""
-        return self._run_tenant_task("run_turn", "a turn", run_turn, tenant, token)
-
-    def run_shared_turn(self, tenants: Sequence[object]) -> None:
-        """Drain up to MAX_SHARED_TENANTS tenants together, and run their new effects."""
-        tenant_ids = self._parse_tenants("run_turn", tenants)
-        if self._manual:
-            for tenant_id in tenant_ids:
-                self.run_turn(tenant_id)
-        elif tenant_ids:
-            with (
-                bound(tenant=tenant_ids[0] if len(tenant_ids) == 1 else "", worker=self.runtime.worker),
-                self._task_scope(f"a turn of tenant {', '.join(tenant_ids)}"),
-            ):
-                run_shared_turn(self.store, self.runtime, tenant_ids)
+        """Drain one tenant for about SLICE_TIME. Returns None if it is paused or an argument is invalid."""
+        return self._for_tenant("drain_tenant", "a drain", drain_tenant, tenant, token)
 
     def run_slice(self, tenant: object, token: object = None, queue: str = "") -> SliceReport | None:
         """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
 
-        def work(store: TenantStore, runtime: Runtime, slot: str | None) -> SliceReport | None:
-            return run_slice(store, runtime, slot, Admission.of(self.store, runtime, store.tenant_id))
+        def work(store: TenantStore, runtime: Runtime) -> SliceReport | None:
+            return run_slice(store, runtime, queue, Admission.of(self.store, runtime, queue))
 
-        return self._run_tenant_task("run_slice", "a slice", work, tenant, token, queue)
+        return self._for_tenant("run_slice", "a slice", work, tenant, token)
+
+    def run_turn(self, tenant: object, token: object = None) -> TurnReport | None:
+        """Call `drain_tenant`, and then `run_slice`. Returns None as they do."""
+        drained = self.drain_tenant(tenant, token)
+        if drained is None:
+            return None
+        worked = self.run_slice(tenant)
+        return TurnReport(drained, worked if worked and worked.claimed else None)
+
+    def run_shared_turn(self, tenants: Sequence[object]) -> None:
+        """Call `run_turn` for each tenant."""
+        for tenant in [tenants] if isinstance(tenants, str) else tenants:
+            self.run_turn(tenant)
 
     def run_shared_slice(self, tenants: Sequence[object], queue: str = "") -> None:
-        """Run the due tasks of up to MAX_SHARED_TENANTS tenants in a queue."""
-        tenant_ids = self._parse_tenants("run_tasks", tenants)
-        if self._manual and not queue.endswith(ORDERING):
-            for tenant_id in tenant_ids:
-                self.run_slice(tenant_id, queue=queue)
-        elif tenant_ids:
-            with bound(worker=self.runtime.worker), self._task_scope(f"a slice of tenant {', '.join(tenant_ids)}"):
-                run_shared_slice(self.store, self._queue_runtime(queue), tenant_ids)
+        """Call `run_slice` for each tenant."""
+        for tenant in [tenants] if isinstance(tenants, str) else tenants:
+            self.run_slice(tenant, queue=queue)
 
     def consumers_tick(self) -> None:
         """Dispatch a poll for every consumer that is due and has work."""
@@ -154,44 +149,33 @@ class WorkerEntryPoints(Wiring):
             self._offers.poll(store.tenant_id, observer.consumer_id)
         return report
 
-    def _run_tenant_task(
+    def _for_tenant(
         self,
         task: str,
         description: str,
-        work: Callable[[TenantStore, Runtime, str | None], _T | None],
+        work: Callable[[TenantStore, Runtime], _T | None],
         tenant: object,
         token: object,
-        queue: str = "",
     ) -> _T | None:
         message = self._parse_message(task, tenant, token)
         if message is None:
             return None
-        store, slot = self.tenant(message[0]), message[1]
+        store = self.tenant(message[0])
         with (
             bound(tenant=store.tenant_id, worker=self.runtime.worker),
             self._task_scope(f"{description} of tenant {store.tenant_id}"),
         ):
-            return work(store, self._queue_runtime(queue), slot)
+            return work(store, self._dispatch_runtime)
 
     @contextmanager
     def _task_scope(self, description: str, *, lifecycle: bool = False) -> Iterator[None]:
-        """Require the schema, and log an error in one line before it reaches Celery. A later tick retries."""
+        """Require the schema, and log an error in one line. A later tick retries."""
         try:
             self.require_schema(lifecycle=lifecycle)
             yield
         except OutboxError as error:
             _logger.warning("%s ended early; a later tick will retry: %s", description, error)
             raise
-
-    def _parse_tenants(self, task: str, tenants: Sequence[object]) -> list[str]:
-        if isinstance(tenants, str):
-            tenants = [tenants]
-        if len(tenants) > MAX_SHARED_TENANTS:
-            _logger.warning("a hint names %d tenants; all but %d wait for a tick", len(tenants), MAX_SHARED_TENANTS)
-            tenants = tenants[:MAX_SHARED_TENANTS]
-        for invalid in [tenant for tenant in tenants if not is_id(tenant)][:1]:
-            self._parse_message(task, invalid, None)  # Logs the refusal.
-        return list(dict.fromkeys(str(tenant) for tenant in tenants if is_id(tenant)))
 
     def _parse_message(self, task: str, tenant: object, token: object) -> tuple[str, str | None] | None:
         try:
@@ -200,19 +184,7 @@ class WorkerEntryPoints(Wiring):
             _logger.warning("a message for %s was refused: %s", task, error)
             return None
 
-    def _queue_runtime(self, queue: str) -> Runtime:
-        """A limited queue sends hints even if OUTBOX_HINTS is off, because ticks alone would use little of its rate."""
-        runtime = self._worker_runtime
-        return replace(runtime, queue=queue, hints=self._offers if limited_bot(queue) else runtime.hints)
-
     @property
     def _dispatch_runtime(self) -> Runtime:
-        return replace(self.runtime, hints=self._offers)
-
-    @property
-    def _worker_runtime(self) -> Runtime:
-        return replace(self._dispatch_runtime, limits=self._manual_limits) if self._manual else self.runtime
-
-    @cached_property
-    def _manual_limits(self) -> Limits:
-        return replace(self.settings.limits, claim_ahead=self.settings.limits.slice_time)
+        runtime = self.runtime
+        return runtime if isinstance(self._offers, NoHints) else replace(runtime, hints=self._offers)

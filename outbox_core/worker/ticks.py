@@ -1,24 +1,18 @@
-"""The periodic drain, sweep and repair ticks, which find the work that hints missed."""
+"""The periodic drain, sweep and repair ticks."""
 
 from __future__ import annotations
 
 import logging
-from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.dispatch import dispatch_each, hint_queue, hint_slice, queue_is_backlogged, unblock
 from outbox_core.domain.limits import TICK_SHARE
-from outbox_core.domain.queues import ORDERING, broker_queue, limited_bot
-from outbox_core.execution.admission import slice_tenants
+from outbox_core.domain.queues import broker_queue
+from outbox_core.hinting import hint_queue, hint_unblock, unblock
 from outbox_core.pausing.release import free_rules, release_paused, sweep_lifted
-from outbox_core.ports.slots import Lane
 from outbox_core.ports.telemetry import Alarm
 from outbox_core.schedules.firing import fire_schedules
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store
 
@@ -29,30 +23,29 @@ _log = logging.getLogger("outbox.repair")
 
 
 def dispatch_drains(store: Store, runtime: Runtime) -> int:
-    """Dispatch a drain for each undrained tenant, even one with no subscriptions (E16), and return the count.
+    """Send a hint for each undrained tenant, even one with no subscriptions (E16), and return the count.
 
-    Skips tenants that are being drained, and all tenants while the queue is backlogged (C06). A duplicate tick from
-    another beat costs one read.
+    A duplicate tick from another beat costs one read.
     """
-    limits = runtime.limits
-    if not store.maintenance.tick_due("drain", limits.drain_tick * TICK_SHARE):
+    if not store.maintenance.tick_due("drain", runtime.limits.drain_tick * TICK_SHARE):
         return 0
+    return hint_undrained(store, runtime)
+
+
+def hint_undrained(store: Store, runtime: Runtime) -> int:
+    """Send a hint for each undrained tenant, and return how many were accepted."""
     dispatched, after = 0, ""
     while page := store.maintenance.undrained_tenants(after, _PAGE):
-        if not after and queue_is_backlogged(runtime, Lane.DRAIN, len(page)):
-            return 0
-        hold = limits.queue_hold(len(page) - 1)
-        dispatched += dispatch_each(store, Lane.DRAIN, page, hold, runtime.hints.drain)
+        dispatched += sum(runtime.hints.drain(tenant_id, None) for tenant_id in page)
         after = page[-1]
     return dispatched
 
 
 def dispatch_slices(store: Store, runtime: Runtime) -> int:
-    """Dispatch a slice for each tenant with due effects, even one with no subscriptions (E16), and return the count.
+    """Send a hint for each tenant with due effects, even one with no subscriptions (E16), and return the count.
 
-    Skips tenants that are paused or have no free slot, and all tenants while the queue is backlogged (C06). Also
-    unblocks ordered effects, resumes effects whose pause was lifted (O09) and fires schedules. A duplicate tick from
-    another beat costs one read.
+    Also unblocks ordered effects, resumes effects whose pause was lifted (O09) and fires schedules. A duplicate tick
+    from another beat costs one read.
     """
     if not store.maintenance.tick_due("sweep", runtime.limits.sweep_tick * TICK_SHARE):
         return 0
@@ -69,13 +62,13 @@ def _unblock_tenants(store: Store, runtime: Runtime) -> None:
         if runtime.clock.monotonic() < deadline:
             unblock(store.tenant(tenant_id), runtime)
         else:
-            hint_queue(runtime, tenant_id, ORDERING)
+            hint_unblock(runtime, tenant_id)
 
 
 def _dispatch_due(store: Store, runtime: Runtime) -> int:
     due_tenants = store.maintenance.due_tenants()
     queues = {"": due_tenants, **store.maintenance.due_queues()} if due_tenants else {}
-    dispatched = sum(_dispatch_queue(store, replace(runtime, queue=queue), due) for queue, due in queues.items())
+    dispatched = sum(hint_queue(runtime, tenant_id, queue) for queue, due in queues.items() for tenant_id in due)
     if any(map(broker_queue, queues)):
         _check_consumers(store, runtime)
     return dispatched
@@ -92,16 +85,6 @@ def _check_consumers(store: Store, runtime: Runtime) -> None:
         runtime.meters.alarm(Alarm.UNCONSUMED_QUEUE, queue, text)
         if runtime.said.is_time(text, now):
             _log.error(text)
-
-
-def _dispatch_queue(store: Store, runtime: Runtime, due_tenants: Sequence[str]) -> int:
-    limits = runtime.limits
-    if limited_bot(runtime.queue) and due_tenants:
-        due_tenants = slice_tenants(runtime, store.group(due_tenants).with_free_slot(runtime.lane))
-    if queue_is_backlogged(runtime, runtime.lane, len(due_tenants) * limits.slice_slots):
-        return 0
-    hold = limits.queue_hold((len(due_tenants) - 1) * limits.slice_slots)
-    return dispatch_each(store, runtime.lane, due_tenants, hold, partial(hint_slice, runtime))
 
 
 def repair_undrained(store: Store, runtime: Runtime) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 from outbox_core.adapters.memory.documents import Fields, storable_document
@@ -12,15 +13,11 @@ from outbox_core.domain.limits import MAX_EVENT_BATCH
 from outbox_core.domain.poison import Poison
 from outbox_core.domain.sequence import Mark
 from outbox_core.ports.drain_progress import JOURNAL_ITEMS, Cursor, JournalEntry
-from outbox_core.ports.slots import Lane
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
-    from datetime import timedelta
 
     from outbox_core.adapters.memory.database import Document, MemoryDatabase
-    from outbox_core.adapters.memory.slots import MemorySlots
-    from outbox_core.ports.drain_progress import Kept
 
 _CURSORS = "trigger_cursors"
 _JOURNAL = "drain_journal"
@@ -29,10 +26,9 @@ _JOURNAL = "drain_journal"
 class MemoryDrainProgress:
     """Implements ports.drain_progress.DrainProgress."""
 
-    def __init__(self, database: MemoryDatabase, tenant_id: str, slots: MemorySlots) -> None:
+    def __init__(self, database: MemoryDatabase, tenant_id: str) -> None:
         self._database = database
         self._tenant_id = tenant_id
-        self._slots = slots
 
     def look(self) -> Cursor | None:
         """See the port."""
@@ -50,6 +46,7 @@ class MemoryDrainProgress:
                 ),
                 entry_id=stored.get("entry_id", ""),
                 journal=stored.get("journal_items", 0),
+                paused=isinstance(stored.get("paused_at"), datetime),
             )
 
     def load(self) -> Cursor:
@@ -60,13 +57,6 @@ class MemoryDrainProgress:
                 self._database.put(_CURSORS, {"_id": self._tenant_id, "tenant_id": self._tenant_id, "seq": 0, "rev": 0})
             return found or Cursor(seq=0, rev=0, now=self._database.clock.now())
 
-    def enter(self, token: str | None, hold: timedelta) -> tuple[Cursor, str] | None:
-        """See the port."""
-        with self._database.lock:
-            lane = Lane.DRAIN
-            fresh = self._slots.take(lane, hold) if token is None else self._slots.rotate(lane, token, hold)
-            return None if fresh is None else (self.load(), fresh)
-
     def commit(
         self,
         read: Cursor,
@@ -75,7 +65,6 @@ class MemoryDrainProgress:
         marks: tuple[Mark, ...],
         poison: Poison,
         entry: JournalEntry | None,
-        slot: Kept | None = None,
     ) -> bool:
         """See the port."""
         if seq < read.seq:
@@ -105,12 +94,6 @@ class MemoryDrainProgress:
                     "journal": [*kept, self._entry_document(entry, read)],
                     "journal_items": items + 1 + len(entry.skips),
                 }
-            if slot is not None:
-                moved[Lane.DRAIN.value] = [
-                    {**one, "until": read.now + slot.hold} if one["token"] == slot.token else one
-                    for one in stored.get(Lane.DRAIN.value, ())
-                    if slot.hold or one["token"] != slot.token
-                ]
             self._database.put(_CURSORS, storable_document(moved))
             return True
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Self
 
 from outbox_core.domain.identity import split_key
@@ -12,6 +11,7 @@ from outbox_core.ports.group import MAX_SUBSCRIPTIONS, Undrained
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime, timedelta
 
     from outbox_core.adapters.memory.database import MemoryDatabase
     from outbox_core.domain.effect import Claim, NewEffect, Settlement
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from outbox_core.domain.task import NewTask, Revoked
     from outbox_core.ports.drain_progress import Cursor, JournalEntry
     from outbox_core.ports.effect_outbox import EffectOutbox
-    from outbox_core.ports.slots import AnyLane
     from outbox_core.ports.store import TenantStore
     from outbox_core.ports.transactions import Transaction
 
@@ -41,7 +40,7 @@ class MemoryGroup:
         found = {}
         for tenant, store in self._stores.items():
             cursor, stored = store.progress.look(), self._database.get("trigger_cursors", tenant) or {}
-            if cursor is None or "seq" not in stored or stored.get("paused_at") or stored.get("drain"):
+            if cursor is None or "seq" not in stored or stored.get("paused_at"):
                 continue
             entries, unreadable = store.log.read_after(cursor.seq, limit), list[str]()
             subscriptions = store.subscriptions.enabled(unreadable.append)
@@ -68,15 +67,6 @@ class MemoryGroup:
         """See the port."""
         return frozenset(key for one in effects for key in self._outbox(one.effect_id).materialize([one], now))
 
-    def with_free_slot(self, lane: AnyLane) -> Sequence[str]:
-        """See the port."""
-        free = []
-        for tenant, store in self._stores.items():
-            if token := store.slots.take(lane, timedelta(seconds=1)):
-                store.slots.give_back(lane, token)
-                free.append(tenant)
-        return free
-
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
         """See the port."""
         return {tenant: store.subscriptions.pauses() for tenant, store in self._stores.items()}
@@ -89,11 +79,25 @@ class MemoryGroup:
         """See the port."""
         return [task for store in self._stores.values() for task in store.effects.revoke(task_ids)]
 
-    def claim_due(self, limit: int, *, worker: str, lease: timedelta, queue: str = "") -> Claim:
+    def claim_due(
+        self,
+        limit: int,
+        *,
+        worker: str,
+        lease: timedelta,
+        crowded: bool = False,
+        queue: str = "",
+        suspects: bool = True,
+    ) -> Claim:
         """See the port. Claims from the first tenant with due effects."""
-        first, *others = sorted((store.effects for store in self._stores.values()), key=lambda e: not e.is_due(queue))
-        claim = first.claim_due(limit, worker=worker, lease=lease, queue=queue)
-        return replace(claim, more=claim.more or any(effects.is_due(queue) for effects in others))
+        remaining = list(self._stores.values())
+        while True:
+            effects = remaining.pop(0).effects
+            claim = effects.claim_due(
+                limit, worker=worker, lease=lease, crowded=crowded, queue=queue, suspects=suspects
+            )
+            if claim.effects or not remaining:
+                return replace(claim, more=claim.more or bool(remaining))
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
         """See the port."""
@@ -103,10 +107,16 @@ class MemoryGroup:
         """See the port."""
         return sum(self._outbox(key).release(claim, [key]) for key in effect_ids)
 
-    def settle(self, claim: Claim, settlements: Mapping[str, Settlement]) -> Settled:
+    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
         """See the port."""
-        owned = frozenset(key for key, one in settlements.items() if self._outbox(key).settle(claim, {key: one}).owned)
-        return Settled(owned, frozenset(settlements) - owned)
+        owned: set[str] = set()
+        fenced_out: set[str] = set()
+        for claim, settlements in claims:
+            for key, settlement in settlements.items():
+                settled = self._outbox(key).settle(claim, {key: settlement})
+                owned |= settled.owned
+                fenced_out |= settled.fenced_out
+        return Settled(frozenset(owned), frozenset(fenced_out))
 
     def _outbox(self, effect_id: str) -> EffectOutbox:
         """Return the outbox of the effect's tenant or, outside the group, one that will refuse the effect."""

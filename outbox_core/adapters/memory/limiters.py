@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.adapters.memory.effects.rows import count_of, due_time
+from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.limiter import Limiter
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from outbox_core.adapters.memory.database import MemoryDatabase
-    from outbox_core.domain.limiter import Request
+from outbox_core.domain.limiter import Request
 
 
 class MemoryLimiters:
@@ -37,6 +38,7 @@ class MemoryLimiters:
         permitted = {permit.effect_id for permit in limiter.permits}
         with self._database.lock:
             rows = [row for row in self._database.documents("trigger_effects").values() if row.get("queue") == queue]
+        rows = [row for row in rows if row.get("state") == State.PENDING]
         due = [row for row in rows if (at := due_time(row)) and at <= limiter.now and row["_id"] not in permitted]
         tenants = {row["tenant_id"] for row in due}.difference(paused)
         chosen = tenant_id or min(tenants, key=lambda one: (one <= limiter.last_tenant, one), default=None)

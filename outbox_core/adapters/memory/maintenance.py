@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from outbox_core.adapters.memory.documents import storable_document
 from outbox_core.adapters.memory.effects.rows import due_time
 from outbox_core.adapters.memory.lifecycle.rows import CURSORS, LETTERS, active, leased
-from outbox_core.adapters.memory.slots import MemorySlots
 from outbox_core.domain.consumer import LetterState
 from outbox_core.domain.effect_lifecycle import LIVE, UNFINISHED, State
 
@@ -18,7 +17,6 @@ if TYPE_CHECKING:
     from outbox_core.adapters.memory.database import Document, MemoryDatabase
     from outbox_core.domain.limits import Limits
     from outbox_core.ports.runtime import Entropy
-    from outbox_core.ports.slots import AnyLane
 
 
 class MemoryMaintenance:
@@ -107,15 +105,6 @@ class MemoryMaintenance:
             ]
         return lagging, looked_at[-1]["tenant_id"] if len(looked_at) == limit else ""
 
-    def take_slots(self, lane: AnyLane, tenants: Sequence[str], hold: timedelta) -> Mapping[str, str]:
-        """See the port."""
-        taken = {}
-        for tenant_id in tenants:
-            token = MemorySlots(self._database, tenant_id, self._limits, self._entropy).take(lane, hold)
-            if token is not None:
-                taken[tenant_id] = token
-        return taken
-
     def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> Sequence[tuple[str, str]]:
         """See the port."""
         with self._database.lock:
@@ -185,10 +174,6 @@ class MemoryMaintenance:
     def ensure_schema(self) -> Sequence[str]:
         """Return no steps: the in-memory store has no schema."""
         return ()
-
-    def identity(self) -> str:
-        """See the port."""
-        return f"memory ({id(self._database):x})"
 
     def pending_schema(self) -> Sequence[str]:
         """Return no steps: the in-memory store has no schema."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.adapters.memory.audit import MemoryAuditLog
-from outbox_core.adapters.memory.slots import COLLECTIONS
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import SubscriptionNotFoundError
 from outbox_core.domain.identity import TASKS, is_id, join_key
@@ -32,6 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.subscription import Subscription
 
 PAUSES, RULES, CONSUMERS = "pauses", "trigger_subscriptions", "lifecycle_consumer_cursors"
+_OF_TENANT = ("tenant_slots", "trigger_cursors")
 _OF_RULES = (Paused.SUBSCRIPTION, Paused.BOT)
 
 
@@ -136,9 +136,7 @@ class MemoryPauses:
     def _mark(self, scope: Scope, at: datetime | None) -> None:
         if scope.kind is Paused.TENANT:
             key = scope.tenant_id
-            documents = [
-                (name, self._database.get(name, key) or {"_id": key, "tenant_id": key}) for name in COLLECTIONS.values()
-            ]
+            documents = [(name, self._database.get(name, key) or {"_id": key, "tenant_id": key}) for name in _OF_TENANT]
         else:
             documents = [(RULES, rule) for rule in self._rules_of(scope)]
         for collection, document in documents:
@@ -169,10 +167,11 @@ def mark_rule(database: MemoryDatabase, rule: Subscription) -> None:
 
 
 def pauses_of_rules(database: MemoryDatabase, tenant_id: str) -> frozenset[Scope]:
-    """Return the active pauses of a tenant's subscriptions and bots, including bots paused for all tenants."""
+    """Return the active pauses of a tenant, its subscriptions and its bots, and of bots for all tenants."""
     with database.lock:
         standing = [_scope(one) for one in database.documents(PAUSES).values() if _stands(one)]
-    return frozenset(one for one in standing if one.kind in _OF_RULES and one.tenant_id in {tenant_id, ""})
+    kinds = (Paused.TENANT, *_OF_RULES)
+    return frozenset(one for one in standing if one.kind in kinds and one.tenant_id in {tenant_id, ""})
 
 
 def active_pause(database: MemoryDatabase, scope: Scope) -> Document | None:

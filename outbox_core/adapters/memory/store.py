@@ -20,7 +20,6 @@ from outbox_core.adapters.memory.metrics import MemoryMetricsStore
 from outbox_core.adapters.memory.pauses import MemoryPauses
 from outbox_core.adapters.memory.schedules import MemorySchedules
 from outbox_core.adapters.memory.search import MemorySearch
-from outbox_core.adapters.memory.slots import MemorySlots
 from outbox_core.adapters.memory.subscriptions import MemorySubscriptions
 from outbox_core.adapters.memory.transactions import MemoryTransactions
 from outbox_core.domain.identity import require_id
@@ -40,7 +39,7 @@ class MemoryStore:
     Args:
         limits: the deployment's limits.
         clock: the server's clock, also used for the process if `local` is not given.
-        entropy: the source of claim ids and slot tokens.
+        entropy: the source of claim ids.
         local: the process's own clock.
         database: another store's database, shared to simulate a second process.
     """
@@ -90,14 +89,11 @@ class MemoryStore:
         return TenantStore(
             tenant_id=tenant_id,
             log=MemoryEventLog(self.database, tenant_id),
-            progress=MemoryDrainProgress(
-                self.database, tenant_id, MemorySlots(self.database, tenant_id, self._limits, self._entropy)
-            ),
+            progress=MemoryDrainProgress(self.database, tenant_id),
             effects=MemoryEffectOutbox(self.database, tenant_id, self._limits, self._clock, self._entropy),
             subscriptions=MemorySubscriptions(self.database, tenant_id),
             boards=MemoryBoards(self.database, tenant_id),
             cards=MemoryCards(self.database, tenant_id),
-            slots=MemorySlots(self.database, tenant_id, self._limits, self._entropy),
             stream=MemoryLifecycleStream(self.database, tenant_id),
             consumers=MemoryConsumers(self.database, tenant_id, self._limits),
             audit=MemoryAuditLog(self.database, tenant_id),

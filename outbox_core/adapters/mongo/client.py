@@ -48,6 +48,7 @@ def connect(url: str, db_name: str, limits: Limits) -> Database[dict[str, Any]]:
             client: MongoClient[dict[str, Any]] = MongoClient(
                 url,
                 appname="outbox",
+                connect=False,  # Most pool processes never send a command.
                 timeoutMS=timeout_ms,
                 serverSelectionTimeoutMS=timeout_ms,
                 connectTimeoutMS=timeout_ms,

@@ -6,33 +6,27 @@ from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from pymongo import ReturnDocument, UpdateOne
+from pymongo import UpdateOne
 
 from outbox_core.adapters.mongo.documents import StoredDocument, Text, Whole, why_invalid
 from outbox_core.adapters.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.adapters.mongo.inserts import insert_all
-from outbox_core.adapters.mongo.slots import acquire_update, holds, replacement, slots_of
 from outbox_core.domain.errors import InvariantError, TransientError
 from outbox_core.domain.identity import join_key
 from outbox_core.domain.limits import MAX_EVENT_BATCH
 from outbox_core.domain.poison import Poison
 from outbox_core.domain.sequence import Mark
 from outbox_core.ports.drain_progress import JOURNAL_ITEMS, Cursor, JournalEntry
-from outbox_core.ports.slots import Lane
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
-    from datetime import timedelta
 
     from pymongo.database import Database
-
-    from outbox_core.domain.limits import Limits
-    from outbox_core.ports.drain_progress import Kept
-    from outbox_core.ports.runtime import Entropy
 
 
 CURSOR_FIELDS = {
     **dict.fromkeys(("seq", "rev", "marks", "poison", "poison_at", "entry_id", "journal_items", "floor"), 1),
+    "paused": {"$eq": [{"$type": "$paused_at"}, "date"]},
     "now": "$$NOW",
 }
 
@@ -55,6 +49,7 @@ class CursorDocument(StoredDocument):
     entry_id: str = ""
     journal_items: Whole = 0
     floor: Whole = 0
+    paused: bool = False
     now: datetime
 
 
@@ -90,11 +85,8 @@ class EntryDocument(StoredDocument):
 class MongoDrainProgress:
     """Implements ports.drain_progress.DrainProgress."""
 
-    def __init__(self, database: Database[dict[str, Any]], tenant_id: str, limits: Limits, entropy: Entropy) -> None:
+    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
         self._tenant = tenant_id
-        self._limits = limits
-        self._entropy = entropy
-        self._slots = slots_of(database, Lane.DRAIN)
         self._cursors = database["trigger_cursors"]
         self._journal = database["drain_journal"]
 
@@ -106,25 +98,6 @@ class MongoDrainProgress:
     def load(self) -> Cursor:
         """See the port."""
         return self.look() or self.decode(self._create())
-
-    def enter(self, token: str | None, hold: timedelta) -> tuple[Cursor, str] | None:
-        """See the port."""
-        new_token = self._entropy.token()
-        selector: dict[str, Any] = {"_id": self._tenant}
-        if token is None:
-            update = acquire_update(self._tenant, Lane.DRAIN, new_token, hold, self._limits)
-        else:
-            selector[f"{Lane.DRAIN.value}.token"] = token
-            update = replacement(Lane.DRAIN, token, new_token, hold, self._limits)
-        with translated():
-            found = self._slots.find_one_and_update(
-                selector,
-                update,
-                projection={**CURSOR_FIELDS, Lane.DRAIN.value: 1},
-                upsert=token is None,
-                return_document=ReturnDocument.AFTER,
-            )
-        return (self.decode(found), new_token) if holds(found, Lane.DRAIN, new_token) else None
 
     def decode(self, found: Mapping[str, Any] | None) -> Cursor:
         """Convert a document with CURSOR_FIELDS. Raises InvariantError if it is damaged."""
@@ -142,6 +115,7 @@ class MongoDrainProgress:
             entry_id=stored.entry_id,
             journal=stored.journal_items,
             floor=stored.floor,
+            paused=stored.paused,
         )
 
     def commit(
@@ -152,10 +126,9 @@ class MongoDrainProgress:
         marks: tuple[Mark, ...],
         poison: Poison,
         entry: JournalEntry | None,
-        slot: Kept | None = None,
     ) -> bool:
         """See the port."""
-        write = self.prepare_commit(read, seq=seq, marks=marks, poison=poison, entry=entry, slot=slot)
+        write = self.prepare_commit(read, seq=seq, marks=marks, poison=poison, entry=entry)
         with translated():
             return write is not None and self._cursors.bulk_write([write]).modified_count == 1
 
@@ -167,7 +140,6 @@ class MongoDrainProgress:
         marks: tuple[Mark, ...],
         poison: Poison,
         entry: JournalEntry | None,
-        slot: Kept | None = None,
     ) -> UpdateOne | None:
         """Flush the buffered journal if it is full, and return the write for `commit`, or None if `read` is stale."""
         update: dict[str, Any] = {"$inc": {"rev": 1}, "$currentDate": {"updated_at": True}}
@@ -187,16 +159,9 @@ class MongoDrainProgress:
                 if not self._move_to_journal(read):
                     return None
                 values |= {"journal": [document], "journal_items": items}
-        array_filters: list[Mapping[str, Any]] = []
-        if slot is not None and slot.hold:
-            values[f"{Lane.DRAIN.value}.$[held].until"] = read.now + slot.hold
-            array_filters = [{"held.token": slot.token}]
-        elif slot is not None:
-            update["$pull"] = {Lane.DRAIN.value: {"token": slot.token}}
         return UpdateOne(
             {"_id": self._tenant, "seq": _as_read(read.seq), "rev": _as_read(read.rev)},
             {"$set": values, **update},
-            array_filters=array_filters or None,
         )
 
     def journal(self, after: int, upto: int, limit: int) -> Sequence[JournalEntry]:

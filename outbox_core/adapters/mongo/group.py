@@ -14,7 +14,6 @@ from outbox_core.adapters.mongo.drain_progress import CURSOR_FIELDS, MongoDrainP
 from outbox_core.adapters.mongo.effects.outbox import MongoEffectOutbox
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.mongo.event_log import decode_entry
-from outbox_core.adapters.mongo.slots import slots_of, unavailable
 from outbox_core.adapters.mongo.subscriptions import decode_subscription
 from outbox_core.domain.errors import InvariantError
 from outbox_core.domain.subscription import Subscription
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
     from outbox_core.domain.pause import Scope
     from outbox_core.ports.drain_progress import Cursor, JournalEntry
     from outbox_core.ports.runtime import Clock, Entropy
-    from outbox_core.ports.slots import AnyLane
 
 
 class MongoGroup:
@@ -48,22 +46,13 @@ class MongoGroup:
         self.effects = MongoEffectOutbox(database, tenants[0], limits, clock, entropy, tenants[1:])
         self._database = database
         self._tenants = tenants
-        self._limits = limits
-        self._entropy = entropy
         self._pauses = pauses
         self._cursors = database["trigger_cursors"]
         self._sequences = database["event_sequences"]
 
     @cached_property
     def _progress(self) -> dict[str, MongoDrainProgress]:
-        return {one: MongoDrainProgress(self._database, one, self._limits, self._entropy) for one in self._tenants}
-
-    def with_free_slot(self, lane: AnyLane) -> Sequence[str]:
-        """See the port."""
-        query = {"_id": {"$in": list(self._tenants)}, "$expr": unavailable(lane, self._limits)}
-        with translated():
-            excluded = {document["_id"] for document in slots_of(self._database, lane).find(query, {"_id": 1})}
-        return [tenant for tenant in self._tenants if tenant not in excluded]
+        return {one: MongoDrainProgress(self._database, one) for one in self._tenants}
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
         """See the port."""
@@ -73,7 +62,7 @@ class MongoGroup:
         """See the port."""
         entries = [{"$match": {"$expr": {"$gt": ["$seq", "$$seq"]}}}, {"$sort": {"seq": 1}}, {"$limit": limit}]
         enabled = [{"$match": {"enabled": {"$ne": False}}}, {"$sort": {"sub_id": 1}}, {"$limit": MAX_SUBSCRIPTIONS + 1}]
-        idle = {"paused_at": None, "drain.0": {"$exists": False}, "seq": {"$gte": 0}}
+        idle = {"paused_at": None, "seq": {"$gte": 0}}
         join = {"localField": "_id", "foreignField": "tenant_id"}
         pipeline: list[dict[str, Any]] = [
             {"$match": {"_id": {"$in": list(self._progress)}, **idle}},

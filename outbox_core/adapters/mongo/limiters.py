@@ -8,9 +8,10 @@ from pymongo import ReturnDocument
 
 from outbox_core.adapters.mongo.client import LOCAL, TOLERANT
 from outbox_core.adapters.mongo.clock import server_now
-from outbox_core.adapters.mongo.effects.rows import BY_ID, CLAIM_ORDER, EPOCH, LIVE_STATES
+from outbox_core.adapters.mongo.effects.rows import BY_ID, CLAIM_ORDER, EPOCH
 from outbox_core.adapters.mongo.effects.transitions import NOW
 from outbox_core.adapters.mongo.errors import translated
+from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.identity import ID_PATTERN, split_key
 from outbox_core.domain.limiter import BURST_S, Limiter, Permit
 from outbox_core.ports.limiters import ROW_FIELDS
@@ -52,7 +53,7 @@ class MongoLimiters:
         """See the port."""
         query = {
             "queue": queue,
-            "state": {"$in": LIVE_STATES},
+            "state": State.PENDING.value,
             "not_before": {"$lte": limiter.now},
             "_id": {"$nin": [permit.effect_id for permit in limiter.permits]},
         }

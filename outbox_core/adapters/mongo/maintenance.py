@@ -17,8 +17,7 @@ from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.mongo.lifecycle.due import due_consumers
 from outbox_core.adapters.mongo.lifecycle.rows import LETTERS
 from outbox_core.adapters.mongo.lifecycle.stream import SEQUENCES
-from outbox_core.adapters.mongo.schema import apply_steps, database_identity, pending_steps
-from outbox_core.adapters.mongo.slots import take_slots
+from outbox_core.adapters.mongo.schema import apply_steps, pending_steps
 from outbox_core.domain.consumer import LetterState
 from outbox_core.domain.effect_lifecycle import LIVE, UNFINISHED, State
 from outbox_core.domain.identity import is_id
@@ -30,17 +29,14 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.domain.limits import Limits
-    from outbox_core.ports.runtime import Entropy
-    from outbox_core.ports.slots import AnyLane
 
 
 class MongoMaintenance:
     """Implements ports.maintenance.Maintenance."""
 
-    def __init__(self, database: Database[dict[str, Any]], limits: Limits, entropy: Entropy) -> None:
+    def __init__(self, database: Database[dict[str, Any]], limits: Limits) -> None:
         self._database = database
         self._limits = limits
-        self._entropy = entropy
 
     def now(self) -> datetime:
         """See the port."""
@@ -98,16 +94,18 @@ class MongoMaintenance:
     def tenants_to_unblock(self) -> Sequence[str]:
         """See the port."""
         query = {"tenant_id": {"$gt": ""}, "key_changed": True}
-        return list(filter(is_id, self._distinct("tenant_id", query, "key_changed")))
+        return list(filter(is_id, distinct_values(self._database, "tenant_id", query, "key_changed")))
 
     def due_queues(self, for_s: float = 0) -> Mapping[str, Sequence[str]]:
         """See the port."""
         live = {"state": {"$in": [state.value for state in LIVE]}}
-        queues = self._distinct("queue", {"queue": {"$gt": ""}, **live}, "queued")
+        queues = distinct_values(self._database, "queue", {"queue": {"$gt": ""}, **live}, "queued")
         if not queues:
             return {}
         query = {"tenant_id": {"$gt": ""}, **live, "not_before": {"$lte": self.now() - timedelta(seconds=for_s)}}
-        due = {queue: self._distinct("tenant_id", {"queue": queue, **query}, "queued") for queue in queues}
+        due = {
+            queue: distinct_values(self._database, "tenant_id", {"queue": queue, **query}, "queued") for queue in queues
+        }
         return {queue: list(filter(is_id, tenants)) for queue, tenants in due.items() if tenants}
 
     def unfinished_tenants(self) -> Sequence[str]:
@@ -118,17 +116,10 @@ class MongoMaintenance:
         return {
             tenant
             for state in states
-            for tenant in self._distinct(
-                "tenant_id", {"tenant_id": {"$gt": after}, "state": state.value}, STATE_INDEX[state]
+            for tenant in distinct_values(
+                self._database, "tenant_id", {"tenant_id": {"$gt": after}, "state": state.value}, STATE_INDEX[state]
             )
         }
-
-    def _distinct(self, field: str, query: dict[str, Any], index: str) -> list[str]:
-        """Return the values of a field in the matching effects, reading about one index key for each."""
-        pipeline = [{"$match": query}, {"$group": {"_id": f"${field}"}}]
-        with translated():
-            found = self._tolerant("trigger_effects").aggregate(pipeline, hint=index)
-            return sorted(one["_id"] for one in found if isinstance(one["_id"], str))
 
     def remember_revoked(self, keys: Sequence[str]) -> None:
         """See the port."""
@@ -159,10 +150,6 @@ class MongoMaintenance:
 
     def _tolerant(self, collection: str) -> Collection[dict[str, Any]]:
         return self._database[collection].with_options(codec_options=TOLERANT)
-
-    def take_slots(self, lane: AnyLane, tenants: Sequence[str], hold: timedelta) -> Mapping[str, str]:
-        """See the port."""
-        return take_slots(self._database, lane, tenants, hold, self._limits, self._entropy.token())
 
     def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> Sequence[tuple[str, str]]:
         """See the port."""
@@ -201,13 +188,17 @@ class MongoMaintenance:
         """See the port."""
         return apply_steps(self._database)
 
-    def identity(self) -> str:
-        """See the port."""
-        return database_identity(self._database)
-
     def pending_schema(self) -> Sequence[str]:
         """See the port."""
         return pending_steps(self._database)
+
+
+def distinct_values(database: Database[dict[str, Any]], field: str, query: dict[str, Any], index: str) -> list[str]:
+    """Return the values of a field in the matching effects, reading about one index key for each."""
+    pipeline = [{"$match": query}, {"$group": {"_id": f"${field}"}}]
+    effects = database.get_collection("trigger_effects", codec_options=TOLERANT)
+    with translated():
+        return sorted(one["_id"] for one in effects.aggregate(pipeline, hint=index) if isinstance(one["_id"], str))
 
 
 def _number(field: str) -> dict[str, Any]:

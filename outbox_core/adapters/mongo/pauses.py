@@ -157,31 +157,31 @@ class MongoPauses:
             yield Pause(scope=scope, at=row["paused_at"], by=by, why=why)
 
     def of_rules(self, tenant_id: str) -> frozenset[Scope]:
-        """Return the active pauses of a tenant's subscriptions and bots, including bots paused for all tenants."""
+        """Return the active pauses of a tenant, its subscriptions and its bots, and of bots for all tenants."""
         return self.by_tenant([tenant_id])[tenant_id]
 
     def by_tenant(self, tenant_ids: Iterable[str]) -> dict[str, frozenset[Scope]]:
         """Return `of_rules` for several tenants, with one read."""
-        active = self._standing_of_rules()
+        active = self._standing((Paused.TENANT, *_OF_RULES))
         return {one: frozenset(scope for scope in active if scope.tenant_id in {one, ""}) for one in tenant_ids}
 
     def complete(self) -> int:
         """See the port."""
         rules = self._database[RULES]
         completed = 0
-        for scope in self._standing_of_rules():
+        for scope in self._standing(_OF_RULES):
             query, hint = _rules_of(scope)
             with translated():
                 unmarked = rules.find_one({**query, mark_of(scope): None}, {"_id": 1}, hint=hint)
             completed += unmarked is not None and self._mark_late(scope)
         return completed
 
-    def _standing_of_rules(self) -> list[Scope]:
+    def _standing(self, kinds: Sequence[Paused]) -> list[Scope]:
         """Read paused scopes from the keys only, so that a malformed pause still applies."""
         with translated():
             found = list(self._pauses.find(_STANDS, {"_id": 1}).hint(BY_ID).batch_size(_AT_ONCE))
         scopes = [_scope_of(str(one["_id"])) for one in found]
-        return [scope for scope in scopes if scope is not None and scope.kind in _OF_RULES]
+        return [scope for scope in scopes if scope is not None and scope.kind in kinds]
 
     def lifted(self, watch: timedelta) -> Sequence[Lifted]:
         """See the port."""

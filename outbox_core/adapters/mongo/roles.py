@@ -18,6 +18,7 @@ _APPLICATION = {
     "insert update remove": "trigger_subscriptions schedules",
 }
 _WORKER = {
+    "changeStream": "trigger_effects board_events lifecycle_outbox",
     "remove": "board_events lifecycle_outbox",
     "insert remove": "drain_journal",
     "insert update": "trigger_cursors tenant_slots runs ticks limiters lifecycle_consumer_cursors "
@@ -55,7 +56,7 @@ def ensure_roles(database: Database[dict[str, Any]]) -> list[str]:
 
 
 def missing_privileges(database: Database[dict[str, Any]], role: str) -> list[str] | None:
-    """Return what the connected user lacks for a role, or None if no user is logged in."""
+    """Return what the connected user needs for a role and lacks, or None if no user is logged in."""
     with translated():
         found = database.command("connectionStatus", showPrivileges=True)["authInfo"]
     if not found["authenticatedUsers"]:
@@ -71,5 +72,5 @@ def missing_privileges(database: Database[dict[str, Any]], role: str) -> list[st
         f"{action} on {name or database.name}"
         for name, actions in _actions(role).items()
         for action in sorted(actions)
-        if granted.isdisjoint({(name, action), ("", action)})
+        if action != "changeStream" and granted.isdisjoint({(name, action), ("", action)})
     ]

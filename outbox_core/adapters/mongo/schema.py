@@ -367,13 +367,6 @@ def pending_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
         return [step.name for step in STEPS if step.number not in applied or not is_indexed(step)]
 
 
-def database_identity(database: Database[dict[str, Any]]) -> str:
-    """Return the name and a collection's UUID, which differs between servers and between a database and its copy."""
-    with translated():
-        found = next(database.list_collections(filter={"name": "schema_versions"}), None)
-    return "" if found is None else f"{database.name} ({bytes(found['info']['uuid']).hex()[:8]})"
-
-
 def apply_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
     """Apply the pending steps in order and return their names. Safe to call concurrently.
 

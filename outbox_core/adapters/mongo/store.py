@@ -22,7 +22,6 @@ from outbox_core.adapters.mongo.pauses import MongoPauses
 from outbox_core.adapters.mongo.rule_sets import RuleSets
 from outbox_core.adapters.mongo.schedules import MongoSchedules
 from outbox_core.adapters.mongo.search import MongoSearch
-from outbox_core.adapters.mongo.slots import MongoSlots
 from outbox_core.adapters.mongo.subscriptions import MongoSubscriptions
 from outbox_core.adapters.mongo.transactions import MongoTransactions
 from outbox_core.domain.identity import require_id
@@ -51,7 +50,7 @@ class MongoStore:
         self.limiters = MongoLimiters(self.database)
         self.schedules = MongoSchedules(self.database)
         self._callers = CallersSessions(database, clock)
-        self._maintenance = MongoMaintenance(database, limits, entropy)
+        self._maintenance = MongoMaintenance(database, limits)
         self._figures = MongoMetricsStore(database)
         self._rule_sets = RuleSets(database)
         transactions = MongoTransactions(database, limits, self._callers)
@@ -88,12 +87,11 @@ class MongoStore:
         return TenantStore(
             tenant_id=tenant_id,
             log=MongoEventLog(database, tenant_id),
-            progress=MongoDrainProgress(database, tenant_id, limits, entropy),
+            progress=MongoDrainProgress(database, tenant_id),
             effects=MongoEffectOutbox(database, tenant_id, limits, clock, entropy),
             subscriptions=MongoSubscriptions(database, tenant_id, self._rule_sets, self._pauses),
             boards=MongoBoards(database, tenant_id),
             cards=MongoCards(database, tenant_id),
-            slots=MongoSlots(database, tenant_id, limits, entropy),
             stream=MongoLifecycleStream(database, tenant_id),
             consumers=MongoConsumers(database, tenant_id, limits, clock, entropy, transactions),
             audit=MongoAuditLog(database, tenant_id),

@@ -94,10 +94,3 @@ class PostgresMaintenance:
     def pending_schema(self) -> list[str]:
         """See the port."""
         return schema.pending(self._query)
-
-    def identity(self) -> str:
-        """See the port."""
-        first = "SELECT current_database() AS name, min(applied_at) AS at FROM OUTBOX.migrations"
-        if self.pending_schema() == list(schema.MIGRATIONS):
-            return ""
-        return "{name} ({at:%Y%m%d%H%M%S%f})".format_map(self._query(first)[0])

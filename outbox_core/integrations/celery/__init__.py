@@ -15,7 +15,7 @@ _MODULES = {"install": "hosted", "DurableTask": "task"}
 
 
 def __getattr__(name: str) -> object:
-    """Import on first use, so that an application that only sends hints does not load Celery."""
+    """Import on first use, so that importing a submodule does not load the others."""
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

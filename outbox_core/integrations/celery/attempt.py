@@ -10,7 +10,9 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from celery import signals, states
 from celery.app.task import Context
+from celery.app.trace import TraceInfo
 from celery.canvas import signature
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
 from kombu.exceptions import EncodeError
@@ -30,7 +32,7 @@ from outbox_core.integrations.celery.calls import without_object_ids
 from outbox_core.integrations.celery.task import around_body, outbox_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from outbox_core.domain.effect import Outcome
     from outbox_core.domain.task import NewTask
@@ -60,6 +62,7 @@ class Attempt:
         self._lost: Exception | None = None
         self._body_started = self._body_ended = self._settled = False
         self._transaction: object = None
+        self.traced: Any = None
 
     def prepare_retry(self, task: DurableTask, options: dict[str, Any]) -> None:
         """If a call is this task's retry, give it the row's tenant, and count its expiry from the row's creation."""
@@ -83,26 +86,65 @@ class Attempt:
             return False
         return True
 
-    def trace(self, tracer: Callable[..., Any], request: dict[str, Any]) -> Outcome | None:
-        """Run the task. Returns None if its transaction committed, and raises if that was fenced out or unclear."""
+    def trace(self, tracer: Callable[..., Any], request: dict[str, Any]) -> Outcome:
+        """Run the task. Raises if its transaction was fenced out or its commit is unclear."""
         try:
             _tolerate_errors(self._task.backend)
             with assigned(current_attempt, self), assigned(around_body, (self._task, self._around_body)):
-                traced = tracer(request["id"], request["args"], request["kwargs"], request)
-            outbox_of(self._task).runtime.runs.ended(self._run.effect, traced.retstr)
-            if self._outcome is None:  # `before_start` raised.
-                self._outcome = self._outcome_of(traced.info.retval)
+                self.traced = traced = tracer(request["id"], request["args"], request["kwargs"], request)
+                if self._outcome is None:  # `before_start` raised.
+                    self._outcome = self._outcome_of(traced.info.retval)
+                if traced.info and isinstance(traced.info.retval, Reject) and not traced.info.retval.requeue:
+                    self._report_rejection(Context(request), traced.info.retval, traced.retval)
         except BaseException as error:
             reraise_shutdown(error)
             _logger.exception("task %s[%s] raised outside Celery's error handling", self._task.name, request["id"])
             self._outcome = self._outcome or failure_from_exception(error)
+        return self._conclude(self._outcome)
+
+    def fail(self, request: dict[str, Any], error: Exception) -> Outcome:
+        """Fail a task that the pool has ended, calling its handlers and error links as Celery's worker does."""
+        task, context = self._task, Context(request, called_directly=False)
+        self._body_started = self._body_ended = True
+        _tolerate_errors(task.backend)
+        task.request_stack.push(context)
+        try:
+            with assigned(current_attempt, self):
+                try:
+                    raise error
+                except type(error):
+                    TraceInfo(states.FAILURE, error).handle_error_state(task, context)
+                task.after_return(states.FAILURE, error, context.id, context.args, context.kwargs, None)
+        except Exception:
+            _logger.exception("task %s[%s]: a failure handler raised", task.name, context.id)
+        finally:
+            task.request_stack.pop()
+        return self._conclude(self._outcome_of(error))
+
+    def _conclude(self, outcome: Outcome) -> Outcome:
         committed, self._settled = self._settled, True
         if self._lost is not None:
             raise self._lost
-        if self._retry is not None and not committed and not isinstance(self._outcome, Retried | Postponed | Hung):
+        if self._retry is not None and not committed and not isinstance(outcome, Retried | Postponed | Hung):
             # As in Celery, a retry that was sent runs even if the task then failed, or a handler sent it.
-            return Retried(self._retry, self._outcome if isinstance(self._outcome, Failed) else Failed(""))
-        return None if committed else self._outcome
+            return Retried(self._retry, outcome if isinstance(outcome, Failed) else Failed(""))
+        return outcome
+
+    def _report_rejection(self, context: Context, error: Reject, einfo: Any) -> None:
+        """Store the failure and call the error links here, where they are captured, instead of in the main process."""
+        task = self._task
+        self._body_started = self._body_ended = True
+        store = not context.ignore_result or task.store_errors_even_if_ignored
+        task.backend.mark_as_failure(context.id, error, request=context, store_result=store)
+        signals.task_failure.send(
+            sender=task,
+            task_id=context.id,
+            exception=error,
+            args=context.args,
+            kwargs=context.kwargs,
+            traceback=einfo.traceback,
+            einfo=einfo,
+        )
 
     def _around_body(self, body: Callable[[], Any]) -> object:
         """Run the body inside the tracer, so that a transaction commits before the result is stored."""
@@ -126,16 +168,13 @@ class Attempt:
         task = self._task
         if self._run.exhausted:
             raise WorkerLostError(f"its worker was lost {self._run.effect.attempts} times")
-        choices = zip(
-            task.request.timelimit, (task.time_limit, task.soft_time_limit), self._default_limits, strict=True
-        )
-        hard, soft = (timedelta(seconds=call or own or default or 0) or None for call, own, default in choices)
-        if not task.transactional:
+        hard, soft = time_limits(task, task.request.timelimit, self._default_limits)
+        if self._run.pool_limits:
+            return self._call(body, None, None)
+        if not task.transactional or hard is None:
             return self._call(body, hard, soft)
-        ceiling = outbox_of(task).runtime.limits.transactional_time_limit
-        limit = min(hard or ceiling, ceiling)
         try:
-            postponed = self._run.transact(limit, lambda: self._call(body, limit, soft))
+            postponed = self._run.transact(hard, lambda: self._call(body, hard, soft))
         except (ClaimLostError, UnclearCommitError) as error:
             self._lost = error
             return Postponed(timedelta(0), str(error))
@@ -177,6 +216,20 @@ class Attempt:
         if isinstance(error, Reject) and error.requeue:
             return Postponed(_REQUEUE_DELAY, f"rejected: {error.reason}")
         return replace(failure_from_exception(error), definitive=True)
+
+
+def time_limits(
+    task: DurableTask, of_call: Sequence[float | None], defaults: Sequence[float | None]
+) -> tuple[timedelta | None, timedelta | None]:
+    """Return a call's hard and soft limits. A transactional task always has a hard one."""
+    hard_s = of_call[0] or task.time_limit or defaults[0]
+    soft_s = of_call[1] or task.soft_time_limit or defaults[1]
+    hard = timedelta(seconds=hard_s) if hard_s else None
+    soft = timedelta(seconds=soft_s) if soft_s else None
+    if task.transactional:
+        ceiling = outbox_of(task).runtime.limits.transactional_time_limit
+        hard = min(hard or ceiling, ceiling)
+    return hard, soft
 
 
 def _tolerate_errors(backend: Any) -> None:

@@ -1,8 +1,6 @@
 """`install`: add the outbox to an application's own Celery app, leaving its settings and other tasks unchanged.
 
-Each queue `Q` gets a hint queue `Q.outbox` with the same workers, so that hints do not wait behind a backlog of
-ordinary tasks. Every worker also consumes the ticks. These messages do not expire, because a prefetched message can
-wait for any length of time.
+Every worker also consumes one more queue, that of the ticks.
 """
 
 from __future__ import annotations
@@ -11,26 +9,26 @@ import logging
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
-from celery import Celery, Task, _state, signals
-from celery.worker.request import Request
-from kombu.common import Broadcast
+from celery import Celery, _state, signals
 from kombu.entity import Exchange, Queue
 
 from outbox_core.domain.errors import ConfigurationError
-from outbox_core.integrations.celery.hints import BrokerHints, connection_of
-from outbox_core.integrations.celery.installation import Installation
-from outbox_core.integrations.celery.messages import register_tasks
+from outbox_core.integrations.celery.installation import Installation, claim_order, queue_names
+from outbox_core.integrations.celery.messages import MessageTask, register_tasks
 from outbox_core.integrations.celery.scope import task_scope
 from outbox_core.integrations.celery.ticks import TICKS, TickGate, ticks
 from outbox_core.settings import load_settings
+from outbox_core.worker.pool import Duties
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.api import Outbox
     from outbox_core.settings import Settings
 
 _logger = logging.getLogger("tasks.worker")
+_TICKS_SUFFIX = ".outbox-ticks"
 _TICK_TASKS = frozenset(tick.task for tick in TICKS)
-_OWN_OPTIONS = {"ignore_result": True, "store_errors_even_if_ignored": False, "acks_late": False, "rate_limit": 0}
 
 
 def install(app: Celery, settings: Settings | None = None) -> Outbox:
@@ -51,31 +49,34 @@ def install(app: Celery, settings: Settings | None = None) -> Outbox:
 
 class _Hosted(Installation):
     def __init__(self, app: Celery, settings: Settings) -> None:
-        hints = BrokerHints(
-            lambda: connection_of(self.app),
-            lambda task, queue: _queue_name(self.app, task, queue),
-            expires_s=None,
-            serializer=lambda: self.app.conf.task_serializer,
-        )
-        super().__init__(app, settings, hints, self._scope)
+        super().__init__(app, settings, self._scope)
         if app.set_as_current and _state.default_app is None:
             app.set_default()  # Otherwise `shared_task` finds an unconfigured app in other threads.
-        register_tasks(app, self.outbox, self.events, _HintTask, accept_late=True)
-        self.connect(signals.worker_init, self._consume_hints)
+        register_tasks(app, self.outbox, _TickTask)
+        self.connect(signals.worker_init, self._consume_ticks)
         self.connect(signals.beat_init, self._schedule_ticks)
+
+    def duties(self, consumer: Any) -> Duties:
+        """The workers of the default queue also drain events and poll consumers."""
+        default = self.own_queues()[0]
+        queues, in_order = claim_order(consumer, queue_names(consumer), default)
+        return Duties(queues, in_order, drains=default in queues, consumers=default in queues)
+
+    def own_queues(self) -> Sequence[str]:
+        """See the base class."""
+        return [self.app.conf.task_default_queue]
+
+    def former_hint_queues(self, consumer: Any) -> Sequence[str]:
+        """See the base class."""
+        return [f"{name}.outbox" for name in queue_names(consumer) if not name.endswith(_TICKS_SUFFIX)]
 
     def _scope(self, name: str, run_id: str) -> AbstractContextManager[None]:
         return task_scope(self.app, name, run_id) if self.in_worker else nullcontext()
 
-    def _consume_hints(self, worker: Any) -> None:
+    def _consume_ticks(self, worker: Any) -> None:
         if worker.app is not self.app:
             return
-        app, queues = self.app, self.app.amqp.queues
-        consumed = [queue for queue in queues.consume_from.values() if not isinstance(queue, Broadcast)]
-        for queue in consumed:
-            if not queue.name.endswith((".outbox", ".outbox-ticks")):
-                queues.select_add(_like(queue, _queue_name(app, "", queue.name)))
-        queues.select_add(_tick_queue(app))
+        self.app.amqp.queues.select_add(_tick_queue(self.app))
         if "broker_url" in self.settings.model_fields_set:
             _logger.warning("OUTBOX_BROKER_URL is for `celery -A tasks`; unset it, because this app has its own broker")
 
@@ -86,14 +87,10 @@ class _Hosted(Installation):
             beat.scheduler.update_from_dict({entry["task"]: {**entry, "options": {}} for entry in entries})
 
 
-def _queue_name(app: Celery, task: str, queue: str) -> str:
-    return f"{queue or app.conf.task_default_queue}.outbox{'-ticks' if task in _TICK_TASKS else ''}"
-
-
 def _tick_queue(app: Celery) -> Any:
     """Return the queue of the ticks, registered with the app so that beat and workers declare it alike."""
-    queues, name = app.amqp.queues, _queue_name(app, TICKS[0].task, "")
-    return queues.add(_like(queues.get(app.conf.task_default_queue), name))
+    queues, default = app.amqp.queues, app.conf.task_default_queue
+    return queues.add(_like(queues.get(default), default + _TICKS_SUFFIX))
 
 
 def _like(model: Any, name: str) -> Any:
@@ -104,31 +101,13 @@ def _like(model: Any, name: str) -> Any:
     return queue
 
 
-class _UnlimitedRequest(Request):
-    """Exempts a hint from the worker's time limits: it may run many tasks, each with its own limit.
-
-    Celery has no option for this, and a very long limit would keep a timer in memory for every message.
-    """
-
-    def __init_subclass__(cls) -> None:
-        cls.execute_using_pool = _UnlimitedRequest.execute_using_pool  # type: ignore[method-assign] # Celery overrides it.
-
-    def execute_using_pool(self, pool: Any, **kwargs: Any) -> Any:
-        job = super().execute_using_pool(pool, **kwargs)
-        if hasattr(job, "_soft_timeout"):
-            job._timeout = job._soft_timeout = None  # noqa: SLF001 - read when a pool process accepts the job
-        return job
-
-
-class _HintTask(Task):
-    Request = _UnlimitedRequest
+class _TickTask(MessageTask):
     _gate = TickGate()
 
     @classmethod
     def on_bound(cls, _app: Celery) -> None:
         """Override the application's defaults and annotations."""
-        for name, value in _OWN_OPTIONS.items():
-            setattr(cls, name, value)
+        cls.ignore_result = True
 
     def apply_async(self, *args: Any, producer: Any = None, **options: Any) -> Any:
         """Send a tick to its queue, unless one is still waiting there."""

@@ -15,22 +15,22 @@ from outbox_core.api import Outbox
 from outbox_core.bots import load_bots, observers, registry
 from outbox_core.cli.group import report_error
 from outbox_core.cli.opening import import_from_here
-from outbox_core.domain.errors import ConfigurationError, OutboxError
-from outbox_core.integrations.celery.events import TaskEvents
+from outbox_core.domain.errors import ConfigurationError, OutboxError, UnreachableError
+from outbox_core.integrations.celery import pool_process
+from outbox_core.integrations.celery.broker import consumed_queues
 from outbox_core.integrations.celery.health import HealthFile
-from outbox_core.integrations.celery.revoking import extend_control, store_broadcast_revocations
+from outbox_core.integrations.celery.revoking import extend_control
 from outbox_core.integrations.celery.running import AppTasks
 from outbox_core.integrations.celery.sending import keep_chains_reusable, send_task
-from outbox_core.integrations.celery.stopping import StopFlag
 from outbox_core.integrations.flower import extend_flower
 from outbox_core.ports.hints import NoHints
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
-    from outbox_core.integrations.celery.hints import BrokerHints
     from outbox_core.ports.runtime import RunScope
     from outbox_core.settings import Settings
+    from outbox_core.worker.pool import Duties
 
 _logger = logging.getLogger("tasks.worker")
 _WORKER = "_OUTBOX_WORKER"
@@ -40,32 +40,20 @@ _WORKER = "_OUTBOX_WORKER"
 class Installation:
     """An app's outbox, and the signal handlers that start and stop it in that app's workers."""
 
-    def __init__(self, app: Any, settings: Settings, hints: BrokerHints, scope: RunScope) -> None:
+    def __init__(self, app: Any, settings: Settings, scope: RunScope) -> None:
         self.settings = settings
-        self.hints = hints
-        self.stopping = StopFlag()
         self.in_worker = False
         self._health: HealthFile | None = None
-        self._tasks = AppTasks(app)
-        self.events = TaskEvents(self._tasks)
+        self.tasks = AppTasks(app)
         self.outbox = Outbox(
-            settings,
-            hints=hints if settings.hints else NoHints(),
-            offers=hints,
-            stopping=self.stopping.is_set,
-            scope=scope,
-            tasks=self._tasks,
-            abort=self._abort,
-            runs=self.events,
+            settings, hints=NoHints(), offers=NoHints(), stopping=lambda: False, scope=scope, tasks=self.tasks
         )
         self._attach(app)
         extend_flower()
         self.connect(signals.worker_init, self._on_worker_init)
         self.connect(signals.worker_process_init, self._on_process_init)
-        self.connect(signals.beat_init, self._forward_notifications)
         self.connect(signals.beat_init, self._watch_beat)
         self.connect(signals.worker_ready, self._on_ready)
-        self.connect(signals.worker_shutting_down, lambda _: self.stopping.set() if self.in_worker else None)
         self.connect(signals.worker_process_shutdown, self._flush)
         self.connect(signals.worker_shutdown, self._flush)
 
@@ -82,11 +70,38 @@ class Installation:
         signal.connect(receiver, weak=False)
 
     def _attach(self, app: Any) -> None:
-        self.app = self._tasks.app = self.hints.app = app
-        app.outbox, app.outbox_hints = self.outbox, self.hints
+        self.app = self.tasks.app = app
+        app.outbox = self.outbox
+        app.outbox_installation = self
         app.send_task = partial(send_task, app, app.send_task)
         extend_control(app)
         keep_chains_reusable()
+
+    def duties(self, consumer: Any) -> Duties:
+        """Return what a worker does, given the queues that it consumes now."""
+        raise NotImplementedError
+
+    def own_queues(self) -> Sequence[str]:
+        """Return the queues that always need a worker. The first is that of effects without a queue."""
+        raise NotImplementedError
+
+    def former_hint_queues(self, consumer: Any) -> Sequence[str]:  # noqa: ARG002 - for subclasses
+        """Return the queues that only a worker of an earlier release would consume in this worker's place."""
+        return ()
+
+    def without_workers(self, queues: Sequence[str], *, own: bool = False) -> list[str] | None:
+        """Return the queues that no worker consumes, also checking the outbox's `own` if asked.
+
+        Returns None without remote control. Raises UnreachableError.
+        """
+        try:
+            consumed = consumed_queues(self.app)
+        except Exception as error:  # Each transport has its own errors.
+            raise UnreachableError(f"the broker cannot be reached: {type(error).__name__}: {error}") from error
+        if consumed is None:
+            return None
+        needed = {queue or self.own_queues()[0] for queue in queues}
+        return sorted(needed.union(self.own_queues() if own else ()) - consumed)
 
     def load_handlers(self) -> None:
         """Import and check the bots and observers, in a worker and in each of its pool processes."""
@@ -97,9 +112,10 @@ class Installation:
 
     def _start(self) -> None:
         self.in_worker = True
-        self._tasks.hostname, *limits = json.loads(os.environ[_WORKER])
-        self._tasks.time_limits = tuple(limits)
+        self.tasks.hostname, *limits = json.loads(os.environ[_WORKER])
+        self.tasks.time_limits = tuple(limits)
         self.load_handlers()
+        pool_process.outboxes[self.tasks.hostname] = self.outbox
 
     def _on_worker_init(self, worker: Any) -> None:
         if worker.app is not self.app:
@@ -107,8 +123,7 @@ class Installation:
         os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit])
         self._start()
         self._health = HealthFile(self.app, self.settings) if self.settings.health_file else None
-        signals.task_received.connect(TaskEvents.tell_pool)
-        store_broadcast_revocations(self.settings)
+        self.app.steps["consumer"].add("outbox_core.integrations.celery.step:DispatcherStep")
         try:
             for step in self.outbox.ensure_schema():
                 _logger.info("schema step applied: %s", step)
@@ -120,7 +135,7 @@ class Installation:
                 error,
             )
         finally:
-            self.outbox.close()  # A MongoDB client is not fork-safe.
+            self.outbox.close()  # The dispatcher has a client of its own.
 
     def _on_process_init(self, _sender: object) -> None:
         # The solo pool sends this signal too.
@@ -130,7 +145,6 @@ class Installation:
         if running.main == self.app.main and not hasattr(running, "outbox"):
             self._attach(running)  # A spawned process runs an unpickled copy of the app.
         if running is self.app:
-            self.stopping.in_pool_process = True
             self._start()
 
     def _on_ready(self, consumer: object) -> None:
@@ -141,25 +155,28 @@ class Installation:
             database = self.settings.mongo_db if self.settings.uses_mongo else "PostgreSQL"
             consumers = ", ".join(sorted(observers.ids())) or "none"
             _logger.info("outbox ready: database %s, bots: %s; observers: %s", database, bots, consumers)
-            self.hints.prune()  # A beat that restarts often may never reach the prune interval.
 
     def _watch_beat(self, beat: Any) -> None:
         if beat.app is self.app and self.settings.health_file and not self.in_worker:
             HealthFile(self.app, self.settings).watch_beat(beat.scheduler)
 
-    def _forward_notifications(self, beat: Any) -> None:
-        """Turn PostgreSQL's notifications into hints. Beat does so because it is one process and does not fork."""
-        if beat.app is self.app and self.settings.postgres_url and self.settings.hints:
-            self.outbox.watch_lifecycle(lambda tenant_id: tenant_id and self.hints.wake(tenant_id))
-
     def _flush(self, _sender: object) -> None:
         """Send what is buffered. A pool process exits without running atexit handlers."""
-        self.hints.flush()
-        self.events.flush()
         self.outbox.flush_spans()
         self.outbox.flush_meters()
 
-    def _abort(self) -> None:
-        if self.stopping.in_pool_process:
-            _logger.error("a task or bot ignored its time limit for OUTBOX_KILL_GRACE; ending its pool process")
-            os._exit(1)
+
+def queue_names(consumer: Any) -> list[str]:
+    """Return the queues that a worker consumes now, in its order. They are kept while the broker is down."""
+    task_consumer = consumer.task_consumer
+    queues = task_consumer.queues if task_consumer else list(consumer.app.amqp.queues.consume_from.values())
+    return [queue.name for queue in queues]
+
+
+def claim_order(consumer: Any, names: list[str], default: str) -> tuple[list[str], bool]:
+    """Return the queues to claim from, with "" beside the default one, and whether their order is strict."""
+    strategy = (consumer.app.conf.broker_transport_options or {}).get("queue_order_strategy")
+    queues = sorted(names) if strategy == "sorted" else list(names)
+    if default in queues:
+        queues.insert(queues.index(default), "")
+    return queues, strategy in {"priority", "sorted"}

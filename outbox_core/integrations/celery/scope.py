@@ -22,13 +22,13 @@ def task_scope(app: Celery, name: str, run_id: str) -> Iterator[None]:
         if isolation_scope := getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None):
             stack.enter_context(isolation_scope())
         if signals.task_prerun.receivers or signals.task_postrun.receivers:
-            stack.enter_context(_task_signals(_sender(app, name), run_id))
+            stack.enter_context(_task_signals(handler_task(app, name), run_id))
         yield
 
 
 @cache
-def _sender(app: Celery, name: str) -> Any:
-    """Return an unregistered task that represents a handler in signals."""
+def handler_task(app: Celery, name: str) -> Any:
+    """Return an unregistered task that represents a bot or another handler in signals and requests."""
     task = type("Handler", (Task,), {"name": name})()
     task.bind(app)
     return task

@@ -51,6 +51,7 @@ class DurableTask(Task):
     ordering_key: Any = None
     on_dead_letter = "block"
     outbox_flow = NO_FLOW
+    outbox_async = False
 
     def __init__(self) -> None:
         super().__init__()
@@ -58,6 +59,7 @@ class DurableTask(Task):
         if is_async(inspect.unwrap(self.run, stop=is_async)):  # type: ignore[has-type]
             if self.transactional:
                 raise ConfigurationError(f"task {self.name}: a transactional task cannot be async; use `def`")
+            self.outbox_async = True
             self.run = _blocking(self, self.run)  # type: ignore[has-type]
         _wrap_call(type(self))
 

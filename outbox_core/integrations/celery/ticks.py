@@ -1,4 +1,4 @@
-"""The beat schedule, and the check that keeps ticks from piling up while workers are busy."""
+"""The beat schedule, and the check that keeps ticks from piling up while no worker receives them."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from outbox_core.domain.identity import split_key
 from outbox_core.domain.limits import TICK_SHARE
 from outbox_core.domain.overview import REST
 from outbox_core.domain.queues import broker_queue
-from outbox_core.integrations.celery.events import read_message
+from outbox_core.integrations.celery.running import read_message
 from outbox_core.integrations.flower.base import Page
 from outbox_core.ports.search import FINISHED_AT
 

@@ -17,14 +17,14 @@ from outbox_core.adapters.memory.limiters import MemoryLimiters
 from outbox_core.adapters.memory.transactions import inside
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.claim_order import candidate_limit, select_candidates
-from outbox_core.domain.effect import MALFORMED_ROW, Claim, TransitionValues, bounded
+from outbox_core.domain.effect import MALFORMED_ROW, Claim, TransitionValues, bounded, expired_twice
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import (
     ClaimLostError,
     EffectNotFoundError,
 )
 from outbox_core.domain.identity import join_key, require_own, task_key
-from outbox_core.domain.limits import CLAIM_ARRIVAL, MAX_RESULT_BYTES
+from outbox_core.domain.limits import CLAIM_ARRIVAL, MAX_RESULT_BYTES, MAX_STOPPED_WORKERS
 from outbox_core.domain.payload import json_bytes
 from outbox_core.domain.task import NewTask, Revoked
 from outbox_core.ports.effect_outbox import Settled
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
 _EFFECTS = "trigger_effects"
 _RUNS = "runs"
+_TENANTS = "tenant_slots"
 
 
 class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedRows):
@@ -104,6 +105,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedR
         crowded: bool = False,
         queue: str = "",
         reserved: Reservation | None = None,
+        suspects: bool = True,
     ) -> Claim:
         """See the port."""
         claim_id = reserved.claim_id if reserved else self._entropy.token()
@@ -113,6 +115,8 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedR
             now = self._database.clock.now()
             self._database.expire(now)
             due = self._due(now, queue)
+            if not suspects:
+                due = [row for row in due if not expired_twice(row)]
             if reserved is not None:
                 ids = {row["_id"] for row in reserved.rows if now < reserved.at + CLAIM_ARRIVAL}
                 due = [row for row in due if row["_id"] in ids]
@@ -140,6 +144,28 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedR
         """See the port."""
         return len(self._move(claim, effect_ids, lifecycle.RELEASE, TransitionValues()))
 
+    def reclaim(self, *, except_worker: str = "") -> int:
+        """See the port."""
+        with self._database.lock:
+            now = self._database.clock.now()
+            others = [row for row in self._own() if row.get("claimed_by") != except_worker]
+            expired = [row for row in others if may_take(row, lifecycle.RECLAIM, now)]
+            expired.sort(key=lambda row: row["not_before"])
+            del expired[self._limits.claim_batch :]
+            stopped = (self._database.get(_TENANTS, self._tenant_id) or {}).get("stopped_workers", ())
+            values = TransitionValues(stopped_workers=tuple(stopped))
+            for row in expired:
+                self._database.put(_EFFECTS, apply_edge(row, lifecycle.RECLAIM, now, values))
+        return len(expired)
+
+    def mark_shutdown(self, worker: str) -> None:
+        """See the port."""
+        key = self._tenant_id
+        with self._database.lock:
+            tenant = self._database.get(_TENANTS, key) or {"_id": key, "tenant_id": key}
+            workers = [*tenant.get("stopped_workers", ()), worker]
+            self._database.put(_TENANTS, {**tenant, "stopped_workers": workers[-MAX_STOPPED_WORKERS:]})
+
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
         """See the port."""
         with self._database.lock:
@@ -164,6 +190,12 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedR
             }
         return Settled(frozenset(owned), frozenset(settlements) - owned)
 
+    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
+        """See the port."""
+        results = [self.settle(claim, settlements) for claim, settlements in claims]
+        owned = frozenset(key for result in results for key in result.owned)
+        return Settled(owned, frozenset(key for result in results for key in result.fenced_out))
+
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
         """See the port."""
         opened = inside(transaction)
@@ -178,11 +210,6 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedR
             self._record_run(claim, effects.get(effect_id), settlement, opened)
             if not self._move(claim, [effect_id], settlement.edge, settlement.transition_values(), opened):
                 raise ClaimLostError(f"effect {effect_id} is not held by claim {claim.claim_id} any more")
-
-    def is_due(self, queue: str = "") -> bool:
-        """See the port."""
-        with self._database.lock:
-            return bool(self._due(self._database.clock.now(), queue))
 
     def next_due(self) -> datetime | None:
         """See the port."""
@@ -240,9 +267,8 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedR
 
     def _due(self, now: datetime, queue: str) -> Sequence[Document]:
         """Return a queue's due effects in order. As in MongoDB, a missing rank sorts first."""
-        takes = (lifecycle.CLAIM, lifecycle.RECLAIM)
         queued = (row for row in self._own() if row.get("queue") == (queue or None))
-        due = [row for row in queued if any(may_take(row, edge, now) for edge in takes)]
+        due = [row for row in queued if may_take(row, lifecycle.CLAIM, now)]
         due.sort(key=lambda row: ("rank" in row, count_of(row, "rank"), row["not_before"]))  # Ties keep creation order.
         return due
 
@@ -258,8 +284,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedR
 
     def _claim(self, row: Document, now: datetime, values: TransitionValues) -> Effect | None:
         """Claim an effect. If it is malformed, dead-letter it under the claim and return None."""
-        edge = lifecycle.CLAIM if row["state"] == State.PENDING else lifecycle.RECLAIM
-        claimed = apply_edge(row, edge, now, values)
+        claimed = apply_edge(row, lifecycle.CLAIM, now, values)
         self._database.put(_EFFECTS, claimed)
         try:
             return effect_of(claimed)
@@ -298,7 +323,7 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedR
             now = self._database.clock.now()
             for effect_id in effect_ids:
                 row = self._row(effect_id, opened)
-                if row is None or (edge is lifecycle.RENEW and claim.limited and may_take(row, lifecycle.RECLAIM, now)):
+                if row is None:
                     continue
                 if may_take(row, edge, now, claim.claim_id):
                     self._database.put(_EFFECTS, apply_edge(row, edge, now, values), opened)
@@ -338,6 +363,6 @@ class MemoryEffectOutbox(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedR
 def _choose(candidates: Sequence[Document]) -> Sequence[Document]:
     """Choose the oldest effect if it must run alone, otherwise all effects that can share a batch (E28)."""
     oldest = candidates[0]
-    if oldest["state"] == State.CLAIMED or oldest.get("runs_alone"):
+    if oldest.get("runs_alone"):
         return [oldest]
-    return [row for row in candidates if row["state"] == State.PENDING and not row.get("runs_alone")]
+    return [row for row in candidates if not row.get("runs_alone")]

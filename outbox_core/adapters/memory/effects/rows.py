@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -11,6 +10,7 @@ from outbox_core.adapters.memory.documents import Fields, attributes_of, storabl
 from outbox_core.domain.effect import LAUNCH, Effect, TransitionValues, key_of
 from outbox_core.domain.effect_lifecycle import (
     LIVE,
+    RECLAIM,
     REPLAY,
     UNBLOCK,
     Attempts,
@@ -58,13 +58,7 @@ def new_document(effect: NewEffect, now: datetime) -> Document:
         )
     except (ValueError, InvalidInputError) as error:
         raise UnstorableRowError(f"an effect of event {effect.event_id} cannot be stored: {error}") from error
-    hold = effect.hold
-    held = (
-        TransitionValues()
-        if hold is None
-        else TransitionValues(claim_id=hold.claim_id, worker=hold.worker, duration=hold.lease)
-    )
-    values = replace(held, error=effect.error, error_class=effect.error_class)
+    values = TransitionValues(error=effect.error, error_class=effect.error_class)
     return apply_edge(row, effect.birth, truncated(now), values) | effect.flow_fields()
 
 
@@ -148,6 +142,11 @@ def apply_edge(row: Document, edge: Edge, now: datetime, values: TransitionValue
         moved.update(last_error=values.error, error_class=values.error_class, traceback=values.traceback)
         if not values.traceback:
             del moved["traceback"]
+    if edge is RECLAIM:
+        moved["claim_id"] = None
+        if row.get("claimed_by") in values.stopped_workers:
+            moved["attempts"] = row.get("attempts")
+            moved["runs_alone"] = row.get("runs_alone", False)
     if edge.remembered:
         moved["history"] = _history(row, edge, now, values)
     return moved
@@ -225,5 +224,6 @@ def effect_of(row: Document) -> Effect:
         rank=fields.number("rank") if "rank" in row else 0,
         queue=fields.text("queue"),
         ordering_key=fields.text("ordering_key"),
+        runs_alone=row.get("runs_alone") is True,
         call=call if kind == TASK else None,
     )

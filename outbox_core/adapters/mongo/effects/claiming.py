@@ -1,7 +1,8 @@
-"""Claiming due effects, renewing their leases and releasing them."""
+"""Claiming due effects, renewing their leases, and releasing or reclaiming them."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import bson
@@ -23,25 +24,25 @@ from outbox_core.adapters.mongo.effects.transitions import (
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.claim_order import candidate_limit, select_candidates
-from outbox_core.domain.effect import MALFORMED_ROW, Claim, Effect, TransitionValues, bounded
+from outbox_core.domain.effect import MALFORMED_ROW, SUSPECT_ATTEMPTS, Claim, Effect, TransitionValues, bounded
 from outbox_core.domain.effect_lifecycle import State
 from outbox_core.domain.errors import (
     TransientError,
 )
-from outbox_core.domain.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
+from outbox_core.domain.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME, MAX_STOPPED_WORKERS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.domain.effect import Reservation
-    from outbox_core.domain.effect_lifecycle import Edge
 
 
 _SINGLE_WINDOW = 16
 """A claim of one effect takes the first free one among this many, so that concurrent claims rarely fail."""
 
 _READ_BACK_DELAY = 0.25
+_LOCK_WAIT_S = 0.25
 _LINEARIZABLE = ReadConcern("linearizable")
 
 
@@ -57,11 +58,12 @@ class ClaimingRows(EffectRows):
         crowded: bool = False,
         queue: str = "",
         reserved: Reservation | None = None,
+        suspects: bool = True,
     ) -> Claim:
         """See the port."""
         claim_id = reserved.claim_id if reserved else self._entropy.token()
         window = _SINGLE_WINDOW if limit == 1 else candidate_limit(limit, crowded=crowded)
-        candidates = reserved.rows if reserved else self._candidates(window, queue)
+        candidates = reserved.rows if reserved else self._candidates(window, queue, suspects=suspects)
         read_at = self._clock.monotonic()
         if not candidates:
             dead_lettered = 0 if self._others else self._park_unreachable()
@@ -74,19 +76,19 @@ class ClaimingRows(EffectRows):
                 more=False,
                 parked=dead_lettered,
             )
-        edge, shared = _choose(candidates)
+        shared = _choose(candidates)
         crowded = crowded and len(candidates) == window
         chosen = shared if limit == 1 else select_candidates(shared, limit, claim_id, crowded=crowded)
         wanted = min(limit, len(chosen))
         now = reserved.at if reserved else candidates[0]["now"]
         sent_at, unclear = self._clock.monotonic(), False
         returned: list[RawBSONDocument] | int = 0
-        update = edge_update(edge, TransitionValues(claim_id=claim_id, worker=worker, duration=lease))
+        update = edge_update(lifecycle.CLAIM, TransitionValues(claim_id=claim_id, worker=worker, duration=lease))
         try:
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
                 # A retry may have moved a candidate to another queue.
-                query = {**self._claim_filter(edge, chosen, now), "queue": queue or None}
-                returned = self._write_claim(query, update, single=limit == 1)
+                query = {**self._claim_filter(chosen, now), "queue": queue or None}
+                returned = self._write_claim(query, update, single=wanted == 1)
         except TransientError:
             # The write may have been applied or still be in flight. Read back only after its deadline.
             unclear = True
@@ -121,15 +123,22 @@ class ClaimingRows(EffectRows):
         # Only a raw read shows whether a replacement character stands for invalid UTF-8.
         return 1 if "\N{REPLACEMENT CHARACTER}".encode() in encoded else [RawBSONDocument(encoded)]
 
-    def _candidates(self, limit: int, queue: str) -> list[dict[str, Any]]:
-        """Return a queue's due pending and claimed effects in order, with the server time."""
-        query = {"queue": queue or None, "tenant_id": self._tenants, "state": {"$in": LIVE_STATES}, **DUE}
-        fields = {"state": 1, "runs_alone": 1, "now": NOW}
+    def _candidates(self, limit: int, queue: str, *, suspects: bool) -> list[dict[str, Any]]:
+        """Return a queue's due pending effects in order, with the server time."""
+        query: dict[str, Any] = {
+            "queue": queue or None,
+            "tenant_id": self._tenants,
+            "state": State.PENDING.value,
+            **DUE,
+        }
+        if not suspects:
+            query["$nor"] = [{"runs_alone": True, "attempts": {"$gte": SUSPECT_ATTEMPTS}}]
+        fields = {"runs_alone": 1, "now": NOW}
         with translated():
             return list(self._rows.find(query, fields).sort(CLAIM_ORDER).hint("queued").limit(limit).batch_size(limit))
 
-    def _claim_filter(self, edge: Edge, chosen: Sequence[Any], read_at: datetime) -> dict[str, Any]:
-        found = edge_filter(edge, self._tenants, chosen)
+    def _claim_filter(self, chosen: Sequence[Any], read_at: datetime) -> dict[str, Any]:
+        found = edge_filter(lifecycle.CLAIM, self._tenants, chosen)
         in_time = {"$lt": [NOW, {"$add": [read_at, int(CLAIM_ARRIVAL.total_seconds() * 1000)]}]}
         return {**found, "$expr": {"$and": [found["$expr"], in_time]}}
 
@@ -208,9 +217,45 @@ class ClaimingRows(EffectRows):
             )
         return dead_lettered.modified_count
 
-    def is_due(self, queue: str = "") -> bool:
+    def reclaim(self, *, except_worker: str = "") -> int:
         """See the port."""
-        return bool(self._candidates(1, queue))
+        query = {"tenant_id": self._tenants, "state": State.CLAIMED.value, "claimed_by": {"$ne": except_worker}, **DUE}
+        limit = self._limits.claim_batch
+        with translated():
+            found = self._rows.find(query, {"_id": 1}).hint("live").limit(limit).batch_size(limit + 1)
+            ids = [row["_id"] for row in found]
+        if not ids:
+            return 0
+        values = TransitionValues(stopped_workers=self._stopped_workers())
+        with suppress(TransientError):
+            return self._reclaim(ids, values, CLAIM_WRITE_TIME.total_seconds())
+        # The open transaction of a killed worker can lock one effect for a minute. The others must not wait for it.
+        reclaimed = 0
+        for effect_id in ids:
+            with suppress(TransientError):
+                reclaimed += self._reclaim([effect_id], values, _LOCK_WAIT_S)
+        return reclaimed
+
+    def _reclaim(self, ids: Sequence[Any], values: TransitionValues, timeout_s: float) -> int:
+        query = edge_filter(lifecycle.RECLAIM, self._tenants, ids)
+        update = edge_update(lifecycle.RECLAIM, values)
+        with translated(), pymongo.timeout(timeout_s):
+            return self._rows.update_many(query, update, hint=BY_ID).modified_count
+
+    def _stopped_workers(self) -> tuple[str, ...]:
+        tenants = self._rows.database.get_collection("tenant_slots", codec_options=TOLERANT)
+        with translated():
+            found = tenants.find_one({"_id": self._tenant}, ["stopped_workers"]) or {}
+        workers = found.get("stopped_workers")
+        return tuple(map(str, workers)) if isinstance(workers, list) else ()
+
+    def mark_shutdown(self, worker: str) -> None:
+        """See the port."""
+        earlier = {"$cond": [{"$isArray": "$stopped_workers"}, "$stopped_workers", []]}
+        workers = {"$slice": [{"$concatArrays": [earlier, [{"$literal": worker}]]}, -MAX_STOPPED_WORKERS]}
+        update = [{"$set": {"tenant_id": {"$literal": self._tenant}, "stopped_workers": workers}}]
+        with translated():
+            self._rows.database["tenant_slots"].update_one({"_id": self._tenant}, update, upsert=True)
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
         """See the port."""
@@ -221,12 +266,9 @@ class ClaimingRows(EffectRows):
         return self._move(lifecycle.RELEASE, claim, effect_ids, TransitionValues())
 
 
-def _choose(candidates: Sequence[Mapping[str, Any]]) -> tuple[Edge, list[Any]]:
+def _choose(candidates: Sequence[Mapping[str, Any]]) -> list[Any]:
     """Choose the oldest effect if it must run alone, otherwise all effects that can share a batch (E28)."""
     oldest = candidates[0]
-    if oldest["state"] == State.CLAIMED.value:
-        return lifecycle.RECLAIM, [oldest["_id"]]
     if oldest.get("runs_alone"):
-        return lifecycle.CLAIM, [oldest["_id"]]
-    shared = [row["_id"] for row in candidates if row["state"] == State.PENDING.value and not row.get("runs_alone")]
-    return lifecycle.CLAIM, shared
+        return [oldest["_id"]]
+    return [row["_id"] for row in candidates if not row.get("runs_alone")]

@@ -44,6 +44,7 @@ class EffectDocument(StoredDocument):
     message: str = ""
     retries: int = Field(default=0, ge=0)
     revoked: bool = False
+    runs_alone: Any = False
 
 
 def decode_effect(document: dict[str, Any]) -> Effect:
@@ -77,6 +78,7 @@ def decode_effect(document: dict[str, Any]) -> Effect:
         rank=stored.rank,
         queue=stored.queue,
         ordering_key=stored.ordering_key,
+        runs_alone=stored.runs_alone is True,
         call=StoredCall(stored.message, stored.retries, stored.revoked) if kind == TASK else None,
     )
 
@@ -84,7 +86,6 @@ def decode_effect(document: dict[str, Any]) -> Effect:
 def new_row_document(effect: NewEffect, now: datetime) -> dict[str, Any]:
     """Build the document for a new effect."""
     edge = effect.birth
-    initial_lease = effect.hold if edge.target is State.CLAIMED else None
     return {
         "_id": effect.effect_id,
         "tenant_id": effect.tenant_id,
@@ -96,17 +97,16 @@ def new_row_document(effect: NewEffect, now: datetime) -> dict[str, Any]:
         "sub_id": effect.sub_id,
         "bot_id": effect.bot_id,
         "attempts": 0,
-        "claims": int(effect.again) if initial_lease is None else 1,
-        "not_before": now if initial_lease is None else now + initial_lease.lease,
+        "claims": int(effect.again),
+        "not_before": now,
         "due_at": now,
         "rank": 0,
-        "claim_id": None if initial_lease is None else initial_lease.claim_id,
+        "claim_id": None,
         "runs_alone": False,
         "trace": dict(effect.trace),
         "created_at": now,
         "updated_at": now,
         **effect.flow_fields(),
-        **({"claimed_by": initial_lease.worker, "claimed_at": now} if initial_lease is not None else {}),
         **({"last_error": effect.error, "error_class": effect.error_class} if edge.target is State.FAILED else {}),
     }
 

@@ -6,12 +6,11 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.adapters.mongo.effects.transitions import (
-    NOW,
     edge_filter,
     edge_update,
 )
 from outbox_core.adapters.mongo.errors import translated
-from outbox_core.domain.effect_lifecycle import LIVE, RENEW, State
+from outbox_core.domain.effect_lifecycle import LIVE, State
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -68,8 +67,6 @@ class EffectRows:
         if not ids:
             return 0
         query = edge_filter(edge, self._tenants, ids, claim.claim_id)
-        if edge is RENEW and claim.limited:
-            query["$expr"] = {"$gt": ["$not_before", NOW]}
         with translated():
             result = self._rows.update_many(query, edge_update(edge, values), hint=BY_ID)
         return result.matched_count

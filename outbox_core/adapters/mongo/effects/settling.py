@@ -27,7 +27,7 @@ from outbox_core.domain.errors import (
 from outbox_core.ports.effect_outbox import Settled
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.domain.effect import Claim, Effect, Settlement
     from outbox_core.domain.effect_lifecycle import Edge
@@ -52,55 +52,58 @@ class SettlingRows(EffectRows):
 
     def settle(self, claim: Claim, settlements: Mapping[str, Settlement]) -> Settled:
         """See the port."""
-        if not settlements:
+        return self.settle_claims([(claim, settlements)])
+
+    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
+        """See the port."""
+        groups: dict[tuple[str, Edge, TransitionValues], list[str]] = defaultdict(list)
+        expected: dict[str, tuple[str, State]] = {}
+        for claim, settlements in claims:
+            for effect_id, settlement in settlements.items():
+                groups[claim.claim_id, settlement.edge, settlement.transition_values()].append(effect_id)
+                expected[effect_id] = (claim.claim_id, settlement.edge.target)
+        if not expected:
             return Settled(frozenset(), frozenset())
-        self._write_runs(claim, settlements)
-        groups: dict[tuple[Edge, TransitionValues], list[str]] = defaultdict(list)
-        for effect_id, settlement in settlements.items():
-            groups[settlement.edge, settlement.transition_values()].append(effect_id)
+        self._write_runs(claims)
         writes = [
-            UpdateMany(
-                edge_filter(edge, self._tenants, ids, claim.claim_id), edge_update(edge, values), hint={"_id": 1}
-            )
-            for (edge, values), ids in groups.items()
+            UpdateMany(edge_filter(edge, self._tenants, ids, claim_id), edge_update(edge, values), hint={"_id": 1})
+            for (claim_id, edge, values), ids in groups.items()
         ]
         try:
             with translated():
                 written = self._rows.bulk_write(writes, ordered=False)
         except TransientError as error:
-            return self._check_settled(claim, settlements, error)
-        if written.matched_count == len(settlements):
-            return Settled(frozenset(settlements), frozenset())
-        return self._check_settled(claim, settlements, None)
+            return self._check_settled(expected, error)
+        if written.matched_count == len(expected):
+            return Settled(frozenset(expected), frozenset())
+        return self._check_settled(expected, None)
 
-    def _check_settled(
-        self, claim: Claim, settlements: Mapping[str, Settlement], error: TransientError | None
-    ) -> Settled:
-        """Determine which effects this claim settled and which it lost (E26)."""
-        query = {"_id": {"$in": list(settlements)}, "tenant_id": self._tenants, "claim_id": claim.claim_id}
+    def _check_settled(self, expected: Mapping[str, tuple[str, State]], error: TransientError | None) -> Settled:
+        """Given each effect's claim and new state, determine which were settled and which were lost (E26)."""
+        query = {"_id": {"$in": list(expected)}, "tenant_id": self._tenants}
         with translated():
-            rows = self._rows.find(query, {"state": 1}).hint(BY_ID).batch_size(len(settlements) + 1)
-            states = {row["_id"]: row["state"] for row in rows}
+            rows = self._rows.find(query, {"state": 1, "claim_id": 1}).hint(BY_ID).batch_size(len(expected) + 1)
+            states = {row["_id"]: row["state"] for row in rows if row.get("claim_id") == expected[row["_id"]][0]}
         if any(state == State.CLAIMED.value for state in states.values()):
             raise error or TransientError("some effects of this claim were not settled")
-        owned = {effect_id for effect_id, state in states.items() if state == settlements[effect_id].edge.target.value}
-        return Settled(frozenset(owned), frozenset(settlements) - owned)
+        owned = {effect_id for effect_id, state in states.items() if state == expected[effect_id][1].value}
+        return Settled(frozenset(owned), frozenset(expected) - owned)
 
-    def _write_runs(self, claim: Claim, settlements: Mapping[str, Settlement]) -> None:
-        effects = {effect.effect_id: effect for effect in claim.effects}
-        ran = [
-            (effects[effect_id], settlement.run)
-            for effect_id, settlement in settlements.items()
-            if settlement.run is not None
-        ]
+    def _write_runs(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> None:
+        ran = []
+        for claim, settlements in claims:
+            for effect in claim.effects:
+                settlement = settlements.get(effect.effect_id)
+                if settlement is not None and settlement.run is not None:
+                    ran.append((self._tenant_of(effect), effect, claim, settlement.run))
         # A first attempt rarely has a run record yet, and an insert costs a seventh of an upsert.
-        inserts = [(effect, run) for effect, run in ran if not effect.attempts]
-        upserts = [(effect, run) for effect, run in ran if effect.attempts]
+        inserts = [one for one in ran if not one[1].attempts]
+        upserts = [one for one in ran if one[1].attempts]
         if inserts:
-            documents = [run_document(self._tenant_of(effect), effect, claim, run) for effect, run in inserts]
+            documents = [run_document(*one) for one in inserts]
             upserts += [inserts[rejection.index] for rejection in insert_all(self._runs, documents)]
         # A duplicate key means that a newer claim wrote the record, so this write is fenced out.
-        write_unless_duplicate(self._runs, [run_update(self._tenant_of(one), one, claim, run) for one, run in upserts])
+        write_unless_duplicate(self._runs, [run_update(*one) for one in upserts])
 
     def _tenant_of(self, effect: Effect) -> str:
         return effect.tenant_id if effect.tenant_id in self._others else self._tenant

@@ -6,7 +6,18 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.domain.effect import RESTORED
-from outbox_core.domain.effect_lifecycle import REPLAY, UNBLOCK, Attempts, Edge, Fence, Flag, Guard, NotBefore, State
+from outbox_core.domain.effect_lifecycle import (
+    RECLAIM,
+    REPLAY,
+    UNBLOCK,
+    Attempts,
+    Edge,
+    Fence,
+    Flag,
+    Guard,
+    NotBefore,
+    State,
+)
 from outbox_core.domain.errors import InvariantError
 from outbox_core.domain.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
 
@@ -67,6 +78,8 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
     if (not_before := _not_before(edge, values)) is not None:
         fields["not_before"] = not_before
     fields |= _flags(edge) | _ordering(edge)
+    if edge is RECLAIM:
+        fields |= _reclaim(values)
     if values.outcome:
         fields["outcome"] = {"$literal": values.outcome}
     if values.error:
@@ -81,6 +94,16 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
     if edge.remembered:
         fields["history"] = _history(edge, values)
     return [{"$set": fields}]
+
+
+def _reclaim(values: TransitionValues) -> dict[str, Any]:
+    """Return the fields that end an expired claim. The effect is not blamed if its worker was asked to stop."""
+    stopped = {"$in": ["$claimed_by", {"$literal": list(values.stopped_workers)}]}
+    return {
+        "attempts": {"$cond": [stopped, "$attempts", _plus_one("attempts")]},
+        "runs_alone": {"$cond": [stopped, "$runs_alone", True]},
+        "claim_id": None,
+    }
 
 
 def _ordering(edge: Edge) -> dict[str, Any]:

@@ -1,0 +1,110 @@
+"""Polls and change streams that find work for a worker's dispatcher."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.adapters.mongo.client import TOLERANT
+from outbox_core.adapters.mongo.clock import estimated_now
+from outbox_core.adapters.mongo.effects.transitions import FIRST_DATE, LAST_DATE, NOW
+from outbox_core.adapters.mongo.errors import translated
+from outbox_core.adapters.mongo.maintenance import distinct_values
+from outbox_core.domain.effect_lifecycle import State
+from outbox_core.domain.identity import is_id
+from outbox_core.domain.task import TASK
+from outbox_core.ports.finding import Inserted
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Mapping, Sequence
+    from datetime import timedelta
+
+    from pymongo.database import Database
+
+    from outbox_core.ports.finding import Watched
+
+_PENDING = State.PENDING.value
+_STREAM_BATCH = 500
+_STREAM_FIELDS = ("tenant_id", "queue", "state", "not_before", "created_at")
+
+
+class MongoWorkFinder:
+    """Implements ports.finding.WorkFinder."""
+
+    def __init__(self, database: Database[dict[str, Any]], timeout: timedelta) -> None:
+        self._database = database.with_options(codec_options=TOLERANT)
+        self._effects = self._database["trigger_effects"]
+        self._await_ms = max(1, int(timeout.total_seconds() * 1000 / 2))
+
+    def queues(self) -> Sequence[str]:
+        """See the port."""
+        return distinct_values(self._database, "queue", {"queue": {"$gt": ""}, "state": _PENDING}, "queued")
+
+    def due_within(self, queue: str, horizon: timedelta) -> Mapping[str, float]:
+        """See the port. Reads one index key for each tenant and priority."""
+        soon = {"$gte": FIRST_DATE, "$lte": estimated_now(self._database) + horizon}
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {"queue": queue or None, "tenant_id": {"$gt": ""}, "state": _PENDING, "not_before": soon}},
+            {"$sort": dict.fromkeys(("queue", "tenant_id", "state", "rank", "not_before"), 1)},
+            {"$group": {"_id": "$tenant_id", "due": {"$first": "$not_before"}}},
+            {"$project": {"ms": {"$subtract": ["$due", NOW]}}},
+            {"$sort": {"ms": 1}},
+        ]
+        with translated():
+            found = self._effects.aggregate(pipeline, hint="queued")
+            return {one["_id"]: one["ms"] / 1000 for one in found if is_id(one["_id"])}
+
+    def expired_tenants(self) -> Sequence[str]:
+        """See the port."""
+        expired = {"$lte": estimated_now(self._database)}
+        query = {"tenant_id": {"$gt": ""}, "state": State.CLAIMED.value, "not_before": expired}
+        return list(filter(is_id, distinct_values(self._database, "tenant_id", query, "live")))
+
+    def is_tick_overdue(self, name: str, margin: timedelta) -> bool:
+        """See the port. A time far ahead means that the server clock has stepped back."""
+        with translated():
+            found = self._database["ticks"].find_one({"_id": name}, {"next_at": 1, "now": NOW})
+        if found is None or not isinstance(found.get("next_at"), datetime):
+            return True
+        ahead: timedelta = found["next_at"] - found["now"]
+        return not -margin < ahead < 10 * margin
+
+    def scheduled(self, queues: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
+        """See the port."""
+        later = {"$gt": estimated_now(self._database), "$lte": LAST_DATE}
+        stored = [queue or None for queue in queues]
+        query = {"queue": {"$in": stored}, "state": _PENDING, "not_before": later, "kind": TASK}
+        fields = ["event_id", "bot_id", "queue", "message", "not_before"]
+        with translated():
+            return list(self._effects.find(query, fields).hint("queued").limit(limit).batch_size(limit + 1))
+
+    def watch(self, watched: Watched) -> Generator[Sequence[Inserted]]:
+        """See the port."""
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {"operationType": "insert"}},
+            {"$project": {name: f"$fullDocument.{name}" for name in _STREAM_FIELDS}},
+        ]
+        collection = self._database[watched.value]
+        with (
+            translated(),
+            collection.watch(pipeline, max_await_time_ms=self._await_ms, batch_size=_STREAM_BATCH) as stream,
+        ):
+            yield []
+            while stream.alive:
+                changes = []
+                while (change := stream.try_next()) is not None:
+                    changes.append(change)
+                    if not stream._cursor._has_next():  # noqa: SLF001 - another call would wait for the next batch
+                        break
+                yield [_inserted(change) for change in changes if is_id(change.get("tenant_id"))]
+
+
+def _inserted(change: Mapping[str, Any]) -> Inserted:
+    due, created, queue = change.get("not_before"), change.get("created_at"), change.get("queue")
+    delayed = isinstance(due, datetime) and isinstance(created, datetime)
+    return Inserted(
+        tenant_id=change["tenant_id"],
+        queue=queue if isinstance(queue, str) else "",
+        delay_s=(change["not_before"] - change["created_at"]).total_seconds() if delayed else 0.0,
+        blocked=change.get("state") == State.BLOCKED,
+    )

@@ -1,0 +1,98 @@
+"""Read the data that claimed effects need."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, TypeVar
+
+from outbox_core.domain.effect import PROJECTION
+from outbox_core.domain.event import Event
+from outbox_core.domain.limits import DONE_TTL
+from outbox_core.domain.pause import holds
+from outbox_core.domain.subscription import Subscription
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.domain.board import Binding
+    from outbox_core.domain.effect import Effect
+    from outbox_core.domain.event import Undecodable
+    from outbox_core.domain.pause import Scope
+    from outbox_core.ports.store import TenantStore
+
+_T = TypeVar("_T")
+_RECREATION_MIN_AGE = DONE_TTL / 2
+"""Half the retention of a done effect. The other half is a margin for adjustments of the server clock."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExecutionContext:
+    """The data needed to run a claim's effects. An unreadable subscription or binding is given as its error string.
+
+    `finished` holds the ids of effects with a successful run. `pauses` apply to tasks and deleted subscriptions.
+    """
+
+    finished: frozenset[str] = frozenset()
+    subscriptions: Mapping[str, Subscription | str] = field(default_factory=dict)
+    events: Mapping[str, Event | Undecodable] = field(default_factory=dict)
+    bindings: Mapping[str, Binding | str] = field(default_factory=dict)
+    pauses: frozenset[Scope] = frozenset()
+
+    def is_paused(self, effect: Effect) -> bool:
+        """Return whether the effect's subscription is paused or, if it was deleted, its id or bot is."""
+        subscription = self.subscriptions.get(effect.sub_id)
+        if subscription is None:
+            return holds(self.pauses, effect.sub_id, effect.bot_id)
+        return isinstance(subscription, Subscription) and subscription.enabled and subscription.paused
+
+    def only(self, effect: Effect) -> ExecutionContext:
+        """Return the part that one effect needs, which is sent to the process that runs it."""
+        if effect.call is not None:
+            return self if not self.events else ExecutionContext(pauses=self.pauses)
+        return ExecutionContext(
+            finished=self.finished & {effect.effect_id},
+            subscriptions=_entry(self.subscriptions, effect.sub_id),
+            events=_entry(self.events, effect.event_id),
+            bindings=_entry(self.bindings, effect.attributes.snapshot.board),
+            pauses=self.pauses,
+        )
+
+
+def _entry(mapping: Mapping[str, _T], key: str) -> dict[str, _T]:
+    return {key: mapping[key]} if key in mapping else {}
+
+
+def read_context(store: TenantStore, effects: Sequence[Effect], pauses: frozenset[Scope]) -> ExecutionContext:
+    """Read the data for claimed effects, with at most one query per kind. Raises TransientError.
+
+    Subscriptions and bindings are read in their current state (E34).
+    """
+    effects = [effect for effect in effects if effect.call is None]
+    if not effects:
+        return ExecutionContext(pauses=pauses)
+    launches = [effect for effect in effects if effect.kind != PROJECTION]
+    boards = {effect.attributes.snapshot.board for effect in effects if effect.kind == PROJECTION}
+    events = store.log.get({effect.event_id for effect in effects})
+    maybe_run_ids = [effect.effect_id for effect in launches if _may_have_run(effect, events.get(effect.event_id))]
+    subscriptions = store.subscriptions.get({effect.sub_id for effect in launches}) if launches else {}
+    return ExecutionContext(
+        finished=store.effects.finished_runs(maybe_run_ids) if maybe_run_ids else frozenset(),
+        subscriptions=subscriptions,
+        events=events,
+        bindings=store.boards.bindings(boards) if boards else {},
+        pauses=pauses,
+    )
+
+
+def _may_have_run(effect: Effect, event: Event | Undecodable | None) -> bool:
+    """Return whether an earlier claim may have left a run record."""
+    return effect.claims > 1 or not isinstance(event, Event) or _may_be_recreated(event, effect.created_at)
+
+
+def _may_be_recreated(event: Event, created_at: datetime) -> bool:
+    """Return whether an effect may be a duplicate of one that finished and was removed by its TTL (E37).
+
+    This happens if the log is drained again after the cursor is lost. The effect is then much newer than its event.
+    """
+    return created_at - event.recorded_at >= _RECREATION_MIN_AGE

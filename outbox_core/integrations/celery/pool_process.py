@@ -1,0 +1,105 @@
+"""What a pool process runs for the dispatcher, and how it tells a group's SIGTERM from `terminate`."""
+
+from __future__ import annotations
+
+import logging
+import os
+import pickle
+import signal
+import threading
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import billiard
+
+from outbox_core.domain.errors import OutboxError
+from outbox_core.events.context import assigned
+from outbox_core.execution.effect import run_effect
+from outbox_core.integrations.celery.running import Exchange, current_exchange
+from outbox_core.worker.calls import POOL_CALLS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from types import FrameType
+
+    from outbox_core.api import Outbox
+    from outbox_core.execution.job import Job, Result
+
+_CONFIRM = getattr(signal, "SIGURG", None)
+"""Sent with a SIGTERM that is meant for one run. Processes ignore it by default, so a late one is harmless."""
+
+_logger = logging.getLogger("outbox.dispatcher")
+
+outboxes: dict[str, Outbox] = {}
+"""The outbox of each worker that this process belongs to, by the worker's name."""
+
+
+@dataclass
+class Reply:
+    """A job's result, and what Celery's request reports about it.
+
+    `failure` is the tracer's ExceptionInfo. It is pickled separately, so that a failure cannot lose the result.
+    """
+
+    result: Result
+    value: str | None = None
+    runtime: float | None = None
+    failure: bytes | None = None
+
+
+def run_job(hostname: str, job: Job, headers: Mapping[str, Any]) -> Reply:
+    """Run one effect."""
+    outbox = outboxes[hostname]
+    exchange = Exchange(headers)
+    with _deferring_sigterm(), assigned(current_exchange, exchange):
+        reply = Reply(run_effect(outbox.tenant, outbox.runtime, job))
+    traced = exchange.traced
+    if traced is not None and traced.info:
+        with suppress(Exception):
+            reply.failure = pickle.dumps(traced.retval)
+    elif traced is not None:
+        reply.value = traced.retstr
+        reply.runtime = traced.runtime
+    return reply
+
+
+def run_call(hostname: str, name: str, args: tuple[Any, ...]) -> tuple[object]:
+    """Run a drain or a consumer's poll. Its value is None after an error of the store, which a later tick repeats."""
+    with _deferring_sigterm():
+        try:
+            return (POOL_CALLS[name](outboxes[hostname], *args),)
+        except OutboxError as error:
+            _logger.debug("%s ended early: %s", name, error)
+            return (None,)
+
+
+def confirm_sigterm(pid: int) -> None:
+    """Make a pool process act on the SIGTERM that it is about to receive."""
+    if _CONFIRM is not None:
+        with suppress(OSError):
+            os.kill(pid, _CONFIRM)
+
+
+@contextmanager
+def _deferring_sigterm() -> Iterator[None]:
+    """Let a run finish when a supervisor sends SIGTERM to the worker's whole process group."""
+    in_pool_process = billiard.current_process().name != "MainProcess"
+    if _CONFIRM is None or not in_pool_process or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    received: set[int] = set()
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        received.add(number)
+        if received == {signal.SIGTERM, _CONFIRM} and callable(on_sigterm):
+            on_sigterm(signal.SIGTERM, frame)
+
+    on_sigterm = signal.signal(signal.SIGTERM, handle)
+    on_confirm = signal.signal(_CONFIRM, handle)
+    try:
+        yield
+    finally:
+        if signal.getsignal(signal.SIGTERM) is handle:
+            signal.signal(signal.SIGTERM, on_sigterm)
+        signal.signal(_CONFIRM, on_confirm)

@@ -1,0 +1,185 @@
+"""Find due effects, and claim as many as the pool will start soon."""
+
+from __future__ import annotations
+
+import sys
+import time
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from outbox_core.domain.limits import MAX_SHARED_TENANTS
+from outbox_core.domain.pause import holds_tenant
+from outbox_core.domain.queues import broker_queue
+from outbox_core.execution.admission import Admission
+from outbox_core.execution.claiming import accept_claim
+from outbox_core.worker.due import DueWork
+from outbox_core.worker.loop import POLL_S, Loop, Rate, Spacing
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from outbox_core.domain.effect import Claim
+    from outbox_core.domain.pause import Scope
+    from outbox_core.execution.held import HeldJobs
+    from outbox_core.ports.finding import WorkFinder
+    from outbox_core.ports.runtime import Runtime
+    from outbox_core.ports.store import Store
+    from outbox_core.worker.pool import Duties, Pool
+
+_HORIZON = timedelta(seconds=POLL_S)
+_BUSY_CHECK_S = 0.05
+"""How often a full pool is checked, because nothing announces the end of an ordinary task."""
+
+_POLL_COST = 10
+"""The time between polls is at least this multiple of a poll's duration, which grows with the tenants that wait."""
+
+
+class Claimer:
+    """Takes queues in the worker's order and tenants in turn, several to a command."""
+
+    def __init__(
+        self,
+        store: Store,
+        finder: WorkFinder,
+        runtime: Runtime,
+        held: HeldJobs,
+        pool: Pool,
+        on_outcomes: Callable[[], None],
+    ) -> None:
+        self._store = store
+        self._finder = finder
+        self._runtime = runtime
+        self._held = held
+        self._pool = pool
+        self._on_outcomes = on_outcomes
+        self.due = DueWork()
+        self._finished = Rate(runtime.limits.claim_ahead.total_seconds(), runtime.limits.claim_batch)
+        self._spacing = Spacing()
+        self._poll_at = 0.0
+        self._earliest_poll = 0.0
+        self._crowded = False
+        self.loop = Loop("claiming effects", self._step)
+
+    def announce(self, queue: str, tenant_id: str, delay_s: float = 0.0) -> None:
+        """Note that a tenant has an effect that is due in a stored queue after a delay."""
+        if delay_s > 0:
+            self.poll_within(delay_s)
+        else:
+            self.due.add(queue, [tenant_id])
+            self.loop.wake()
+
+    def poll_within(self, seconds: float) -> None:
+        """Bring the next poll forward."""
+        at = time.monotonic() + seconds
+        if at < self._poll_at:
+            self._poll_at = at
+            self.loop.wake()
+
+    def note_finished(self) -> None:
+        """Note that a process has become free."""
+        self._finished.note()
+        if self.due and self._wanted(self._pool.share()):
+            self.loop.wake()
+
+    def _wanted(self, share: int) -> int:
+        """Return how many effects to claim. As many start in the next CLAIM_AHEAD as finished in the last."""
+        ahead = self._finished.recent() if share else 0
+        unfinished = self._held.unfinished
+        if unfinished > share + ahead // 2:
+            return 0
+        return min(share + ahead - unfinished, self._runtime.limits.claim_batch)
+
+    def _step(self) -> float:
+        if self._pool.is_stopping():
+            return POLL_S
+        if not self._wanted(self._pool.share()):
+            return _BUSY_CHECK_S
+        duties = self._pool.duties()
+        if self._until_poll() <= 0:
+            self._poll(duties)
+        if not self.due:
+            return self._until_poll()
+        self._spacing.wait()
+        share = self._pool.share()
+        if (wanted := self._wanted(share)) and (line := self.due.take(duties, self._group_size)):
+            self._serve(*line, wanted, free=share - self._held.unfinished)
+        return 0.0
+
+    def _until_poll(self) -> float:
+        return max(self._poll_at, self._earliest_poll) - time.monotonic()
+
+    def _poll(self, duties: Duties) -> None:
+        started = time.monotonic()
+        self._poll_at = started + POLL_S
+        named = self._finder.queues() if duties.queues else ()
+        for queue in ("", *named):
+            if broker_queue(queue) in duties.queues:
+                delays = self._finder.due_within(queue, _HORIZON)
+                self.due.add(queue, [tenant_id for tenant_id, delay_s in delays.items() if delay_s <= 0])
+                self.poll_within(min((delay_s for delay_s in delays.values() if delay_s > 0), default=POLL_S))
+        used = time.monotonic() - started
+        # A poll that waited for an election or a new connection says nothing about the next one.
+        self._earliest_poll = started + min(_POLL_COST * used, self._runtime.limits.sweep_tick.total_seconds())
+
+    def _group_size(self, queue: str) -> int:
+        admission = Admission.of(self._store, self._runtime, queue)
+        if admission is None:
+            return MAX_SHARED_TENANTS
+        return sys.maxsize if admission.across_tenants else 1
+
+    def _serve(self, queue: str, tenant_ids: Sequence[str], wanted: int, free: int) -> None:
+        admission = Admission.of(self._store, self._runtime, queue)
+        if admission is None:
+            self._claim_for_group(queue, tenant_ids, wanted)
+        elif free > 0:
+            self._claim_admitted(admission, queue, tenant_ids[0], free)
+        else:  # A permit is taken only for a free process.
+            self.due.add(queue, tenant_ids, this_round=True)
+            self._runtime.clock.sleep(_BUSY_CHECK_S / 10)
+
+    def _claim_for_group(self, queue: str, tenant_ids: Sequence[str], wanted: int) -> None:
+        runtime = self._runtime
+        group = self._store.group(tenant_ids)
+        pauses = group.pauses()
+        active = [tenant_id for tenant_id in tenant_ids if not holds_tenant(pauses[tenant_id])]
+        if not active:
+            return
+        if len(active) < len(tenant_ids):
+            group = self._store.group(active)
+        claim = group.effects.claim_due(
+            wanted,
+            worker=runtime.worker,
+            lease=runtime.limits.effect_lease,
+            crowded=self._crowded,
+            queue=queue,
+            suspects=not self._held.has_suspect(),
+        )
+        self._crowded = claim.lost > 0
+        if claim.more or claim.parked:
+            served = dict.fromkeys(effect.tenant_id for effect in claim.effects)
+            self.due.add(queue, [tenant_id for tenant_id in active if tenant_id not in served], this_round=True)
+            self.due.add(queue, served)
+        else:
+            self._spacing.note(len(claim.effects))
+        self._accept(claim, pauses)
+
+    def _claim_admitted(self, admission: Admission, queue: str, tenant_id: str, free: int) -> None:
+        pauses = self._store.group([tenant_id]).pauses()
+        if not admission.across_tenants and holds_tenant(pauses[tenant_id]):
+            return
+        claim = admission.claim(tenant_id, free, suspects=not self._held.has_suspect())
+        if claim is not None and claim.more:
+            self.due.add(queue, [tenant_id])
+        elif admission.wait_s:
+            self.poll_within(admission.wait_s)
+        if claim is not None:
+            self._accept(claim, pauses)
+
+    def _accept(self, claim: Claim, pauses: Mapping[str, frozenset[Scope]]) -> None:
+        if not claim.effects:
+            return
+        jobs = accept_claim(self._store.tenant, self._runtime, self._held, claim, pauses)
+        self._pool.submit(jobs)
+        if len(jobs) < len(claim.effects):
+            self._finished.note(len(claim.effects) - len(jobs))
+            self._on_outcomes()

@@ -1,0 +1,188 @@
+"""The dispatcher: one per worker, in its main process.
+
+    wake-up, poll or tick -> claim for the free processes -> one request per effect -> outcomes, written in groups
+
+Its threads make every MongoDB call, so the worker's event loop never waits for one, and a busy pool process cannot
+delay the renewal of its own lease.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from typing import TYPE_CHECKING
+
+from outbox_core.domain.effect import Crashed
+from outbox_core.domain.errors import OutboxError
+from outbox_core.domain.queues import limited_bot
+from outbox_core.execution.held import HeldJobs
+from outbox_core.hinting import unblock
+from outbox_core.ports.finding import Watched
+from outbox_core.retry import retry_transient
+from outbox_core.worker.claimer import Claimer
+from outbox_core.worker.drainer import Drainer
+from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
+from outbox_core.worker.recovery import Recovery
+from outbox_core.worker.watcher import Watcher
+
+if TYPE_CHECKING:
+    from outbox_core.domain.effect import Settlement
+    from outbox_core.execution.job import Job, Result
+    from outbox_core.execution.settling import Finished
+    from outbox_core.ports.finding import Inserted, WorkFinder
+    from outbox_core.ports.runtime import Runtime
+    from outbox_core.ports.store import Store
+    from outbox_core.worker.pool import Pool
+
+_log = logging.getLogger("outbox.dispatcher")
+
+_UPKEEP_S = 0.2
+_IDLE_S = 60.0
+_TENANTS_PER_STEP = 100
+
+
+class Dispatcher:
+    """Claims effects for a pool, renews their leases and stores their outcomes. It also drains events."""
+
+    def __init__(
+        self, store: Store, finder: WorkFinder, runtime: Runtime, pool: Pool, *, watch: bool, drain_in_pool: bool
+    ) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._pool = pool
+        self.held = HeldJobs(store.tenant, runtime, lambda tenant_ids: store.group(tenant_ids).effects)
+        self._to_unblock = TenantQueue()
+        self._unblock_spacing = Spacing()
+        self._written_at = 0.0
+        self._limited: set[tuple[str, str]] = set()
+        self._separate_writes: list[threading.Thread] = []
+        self._settler = Loop("storing outcomes", self._settle)
+        self._unblocker = Loop("passing on ordering keys", self._unblock)
+        self.claimer = Claimer(store, finder, runtime, self.held, pool, self._settler.wake)
+        self._effects_watcher = Watcher(
+            finder,
+            Watched.EFFECTS,
+            on_insert=self._note_insert,
+            on_missed=self._note_missed,
+            is_wanted=lambda: watch and bool(pool.duties().queues) and not pool.is_stopping(),
+            is_busy=lambda: bool(self.claimer.due),
+        )
+        events_watcher = Watcher(
+            finder,
+            Watched.EVENTS,
+            on_insert=lambda inserted: self.drainer.announce(inserted.tenant_id),
+            on_missed=lambda: self.drainer.poll_now(),  # noqa: PLW0108 - the drainer is created next
+            is_wanted=lambda: watch and pool.duties().drains and not pool.is_stopping(),
+            is_busy=lambda: bool(self.drainer.tenants),
+        )
+        self.drainer = Drainer(store, runtime, pool, in_pool=drain_in_pool, is_watching=events_watcher.is_watching)
+        self.recovery = Recovery(store, finder, runtime, lambda: self.claimer.poll_within(0))
+        self._find_blocked = True
+        self.loops = [
+            self.claimer.loop,
+            self._settler,
+            Loop("renewing leases", self._keep),
+            self._unblocker,
+            self.drainer.loop,
+            self.recovery.loop,
+            self._effects_watcher.loop,
+            events_watcher.loop,
+        ]
+
+    def finish(self, job: Job, result: Result) -> Settlement | None:
+        """Take the result of a running job, and return how it will be settled. Never blocks."""
+        if limited_bot(job.effect.queue) or self._runtime.limits.tenant_slots:
+            self._limited.add((job.effect.queue, job.effect.tenant_id))
+        if isinstance(result.outcome, Crashed):
+            settlement = self._finish_separately(job, result)
+        else:
+            settlement = self.held.finish(job, result)
+            self._settler.wake()
+        self.claimer.note_finished()
+        return settlement
+
+    def _finish_separately(self, job: Job, result: Result) -> Settlement | None:
+        """Write a crash by itself: the process may have left a transaction open, which locks the effect."""
+        finished = self.held.take_result(job, result)
+        if finished is None:
+            return None
+        thread = threading.Thread(target=self._write_one, args=(finished,), name="outbox: storing a crash", daemon=True)
+        self._separate_writes = [*(one for one in self._separate_writes if one.is_alive()), thread]
+        thread.start()
+        return finished.settlement
+
+    def _write_one(self, finished: Finished) -> None:
+        retry_transient(self._runtime.clock, math.inf, lambda: self.held.writer.write([finished]), retry_denied=True)
+
+    def _settle(self) -> float:
+        if not self.held.has_outcomes and not self._limited:
+            return _IDLE_S
+        # A limit's permit is free only once its outcome is stored, so those are not delayed.
+        delay_s = self._written_at + self._runtime.limits.settle_interval.total_seconds() - time.monotonic()
+        if delay_s > 0 and not self._limited:
+            self._runtime.clock.sleep(delay_s)
+        self._written_at = time.monotonic()
+        limited, self._limited = self._limited, set()
+        self.held.write_outcomes()
+        for queue, tenant_id in list(limited):
+            self.claimer.announce(queue, tenant_id)
+        return 0.0
+
+    def _keep(self) -> float:
+        held = self.held
+        if self._pool.is_stopping():
+            held.give_up_waiting()
+            held.mark_shutdown()
+        elif held.give_up_waiting(only_late=True):
+            self._pool.note_released()
+        for job in held.renew():
+            self._pool.cancel(job)
+        held.release()
+        return _UPKEEP_S
+
+    def _note_insert(self, inserted: Inserted) -> None:
+        if inserted.blocked:
+            self.unblock(inserted.tenant_id)
+        else:
+            self.claimer.announce(inserted.queue, inserted.tenant_id, inserted.delay_s)
+
+    def _note_missed(self) -> None:
+        self.claimer.poll_within(0)
+        self._find_blocked = True
+        self._unblocker.wake()
+
+    def unblock(self, tenant_id: str) -> None:
+        """Note that a tenant has effects that may be able to take their ordering keys."""
+        self._to_unblock.add(tenant_id)
+        self._unblocker.wake()
+
+    def _unblock(self) -> float:
+        if self._pool.is_stopping() or not self._pool.duties().queues:
+            return POLL_S
+        if not self._to_unblock and (self._find_blocked or not self._effects_watcher.is_watching()):
+            self._find_blocked = False
+            for tenant_id in self._store.maintenance.tenants_to_unblock():
+                self._to_unblock.add(tenant_id)
+        self._unblock_spacing.wait()
+        tenant_ids = self._to_unblock.take(_TENANTS_PER_STEP)
+        for tenant_id in tenant_ids:
+            unblock(self._store.tenant(tenant_id), self._runtime)
+        self._unblock_spacing.note(len(tenant_ids))
+        return 0.0 if self._to_unblock else POLL_S
+
+    def flush(self, patience_s: float) -> None:
+        """After the loops have stopped, store the remaining outcomes and release the jobs that did not start."""
+        clock = self._runtime.clock
+        deadline = clock.monotonic() + patience_s
+        self.claimer.loop.join(patience_s)
+        self._settler.join(patience_s)
+        self.held.give_up_waiting()
+        try:
+            for write in (self.held.mark_shutdown, self.held.write_outcomes, self.held.release):
+                retry_transient(clock, deadline, write, retry_denied=True)
+        except OutboxError as error:
+            _log.warning("the last outcomes could not be stored, so their effects will run again: %s", error)
+        for thread in self._separate_writes:
+            thread.join(max(0.0, deadline - clock.monotonic()))

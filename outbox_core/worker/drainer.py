@@ -1,0 +1,101 @@
+"""Drain the tenants that have new events."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+from outbox_core.domain.limits import MAX_SHARED_TENANTS
+from outbox_core.drain.group import drain_group
+from outbox_core.drain.tenant import Step
+from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
+from outbox_core.worker.pool import PoolCall
+from outbox_core.worker.ticks import hint_undrained
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from outbox_core.ports.runtime import Runtime
+    from outbox_core.ports.store import Store
+    from outbox_core.worker.pool import Pool
+
+_YIELD_S = 0.5
+"""How long a tenant is left to the worker that moved its cursor first."""
+
+
+class Drainer:
+    """Drains in the main process or, if ordering-key functions may be called, `in_pool`."""
+
+    def __init__(
+        self, store: Store, runtime: Runtime, pool: Pool, *, in_pool: bool, is_watching: Callable[[], bool]
+    ) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._pool = pool
+        self._in_pool = in_pool
+        self._is_watching = is_watching
+        self.tenants = TenantQueue()
+        self._yielded: dict[str, float] = {}
+        self._spacing = Spacing()
+        self._announced = 0
+        self._poll_at = 0.0
+        self._running_in_pool = False
+        self._pool_steps: Mapping[str, Step] | None = None
+        self.loop = Loop("draining events", self._step)
+
+    def announce(self, tenant_id: str) -> None:
+        """Note that a tenant has new events."""
+        self._announced += 1
+        self.tenants.add(tenant_id)
+        self.loop.wake()
+
+    def poll_now(self) -> None:
+        """Look for undrained tenants in the next step."""
+        self._poll_at = 0.0
+        self.loop.wake()
+
+    def _step(self) -> float:
+        if self._running_in_pool or self._pool.is_stopping() or not self._pool.duties().drains:
+            return POLL_S
+        if self._pool_steps is not None:
+            self._continue(self._pool_steps)
+            self._pool_steps = None
+        now = time.monotonic()
+        if now >= self._poll_at:
+            self._poll_at = now + (self._runtime.limits.drain_tick.total_seconds() if self._is_watching() else POLL_S)
+            hint_undrained(self._store, self._runtime)
+        for tenant_id in [tenant_id for tenant_id, until in self._yielded.items() if until <= now]:
+            del self._yielded[tenant_id]
+            self.tenants.add(tenant_id)
+        if not self.tenants:
+            return min([self._poll_at, *self._yielded.values()]) - now
+        self._spacing.wait()
+        tenant_ids = [one for one in self.tenants.take(MAX_SHARED_TENANTS) if one not in self._yielded]
+        announced, self._announced = self._announced, 0
+        if tenant_ids:
+            self._drain(tenant_ids)
+        if not self.tenants or self._announced:
+            self._spacing.note(announced)
+        return 0.0
+
+    def _drain(self, tenant_ids: list[str]) -> None:
+        if not self._in_pool:
+            self._continue(drain_group(self._store, self._runtime, tenant_ids))
+            return
+        self._running_in_pool = True
+        limits = self._runtime.limits
+        time_limit_s = (limits.effect_time_limit + limits.kill_grace).total_seconds()
+        self._pool.submit([PoolCall("drain", (tenant_ids,), time_limit_s, self._finish_in_pool)])
+
+    def _finish_in_pool(self, steps: Mapping[str, Step] | None) -> None:
+        self._pool_steps = steps
+        self._running_in_pool = False
+        self.loop.wake()
+
+    def _continue(self, steps: Mapping[str, Step]) -> None:
+        """Queue the tenants that have more. One that waits for a gap continues with its next insert or poll."""
+        for tenant_id, step in steps.items():
+            if step is Step.ADVANCED:
+                self.tenants.add(tenant_id)
+            elif step is Step.AGAIN:
+                self._yielded[tenant_id] = time.monotonic() + _YIELD_S
