@@ -148,4 +148,4 @@ def test_when_the_next_row_is_due(harness: Harness) -> None:
     claim(harness.acme, 1, LEASE)
     lease_end = harness.acme.effects.next_due()
     assert lease_end is not None
-    assert timedelta(0) <= lease_end - now - LEASE < timedelta(seconds=10)
+    assert now <= lease_end - LEASE <= harness.now()

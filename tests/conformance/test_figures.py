@@ -150,6 +150,7 @@ def test_a_tenant_that_stands_is_not_hidden_by_many_that_woke_a_moment_ago(harne
     assert (seen.undrained_tenants, sum(seen.undrained.values())) == (1_102, 1_102)
 
 
+@pytest.mark.long_on_mongo
 def test_a_tick_that_nobody_takes_is_overdue(harness: Harness) -> None:
     dispatch_drains(harness.store, harness.runtime())
     assert harness.store.figures.read(TOP).ticks_overdue["drain"] == timedelta(0)

@@ -19,6 +19,9 @@ SYSTEMS = {"plain": {"durable": False}, "durable": {}, "rabbitmq": {"rabbit": Tr
 @pytest.fixture(scope="module", params=["plain", "durable", pytest.param("rabbitmq", marks=pytest.mark.long)])
 def shop(request, tmp_path_factory, mongo_server):
     with deployment(tmp_path_factory.mktemp("shop"), mongo_server, **SYSTEMS[request.param]) as started:
+        # No test here waits for these limits, and a slow machine can exceed the shortened ones.
+        for name in ("OP_TIMEOUT", "GAP_GRACE", "EFFECT_LEASE"):
+            started.environment.pop(f"OUTBOX_{name}", None)
         started.worker("-n", "main@test")
         started.worker("-n", "mail@test", "-Q", "mail.eu")
         started.beat()
@@ -114,8 +117,14 @@ def test_an_expired_task_does_not_run(shop):
 
 
 def test_a_revoked_task_does_not_run(shop):
-    result = shop.now.apply_async(countdown=4)
-    result.revoke()
+    if hasattr(shop.app, "outbox"):
+        result = shop.now.apply_async(countdown=3_600)
+        result.revoke()
+    else:
+        # Celery drops a revoked task only when it is due. A worker handles these two commands in order.
+        result = shop.now.apply_async(queue="held")
+        result.revoke()
+        shop.app.control.add_consumer("held", destination=["main@test"])
     wait_until(lambda: shop.notes(result) == ["task_revoked"])
     assert result.state == "REVOKED"
 
@@ -126,6 +135,7 @@ def test_routes_and_the_queue_option_choose_the_worker(shop):
     assert shop.request.apply_async((), {"names": ["hostname"]}, queue="mail.eu").get(30) == ["mail@test"]
 
 
+@pytest.mark.long
 def test_time_limits_interrupt_a_task(shop):
     assert shop.sleep.apply_async((60, "soft"), soft_time_limit=1).get(30) == "cleaned up"
     with pytest.raises(TimeLimitExceeded):

@@ -2,6 +2,8 @@
 
 import asyncio
 import sys
+import threading
+from concurrent import futures
 from dataclasses import replace
 from datetime import timedelta
 
@@ -19,6 +21,7 @@ from outbox_core.execution.slice import run_slice
 from outbox_core.inspection.listing import list_effects
 from outbox_core.integrations.celery import DurableTask
 from outbox_core.testing import OutboxTest
+from tests.waiting import wait_until
 
 OPERATOR = {"by": "me", "why": "test"}
 
@@ -270,17 +273,30 @@ def test_a_base_class_may_override_call(app, kit, echo):
 
 
 @pytest.mark.promise("T07")
-def test_async_bots_and_tasks_share_a_loop_and_are_cancelled_at_their_limits(app):
-    loops, cancelled = set(), []
+def test_async_bots_and_tasks_share_a_loop_and_are_cancelled_at_their_limits(app, monkeypatch):
+    loops, cancelled, expired, blocked = set(), [], [], threading.Event()
+
+    def expire_when_blocked(pending, timeout=None):
+        """Let a limit expire when the coroutine blocks, instead of after real time."""
+        if timeout is None:
+            return futures.wait(pending)
+        wait_until(lambda: blocked.is_set() or all(one.done() for one in pending))
+        if blocked.is_set():
+            blocked.clear()
+            expired.append(timeout)
+        return futures.wait(pending, 0)
+
+    monkeypatch.setattr("outbox_core.execution.event_loop.wait", expire_when_blocked)
 
     async def wait(name):
         loops.add(asyncio.get_running_loop())
         try:
+            blocked.set()
             await asyncio.sleep(60)
         finally:
             cancelled.append(name)
 
-    @app.task(name="slow", bind=True, soft_time_limit=0.3, autoretry_for=(Exception,))
+    @app.task(name="slow", bind=True, soft_time_limit=40, autoretry_for=(Exception,))
     async def slow(self):
         return self.request.retries or await wait("task")
 
@@ -291,12 +307,12 @@ def test_async_bots_and_tasks_share_a_loop_and_are_cancelled_at_their_limits(app
             sys.exit(1)
         return (await slow.adelay()).id
 
-    with OutboxTest(app=app, bots=[Bot(bot_id="bot", function=bot, time_limit=timedelta(seconds=1))]) as kit:
+    with OutboxTest(app=app, bots=[Bot(bot_id="bot", function=bot, time_limit=timedelta(seconds=50))]) as kit:
         kit.subscribe("s", "bot")
         kit.append(type="order")
         kit.run_to_the_end()
         assert app.AsyncResult(kit.effect(bot_id="bot").result).get(1) == 1
-    assert (len(loops), cancelled) == (1, ["bot", "task"])
+    assert (len(loops), cancelled, expired) == (1, ["bot", "task"], [50, 40])
 
 
 @pytest.mark.parametrize(("options", "outcome"), [({}, "expired"), ({"expires": 60}, "delivered")])

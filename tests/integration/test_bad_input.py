@@ -7,11 +7,13 @@ import hmac
 import json
 import os
 import socket
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import pytest
 from click.testing import CliRunner
 from pymongo import MongoClient
+from pymongo.errors import PyMongoError
 
 from outbox_core.adapters.mongo.client import connect
 from outbox_core.cli import outbox
@@ -229,9 +231,24 @@ def test_a_wrong_setting_is_refused_by_its_name(
 def test_no_server_at_all_is_said_within_the_operation_time_out(
     monkeypatch: pytest.MonkeyPatch, words: list[str]
 ) -> None:
-    monkeypatch.setenv("OUTBOX_MONGO_URL", f"mongodb://127.0.0.1:{free_port()}/")
+    def connect_until_refused(*args):
+        """The driver connects in a thread, and can name the cause only after that thread's first attempt."""
+        database = connect(*args)
+
+        def attempted():
+            with suppress(PyMongoError):
+                database.command("ping")
+            return any(server.error for server in database.client.topology_description.server_descriptions().values())
+
+        wait_until(attempted, what="the driver's first connection attempt")
+        return database
+
+    monkeypatch.setattr("outbox_core.wiring.connect", connect_until_refused)
     monkeypatch.setenv("OUTBOX_OP_TIMEOUT", "300ms")
-    refused(words, 3, "MongoDB cannot be reached", "refused", "check OUTBOX_MONGO_URL", given=line())
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("OUTBOX_MONGO_URL", f"mongodb://127.0.0.1:{not_listening.getsockname()[1]}/")
+        refused(words, 3, "MongoDB cannot be reached", "refused", "check OUTBOX_MONGO_URL", given=line())
 
 
 def test_the_variable_of_an_address_that_was_never_given_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -362,12 +379,14 @@ class TestDev:
     ) -> None:
         del database
         scheme = "mongodb" if variable == "OUTBOX_MONGO_URL" else "redis"
-        with socket.socket() as there:
+        with socket.socket() as there, socket.socket() as not_listening:
             there.bind(("127.0.0.1", 0))
             there.listen()
-            monkeypatch.setenv("OUTBOX_OP_TIMEOUT", "300ms")
+            not_listening.bind(("127.0.0.1", 0))
+            if scheme == "mongodb":  # In the other case MongoDB is running and must have time to respond.
+                monkeypatch.setenv("OUTBOX_OP_TIMEOUT", "300ms")
             monkeypatch.setenv("OUTBOX_BROKER_URL", f"redis://127.0.0.1:{there.getsockname()[1]}/0")
-            monkeypatch.setenv(variable, f"{scheme}://127.0.0.1:{free_port()}/")
+            monkeypatch.setenv(variable, f"{scheme}://127.0.0.1:{not_listening.getsockname()[1]}/")
             refused(["dev", "--folder", str(tmp_path / "dev")], 3, f"`unset {variable}` to use an embedded server")
 
     def test_a_folder_that_cannot_be_made_is_said(self, tmp_path: Path) -> None:

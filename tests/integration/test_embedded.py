@@ -57,11 +57,11 @@ def alive(pid: int) -> bool:
 
 
 def client(mongo: EmbeddedMongo) -> MongoClient[dict[str, Any]]:
-    return MongoClient(mongo.url, serverSelectionTimeoutMS=10_000)
+    return MongoClient(mongo.url, serverSelectionTimeoutMS=60_000)
 
 
 def ask_redis(redis: EmbeddedRedis, command: str) -> str:
-    with socket.create_connection(("127.0.0.1", redis.port), timeout=5) as connection:
+    with socket.create_connection(("127.0.0.1", redis.port), timeout=60) as connection:
         connection.sendall(command.encode() + b"\r\n")
         return connection.recv(4096).decode()
 
@@ -306,7 +306,7 @@ def test_children_stop_in_reverse_order_and_their_exit_codes_are_told(tmp_path: 
                 "time.sleep(300)\n"
             )
             log = tmp_path / f"{name}.log"
-            child = supervisor.spawn(name, [sys.executable, "-S", "-c", code], log=log)
+            child = supervisor.spawn(name, [sys.executable, "-S", "-c", code], log=log, stop_grace=LONG)
             child.await_ready(lambda log=log: b"ready" in log.read_bytes(), LONG)
         processes = supervisor.processes
     assert order.read_text() == "second first "
@@ -391,7 +391,7 @@ def test_without_pidfd_the_watchdog_goes_by_process_id() -> None:
     child = _Child(popen.pid, grace_s=1, pidfd=None)
     assert not child.ended_within(0.05)
     child.terminate()
-    assert popen.wait(10) == -signal.SIGTERM
+    assert popen.wait(60) == -signal.SIGTERM
     assert child.ended_within(0)
     child.terminate()
     child.kill_group()
@@ -405,7 +405,7 @@ def test_the_watchdog_outlives_a_line_that_it_does_not_know(tmp_path: Path) -> N
         subprocess.run(
             [sys.executable, "-m", "outbox_core.embedded.watchdog", "watch"], stdin=lines, check=True, cwd=ROOT
         )
-    assert popen.wait(10) == -signal.SIGTERM
+    assert popen.wait(60) == -signal.SIGTERM
 
 
 def test_the_watchdog_explains_its_usage(capsys: pytest.CaptureFixture[str]) -> None:

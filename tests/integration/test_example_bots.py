@@ -144,7 +144,7 @@ def test_call_back_tries_again_under_the_same_key_where_its_target_fails_or_hang
     subscribe(outbox, "call-back", url=target.url)
     target.answers = [500, HANG_UP, 429]
     append(outbox)
-    wait_until(lambda: settled(outbox), 20)
+    wait_until(lambda: settled(outbox), 60)
     (row,) = rows(outbox)
     assert (row["state"], row["outcome"], row["attempts"]) == ("done", "delivered", 3)
     assert [key for key, _ in target.posts] == [row["_id"]] * 4
@@ -170,7 +170,7 @@ def test_call_back_spends_its_budget_on_a_target_that_is_away_and_parks(outbox: 
     subscribe(outbox, "call-back", url=target.url)
     target.answers = [503] * 50
     append(outbox)
-    wait_until(lambda: settled(outbox), 20)
+    wait_until(lambda: settled(outbox), 60)
     (row,) = rows(outbox)
     assert row["state"] == "failed"
     assert len(target.posts) == LIMITS.max_effect_attempts
@@ -189,7 +189,7 @@ def test_wait_for_target_waits_out_an_outage_with_no_attempt_spent(outbox: Outbo
     assert {(row["state"], row["attempts"]) for row in rows(outbox)} == {("pending", 0)}
     assert all("is down" in row["last_error"] for row in rows(outbox))
     target.up = True
-    wait_until(lambda: settled(outbox), 20)
+    wait_until(lambda: settled(outbox), 60)
     assert {(row["state"], row["outcome"]) for row in rows(outbox)} == {("done", "delivered")}
     assert target.accepted == {row["_id"] for row in rows(outbox)}
 

@@ -148,9 +148,9 @@ def test_in_a_thread_that_is_not_the_main_one_the_block_does_nothing() -> None:
 @pytest.mark.promise("E32")
 @pytest.mark.parametrize("error", [KeyboardInterrupt, SystemExit])
 def test_an_interrupt_of_the_process_passes(error: type[BaseException], alarms: list[int]) -> None:
-    with pytest.raises(error), SignalInterrupt().limit(LIMIT):
+    with pytest.raises(error), SignalInterrupt().limit(timedelta(minutes=10)):
         raise error
-    time.sleep(0.4)
+    assert signal.getitimer(signal.ITIMER_REAL) == (0.0, 0.0)
     assert alarms == []
 
 

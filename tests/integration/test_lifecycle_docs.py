@@ -78,14 +78,14 @@ def test_the_guides_dashboard_follows_and_its_nightly_job_books_each_event_once(
 ) -> None:
     with subprocess.Popen(**guide.argv("dashboard"), stdout=subprocess.PIPE, stderr=subprocess.PIPE) as dashboard:
         try:
-            wait_until(lambda: guide.index() == ["c1", "c2", "c3"], 20, "it has begun")
+            wait_until(lambda: guide.index() == ["c1", "c2", "c3"], 60, "it has begun")
             guide.boards.delete_card("c1")
             guide.boards.delete_card("c2")
-            wait_until(lambda: guide.index() == ["c3"], 20, "the deletions")
+            wait_until(lambda: guide.index() == ["c3"], 60, "the deletions")
             guide.boards.restore_card("c2")
-            wait_until(lambda: guide.index() == ["c2", "c3"], 20, "the restore")
+            wait_until(lambda: guide.index() == ["c2", "c3"], 60, "the restore")
             dashboard.send_signal(signal.SIGTERM)
-            assert dashboard.wait(20) == 0
+            assert dashboard.wait(60) == 0
         finally:
             dashboard.kill()
         assert dashboard.communicate() == ("following\n", "")

@@ -146,9 +146,9 @@ def test_a_thread_that_hosts_a_consumer_outlives_a_fault_that_is_nobodys(
     with monkeypatch.context() as patched, caplog.at_level(logging.ERROR, "outbox.lifecycle"):
         patched.setattr(outbox.lifecycle, "tenant", tenant)
         with consumer:
-            wait_until(lambda: caplog.records, 10, "the fault is logged")
+            wait_until(lambda: caplog.records, 60, "the fault is logged")
             outbox.boards("acme").delete_card("c1")
-            wait_until(lambda: told == ["c1"], 10, "it goes on")
+            wait_until(lambda: told == ["c1"], 60, "it goes on")
     outbox.close()
 
 

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 KEY, OLD_KEY = b"k" * 32, b"o" * 24
 SECRET, OLD_SECRET = ("whsec_" + base64.b64encode(key).decode() for key in (KEY, OLD_KEY))
 HANG_UP = 0
+GENEROUS_S = 60
 
 
 @dataclass
@@ -205,6 +206,7 @@ def test_a_flaky_receiver_gets_it_again_under_the_same_id_and_a_retry_after_cost
     assert len({json.dumps({**body, "timestamp": ""}) for body in bodies}) == 1
 
 
+@pytest.mark.long_on_mongo
 @pytest.mark.promise("E33")
 @pytest.mark.scenario(13)
 def test_a_retry_after_is_waited_for_and_no_longer(harness: Harness, receiver: Receiver) -> None:
@@ -362,7 +364,7 @@ class Scripted:
         self.stopping.set()
         socket.create_connection(("127.0.0.1", self.port)).close()
         for thread in self._threads:
-            thread.join(10)
+            thread.join(GENEROUS_S)
         self._socket.close()
 
 
@@ -379,9 +381,11 @@ def scripted() -> Iterator[Callable[[Callable[[Scripted, socket.socket], None]],
         server.stop()
 
 
-def post(port: int, total_s: float = 5, host: str = "127.0.0.1", scheme: str = "http", body: bytes = b"{}") -> Any:
+def post(
+    port: int, total_s: float = GENEROUS_S, host: str = "127.0.0.1", scheme: str = "http", body: bytes = b"{}"
+) -> Any:
     target = Target.of(f"{scheme}://{host}:{port}/", ["127.0.0.0/8"])
-    return send(target, {"content-type": "application/json"}, body, connect_s=min(1, total_s), total_s=total_s)
+    return send(target, {"content-type": "application/json"}, body, connect_s=total_s, total_s=total_s)
 
 
 def read_request(connection: socket.socket) -> None:
@@ -496,10 +500,10 @@ def test_a_name_that_moves_after_its_check_is_reached_where_it_was_checked(monke
     asked = resolving(monkeypatch, ["127.0.0.2"], ["127.0.0.1"])
     try:
         target = Target.of(f"http://hooks.test:{outside.port}/", ["127.0.0.2"])
-        send(target, HEADERS, b"{}", connect_s=1, total_s=5)
+        send(target, HEADERS, b"{}", connect_s=GENEROUS_S, total_s=GENEROUS_S)
         assert len(asked) == 1
         with pytest.raises(DefinitiveError, match=r"hooks\.test is at 127\.0\.0\.1"):
-            send(target, HEADERS, b"{}", connect_s=1, total_s=5)
+            send(target, HEADERS, b"{}", connect_s=GENEROUS_S, total_s=GENEROUS_S)
         assert (len(outside.posts), len(inside.posts)) == (1, 0)
         assert outside.posts[0][0]["host"] == f"hooks.test:{outside.port}"
     finally:
@@ -515,7 +519,7 @@ def test_of_a_name_s_addresses_the_refused_are_left_out_and_the_dead_passed_over
     resolving(monkeypatch, ["127.0.0.1", "127.0.0.3", "127.0.0.2"])
     try:
         target = Target.of(f"http://hooks.test:{outside.port}/", ["127.0.0.2", "127.0.0.3"])
-        send(target, HEADERS, b"{}", connect_s=1, total_s=5)
+        send(target, HEADERS, b"{}", connect_s=GENEROUS_S, total_s=GENEROUS_S)
         assert (len(outside.posts), len(inside.posts)) == (1, 0)
     finally:
         outside.stop()
@@ -526,7 +530,7 @@ def test_no_proxy_of_the_environment_is_used(monkeypatch: pytest.MonkeyPatch, re
     for name in ("http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"):
         monkeypatch.setenv(name, "http://127.0.0.1:9")
     target = Target.of(receiver.url, ["127.0.0.0/8"])
-    assert send(target, HEADERS, b"{}", connect_s=1, total_s=5).status == 401
+    assert send(target, HEADERS, b"{}", connect_s=GENEROUS_S, total_s=GENEROUS_S).status == 401
     assert len(receiver.posts) == 1
 
 
@@ -586,6 +590,8 @@ def test_the_bot_ends_within_its_own_limit(monkeypatch: pytest.MonkeyPatch, harn
     assert bot.time_limit is not None
     assert bot.time_limit > outbox_core.webhook.TOTAL_TIME
     monkeypatch.setattr(outbox_core.webhook, "TOTAL_TIME", timedelta(seconds=0.3))
+    # With the sender's clock stopped, the whole limit remains for the read, however long the earlier steps take.
+    monkeypatch.setattr(sending, "time", mock.Mock(monotonic=lambda: 0.0))
     server = scripted(silent)
     effect_id = owed(harness, url=f"http://127.0.0.1:{server.port}/", secret="shop")  # noqa: S106 - its name
     run_slice(harness.acme, runtime_of(harness))

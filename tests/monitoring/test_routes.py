@@ -36,6 +36,12 @@ TOKEN = "a" * 32
 MARKUP = "<img src=x onerror=alert(1)>"
 
 
+@pytest.fixture(autouse=True)
+def _generous_page_timeout(monkeypatch):
+    """Keep a slow machine from being reported as an unavailable database."""
+    monkeypatch.setattr("outbox_core.integrations.flower.base._TIMEOUT_S", 60)
+
+
 @contextmanager
 def serving(app, **options):
     (port,), started = free_ports(1), queue.Queue()
@@ -54,7 +60,7 @@ def serving(app, **options):
     auth = ("ann", "pass:word") if options.basic_auth else None
     try:
         with httpx.Client(
-            base_url=f"http://127.0.0.1:{port}", auth=auth, cookies={"_xsrf": TOKEN}, timeout=30
+            base_url=f"http://127.0.0.1:{port}", auth=auth, cookies={"_xsrf": TOKEN}, timeout=90
         ) as client:
             yield client
     finally:

@@ -96,6 +96,13 @@ def test_the_server_crashes_and_restarts_during_an_observers_transaction(start):
 )
 def test_workers_beat_and_flower(pg, start, redis_server, tmp_path, app, variables):
     (port,) = free_ports(1)
+    # No process is killed here, so nothing needs the short limits, which a slow machine can exceed.
+    variables = {
+        "OUTBOX_OP_TIMEOUT": "10s",
+        "OUTBOX_CONSUMER_LEASE": "15s",
+        "OUTBOX_TRANSACTIONAL_TIME_LIMIT": "45s",
+        **variables,
+    }
     broker = "OUTBOX_BROKER_URL" if app == "tasks" else "CELERY_BROKER_URL"
     pg.environment |= {broker: redis_server.url, "OUTBOX_DRAIN_TICK": "500ms"}
     pg.outbox.consumers("acme").register("cache", start="beginning")

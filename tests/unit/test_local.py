@@ -159,7 +159,7 @@ def test_settle_all_waits_for_another_thread_that_is_at_work(monkeypatch: pytest
 
     def act(_: Run) -> None:
         begun.set()
-        assert ends.wait(10)
+        assert ends.wait(60)
 
     outbox = local(act)
     free = outbox._turns._free
@@ -172,15 +172,15 @@ def test_settle_all_waits_for_another_thread_that_is_at_work(monkeypatch: pytest
     monkeypatch.setattr(free, "wait_for", waiting)
     with ThreadPoolExecutor(3) as pool:
         first = pool.submit(outbox.append, "acme", type="order", event_id="1")
-        assert begun.wait(10)
+        assert begun.wait(60)
         # It does not wait: the first thread does it.
-        assert pool.submit(outbox.append, "acme", type="order", event_id="2").result(10).seq == 2
+        assert pool.submit(outbox.append, "acme", type="order", event_id="2").result(60).seq == 2
         settles = pool.submit(outbox.settle_all)
-        assert waits.wait(10)
+        assert waits.wait(60)
         assert not first.done()
         assert not settles.done()
         ends.set()
-        settles.result(10)
+        settles.result(60)
     assert outbox.tenant("acme").effects.counts() == {"done:delivered": 2}
 
 

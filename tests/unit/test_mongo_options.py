@@ -14,6 +14,7 @@ from outbox_core.adapters.mongo.errors import as_outbox_error
 from outbox_core.adapters.mongo.transactions import MongoTransaction
 from outbox_core.domain.errors import TransientError, UnclearCommitError, UnstorableRowError
 from outbox_core.domain.limits import Limits
+from tests.harness.surroundings import MovableClock
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -72,8 +73,11 @@ class Unanswered:
 
 
 @pytest.mark.promise("E37")
-def test_a_commit_whose_answer_is_lost_is_asked_for_again_and_at_last_said_to_be_unclear() -> None:
+def test_a_commit_whose_answer_is_lost_is_asked_for_again_and_at_last_said_to_be_unclear(monkeypatch) -> None:
     """It may have happened: to run its body again would repeat what it wrote."""
+    clock = MovableClock()
+    clock.freeze()
+    monkeypatch.setattr("outbox_core.adapters.mongo.transactions.time", clock)
     database: Any = None
     once: Any = Unanswered(2)
     MongoTransaction(database, once, Limits()).commit()

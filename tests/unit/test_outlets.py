@@ -22,6 +22,7 @@ from tests.simulation.observing import Cache, cursor, delete, observer, put_card
 from tests.waiting import wait_until
 
 BOUND = timedelta(milliseconds=300)
+UNREACHED_BOUND = timedelta(minutes=1)
 GENEROUS_S = 6.0
 REPORT = PollReport(tenant_id="acme", consumer_id="cache", poll=Poll.IDLE)
 
@@ -134,7 +135,7 @@ def test_a_sink_and_a_notice_that_fail_are_logged_by_class_and_called_again(
         called.append(told)
         raise error
 
-    outlets = ProcessListeners(timedelta(seconds=GENEROUS_S), notice=fail, sink=fail)
+    outlets = ProcessListeners(UNREACHED_BOUND, notice=fail, sink=fail)
     with caplog.at_level(logging.WARNING, "outbox.lifecycle"):
         for _ in range(2):
             outlets.polled(REPORT)
@@ -150,7 +151,7 @@ def test_a_process_that_may_start_no_thread_drops_the_call_and_the_next_one_is_m
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     called: list[object] = []
-    outlets = ProcessListeners(timedelta(seconds=GENEROUS_S), sink=called.append)
+    outlets = ProcessListeners(UNREACHED_BOUND, sink=called.append)
 
     def refused(_: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
