@@ -36,9 +36,9 @@ VARIANTS = ("-everysec", "-one-by-one", "-unbatched")
 def main() -> None:
     given = _arguments()
     CACHE.mkdir(exist_ok=True)
-    wanted = given.cases.split(",") if given.cases else [case.name for case in CASES]
-    if unknown := set(wanted) - {case.name for case in CASES}:
-        sys.exit(f"no such case: {', '.join(sorted(unknown))}; choices: {', '.join(case.name for case in CASES)}")
+    wanted = set(given.cases.split(",")) if given.cases else {case.name for case in CASES}
+    if unknown := wanted - set(_choices()):
+        sys.exit(f"no such case: {', '.join(sorted(unknown))}; choices: {', '.join(_choices())}")
     scratch = Path(tempfile.mkdtemp(prefix="run-", dir=CACHE))
     bench = Bench(
         quick=given.quick,
@@ -58,7 +58,7 @@ def main() -> None:
     print("\n".join(f"{name}: {value}" for name, value in results["machine"].items()), flush=True)
     try:
         for case in CASES:
-            if case.name in wanted:
+            if case.name in wanted or case.group in wanted:
                 results["cases"][case.name] = _measured(bench, case)
                 results |= {"contestants": bench.facts, "failures": bench.failures}
                 results["targets"] = judged(results["cases"])
@@ -70,6 +70,11 @@ def main() -> None:
     print(f"\nresults in {out}")
     if failed := [name for name, case in results["cases"].items() if "failed" in case]:
         sys.exit(f"failed: {', '.join(failed)}")
+
+
+def _choices() -> list[str]:
+    names = (name for case in CASES for name in (case.group, case.name) if name)
+    return list(dict.fromkeys(names))
 
 
 def _measured(bench: Bench, case: Any) -> dict[str, Any]:  # noqa: ANN401 - a Case
@@ -106,7 +111,7 @@ def _contestants(given: argparse.Namespace) -> tuple[str, ...]:
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="small sizes, two rounds")
-    parser.add_argument("--cases", help=f"comma-separated cases: {', '.join(case.name for case in CASES)}")
+    parser.add_argument("--cases", help=f"comma-separated cases or groups: {', '.join(_choices())}")
     parser.add_argument("--contestants", help="comma-separated contestant names")
     parser.add_argument("--pairs", type=int, help="number of rounds")
     parser.add_argument("--out", type=Path, help="path of the JSON results file")

@@ -88,6 +88,8 @@ class Case:
     name: str
     title: str
     run: Callable[[Bench], Outcome]
+    group: str = ""
+    """A name that selects several cases at once."""
 
 
 def interleaved(bench: Bench, work: Sequence[tuple[str, Callable[[], _T]]]) -> dict[str, list[_T]]:

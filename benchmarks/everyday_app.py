@@ -1,7 +1,8 @@
 """One job that sleeps, as a bot and as a plain or durable Celery task, and a process that sends it.
 
 `python -m benchmarks.everyday_app outbox|celery|durable` reads a mode and batches of `Job` from each JSON line, sends
-them, and prints the time at which it began. In the mode `session`, that is the start of the commit.
+them, and prints the time at which it began. In the mode `session`, that is the start of the commit. With an
+interval, it sends one batch per interval and records the time of each call.
 """
 
 from __future__ import annotations
@@ -43,10 +44,10 @@ class Job(NamedTuple):
     copies: int
 
 
-def _record(name: str, number: int) -> None:
+def _record(name: str, number: int, at: float | None = None) -> None:
     """Write at once, so that kill -9 loses no record."""
     with Path(os.environ[FOLDER], name).open("ab", buffering=0) as file:
-        file.write(f"{number} {time.time():.6f}\n".encode())
+        file.write(f"{number} {at or time.time():.6f}\n".encode())
 
 
 def work(number: int, seconds: float) -> None:
@@ -89,13 +90,23 @@ def _send_in_session(job: Job) -> float:
         return time.time()
 
 
-if __name__ == "__main__":
+def main() -> None:
     for line in sys.stdin:
         began = time.time()
-        mode, batches = json.loads(line)
-        for batch in batches:
+        mode, interval, batches = json.loads(line)
+        for index, batch in enumerate(batches):
+            jobs = [Job(*fields) for fields in batch]
             if DURABLE and mode == "session":
-                began = _send_in_session(Job(*batch[0]))
+                began = _send_in_session(jobs[0])
+            elif interval:
+                time.sleep(max(0, began + index * interval - time.time()))
+                called = time.time()
+                _send(sys.argv[1], mode, jobs)
+                _record("called", jobs[0].number, called)
             else:
-                _send(sys.argv[1], mode, [Job(*fields) for fields in batch])
+                _send(sys.argv[1], mode, jobs)
         print(began, flush=True)
+
+
+if __name__ == "__main__":
+    main()

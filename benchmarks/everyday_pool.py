@@ -11,6 +11,8 @@ from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+import psutil
+
 from benchmarks.everyday_app import BOT, Job
 from benchmarks.ledger import FOLDER
 from benchmarks.measuring import cpu_seconds
@@ -21,6 +23,8 @@ from outbox_core.embedded import Process, Supervisor
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
+
+    from benchmarks.measuring import MongoObserver
 
 FAN_OUT = 8
 _APP = "benchmarks.everyday_app"
@@ -33,6 +37,7 @@ class Pool:
     def __init__(self, system: str, environment: Mapping[str, str], folder: Path, stack: ExitStack) -> None:
         self.workers: list[Process] = []
         self.servers: list[int] = []
+        self.mongo: MongoObserver | None = None
         self.sent = 0
         self.broker_url = environment.get("BENCH_BROKER_URL", "")
         self._app = "tasks" if system == "outbox" else _APP
@@ -49,22 +54,35 @@ class Pool:
         argv = [sys.executable, "-m", "celery", "-A", self._app, command, *options]
         self._supervisor.spawn(command, argv, log=self._folder / f"{command}.log", env=self._environment)
 
-    def add_worker(self, processes: int) -> None:
+    def add_worker(self, processes: int, kind: str = "prefork") -> None:
         """Start a worker and wait until it is ready."""
         name = f"worker-{len(self.workers)}"
         log = self._folder / f"{name}.log"
         argv = [sys.executable, "-m", "celery", "-A", self._app, "worker", "-lINFO", f"-c{processes}", "-n", name]
+        argv.append(f"--pool={kind}")
         self.workers.append(self._supervisor.spawn(name, argv, log=log, env=self._environment))
         self.workers[-1].await_ready(lambda: b" ready." in log.read_bytes(), _TIMEOUT)
 
     def send(
-        self, count: int, seconds: float, *, tenants: int = 1, copies: int = 1, bulk: bool = False, mode: str = ""
+        self,
+        count: int,
+        seconds: float,
+        *,
+        tenants: int = 1,
+        copies: int = 1,
+        bulk: bool = False,
+        mode: str = "",
+        interval: float = 0,
     ) -> float:
-        """Send `count` events one by one or in `bulk`, rotating over the tenants. Return the time of the first call."""
+        """Send `count` events one by one or in `bulk`, rotating over the tenants. Return the time of the first call.
+
+        With an `interval`, the calls are that many seconds apart and each has a `called` record.
+        """
         names = tenant_names(tenants)
         jobs = [Job(self.sent + index * copies, seconds, names[index % tenants], copies) for index in range(count)]
         self.sent += 0 if mode == "eta" else count * copies
-        print(json.dumps([mode, [jobs] if bulk else [[job] for job in jobs]]), file=self._sender.stdin, flush=True)
+        batches = [jobs] if bulk else [[job] for job in jobs]
+        print(json.dumps([mode, interval, batches]), file=self._sender.stdin, flush=True)
         if self._sender.stdout is None or not (began := self._sender.stdout.readline()):
             raise RuntimeError("the sender exited")
         return float(began)
@@ -73,8 +91,13 @@ class Pool:
         """Return the CPU seconds used so far by the sender, the workers and the servers."""
         return [cpu_seconds(pids) for pids in ([self._sender.pid], [one.pid for one in self.workers], self.servers)]
 
+    def processes(self) -> list[psutil.Process]:
+        """Return the workers' main processes and all their descendants."""
+        mains = [psutil.Process(worker.pid) for worker in self.workers]
+        return [process for main in mains for process in (main, *main.children(recursive=True))]
+
     def records(self, name: str) -> list[tuple[int, float]]:
-        """Return the number and time of each run that has `started` or `finished`."""
+        """Return the number and time of each run that was `called`, `started` or `finished`."""
         path = self._folder / "ledger" / name
         lines = path.read_text("ascii").split("\n")[:-1] if path.exists() else []
         return [(int(number), float(at)) for number, at in map(str.split, lines)]
@@ -90,9 +113,12 @@ class Pool:
 
 
 @contextmanager
-def pool(system: str, folder: Path, workers: tuple[int, ...], tenants: int = 1, **limits: str) -> Iterator[Pool]:
+def pool(
+    system: str, folder: Path, workers: tuple[int, ...], tenants: int = 1, kind: str = "prefork", **limits: str
+) -> Iterator[Pool]:
     """Start `outbox`, `durable` or `celery` with default settings. `workers` has each worker's process count."""
     with ExitStack() as stack:
+        stage = None
         if system == "outbox":
             stage = stack.enter_context(outbox_stage(folder, bots=_APP, **limits))
             names = tenant_names(tenants)
@@ -113,8 +139,9 @@ def pool(system: str, folder: Path, workers: tuple[int, ...], tenants: int = 1, 
             servers = [broker.pid]
         started = Pool(system, environment, folder, stack)
         started.servers = servers
-        if system != "celery":
+        if stage is not None:
+            started.mongo = stage.observer
             started.add_program("beat", "-s", str(folder / "schedule"))
         for processes in workers:
-            started.add_worker(processes)
+            started.add_worker(processes, kind)
         yield started

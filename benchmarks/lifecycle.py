@@ -5,8 +5,8 @@
 backlog: one consumer that is ten thousand events behind, plain, idempotent and transactional, beside bare pymongo that
 reads the same events and moves a cursor by compare-and-set as often. deletes: deletions by eight processes for one
 tenant and for eight, beside a bare transaction of the same writes. wake-ups: from the commit to the observer, in real
-workers, with hints and by ticks alone, beside a bare Celery message. idle: what consumers that have nothing to do cost
-a minute, at the default ticks. Commands are counted, and exact on any machine; times mean something as ratios alone.
+workers, by default and with polling only, beside a bare Celery message. idle: what consumers that have nothing to do
+cost a minute, at the default ticks. Commands are counted; times mean something as ratios alone.
 """
 
 from __future__ import annotations
@@ -230,8 +230,9 @@ def put_cards(outbox: Outbox, database: Mongo, tenant: str, cards: Sequence[str]
 
 
 @contextmanager
-def deployed(folder: Path, *, workers: int = 2) -> Iterator[None]:
+def deployed(folder: Path, *, workers: int = 2, hints: str = "on") -> Iterator[None]:
     """Run a worker and a beat, with the default ticks."""
+    environment = {**os.environ, "OUTBOX_HINTS": hints}
     supervisor = Supervisor()
     try:
         for name, argv, ready in (
@@ -240,7 +241,7 @@ def deployed(folder: Path, *, workers: int = 2) -> Iterator[None]:
         ):
             log = folder / f"{name}.log"
             log.unlink(missing_ok=True)
-            process = supervisor.spawn(name, [sys.executable, "-m", "celery", *argv], log=log)
+            process = supervisor.spawn(name, [sys.executable, "-m", "celery", *argv], log=log, env=environment)
             process.await_ready(partial(says, log, ready), _READY)
         yield
     finally:
@@ -274,11 +275,11 @@ def await_seen(folder: Path, names: Sequence[str]) -> dict[str, float]:
 def wake_ups(outbox: Outbox, database: Mongo, folder: Path, count: int) -> None:
     """Tell how long it is from a commit to the observer; each sample is of a tenant and a consumer of its own."""
     from benchmarks.observers import WAKING, ping  # noqa: PLC0415 - they read the environment
-    from tasks import outbox as hinting  # noqa: PLC0415
+    from tasks import outbox as application  # noqa: PLC0415
 
     tenants = [f"wake-{number}" for number in range(count)]
     for tenant in tenants:
-        put_cards(outbox, database, tenant, ["first", "hinted", "ticked"])
+        put_cards(outbox, database, tenant, ["first", "woken", "polled"])
         outbox.consumers(tenant).register(WAKING, start="beginning")
 
     def deleted(by: Outbox, card: str, pause: float) -> list[float]:
@@ -294,7 +295,7 @@ def wake_ups(outbox: Outbox, database: Mongo, folder: Path, count: int) -> None:
         return [found[name] - at for name, at in sent.items()]
 
     with deployed(folder):
-        deleted(hinting, "first", 0)
+        deleted(application, "first", 0)
         names = [f"ping-{number}" for number in range(count)]
         sent = {}
         for name in names:
@@ -303,10 +304,11 @@ def wake_ups(outbox: Outbox, database: Mongo, folder: Path, count: int) -> None:
             time.sleep(0.1)
         found = await_seen(folder, names)
         bare = [found[name] - sent[name] for name in names]
-        hinted = deleted(hinting, "hinted", 0.1)
-        ticked = deleted(outbox, "ticked", 0.1)
+        woken = deleted(application, "woken", 0.1)
+    with deployed(folder, hints="off"):
+        polled = deleted(outbox, "polled", 0.1)
     limit = statistics.median(bare)
-    for how, times in (("a bare message", bare), ("with hints", hinted), ("by ticks alone", ticked)):
+    for how, times in (("a bare message", bare), ("by default", woken), ("with polling only", polled)):
         median, worst = statistics.median(times), sorted(times)[math.ceil(0.99 * len(times)) - 1]
         print(
             f"wake-up, {how}: median {median * 1000:,.0f} ms, p99 {worst * 1000:,.0f} ms of {count}:"

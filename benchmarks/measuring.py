@@ -131,6 +131,13 @@ class MongoObserver:
             int(metrics["queryExecutor"]["scannedObjects"]),
         )
 
+    def rates(self, seconds: float) -> dict[str, float]:
+        """Wait that long, and return the rate per second of each command in that time."""
+        before = self.counts()
+        time.sleep(seconds)
+        sent = self.counts().since(before).commands
+        return {name: count / seconds for name, count in sent.most_common()}
+
     def quiet(self, for_s: float = 0.3, within_s: float = 30.0) -> MongoCounts:
         """Wait until nobody else has sent a command for a while; return the counts then."""
         give_up = time.monotonic() + within_s

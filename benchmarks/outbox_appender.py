@@ -1,7 +1,7 @@
 """A process that appends jobs to an outbox as an application does, told by its standard input.
 
-A line is `first count [tenant]` or `hint tenant`. It answers each with `ok` and when it began and returned, once the
-events are durable. The hints leave from its background thread.
+A line is `first count [tenant]`. It answers each with `ok` and when it began and returned, once the
+events are durable.
 """
 
 from __future__ import annotations
@@ -27,9 +27,7 @@ def main() -> None:
     for line in sys.stdin:
         first, count, *named = line.split()
         began = time.time()
-        if first == "hint":
-            outbox.hint(count)
-        elif named:
+        if named:
             append(named[0], int(first), int(count), rules)
         else:
             share = -(-int(count) // len(tenants))

@@ -66,7 +66,7 @@ class OutboxDeployment:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutboxContestant:
-    """The outbox; with `hints` off, ticks alone find what was appended.
+    """The outbox. `limits` are settings by their environment's name.
 
     With `rules` above 1 each tenant has so many subscriptions, and each event matches one of them. `fill` puts in what
     is there already.
@@ -74,7 +74,6 @@ class OutboxContestant:
 
     name: str
     tenants: int = 1
-    hints: bool = True
     beat: bool = True
     rules: int = 1
     fill: Callable[[OutboxStage], None] | None = None
@@ -83,13 +82,13 @@ class OutboxContestant:
     def prepare(self, cache: Path) -> Facts:
         """Nothing is to be installed: it is this tree."""
         limits = Limits()
+        polling = ", polling only" if self.limits.get("hints") == "off" else ""
         return Facts(
             version=f"this tree; MongoDB {mongod_version(cache)}, pymongo {pymongo.version},"
             f" Celery {celery.__version__}, Python {platform.python_version()}",
-            durability="every write w: majority and journaled, except slots, on a replica set"
-            " of one; no broker persistence",
-            batching=f"appended by {CHUNK:,} at once; drained by {limits.event_batch}, claimed by {limits.claim_batch}",
-            notes=f"{self.tenants} tenant{'s' if self.tenants > 1 else ''}{'' if self.hints else ', no hints'}",
+            durability="every write w: majority and journaled, on a replica set of one; no broker persistence",
+            batching=f"appended by {CHUNK:,} at once; drained by {limits.event_batch}",
+            notes=f"{self.tenants} tenant{'s' if self.tenants > 1 else ''}{polling}",
         )
 
     @contextmanager
@@ -101,10 +100,10 @@ class OutboxContestant:
             if self.fill is not None:
                 self.fill(stage)
             before = stage.settled()
-            stage.start_worker(processes, hints=self.hints)
+            stage.start_worker(processes)
             if self.beat:
                 stage.start_beat()
-            appender = stage.appender(self.tenants, self.rules, hints=self.hints)
+            appender = stage.appender(self.tenants, self.rules)
             yield OutboxDeployment(stage, appender, before)
 
 
@@ -117,5 +116,5 @@ def mongod_version(cache: Path) -> str:
 
 OUTBOX = OutboxContestant(name="outbox")
 HUNDRED = OutboxContestant(name="outbox-100-tenants", tenants=100)
-TICKS = OutboxContestant(name="outbox-ticks", hints=False)
-CONTESTANTS = (OUTBOX, HUNDRED, TICKS)
+POLLING = OutboxContestant(name="outbox-polling", limits={"hints": "off"})
+CONTESTANTS = (OUTBOX, HUNDRED, POLLING)

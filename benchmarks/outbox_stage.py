@@ -22,7 +22,6 @@ from outbox_core.bots import load_bots
 from outbox_core.cli import programs
 from outbox_core.domain.effect_lifecycle import LIVE, State
 from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, Supervisor
-from outbox_core.ports.hints import NoHints
 from outbox_core.settings import load_settings
 
 if TYPE_CHECKING:
@@ -71,7 +70,7 @@ def _terms(rule: int, rules: int) -> dict[str, list[str]]:
 
 
 class Appender:
-    """A process that appends jobs as an application does: `Outbox.append_many`, in chunks, with hints."""
+    """A process that appends jobs as an application does: `Outbox.append_many`, in chunks."""
 
     def __init__(self, environment: Mapping[str, str], tenants: int, rules: int, log: Path) -> None:
         argv = [sys.executable, "-m", "benchmarks.outbox_appender", str(tenants), str(rules)]
@@ -89,10 +88,6 @@ class Appender:
     def append(self, first: int, count: int, tenant: str = "") -> tuple[float, float]:
         """Append jobs; return when it began and when they were durable. Without a tenant they are spread over all."""
         return self._ask(f"{first} {count} {tenant}")
-
-    def hint(self, tenant: str) -> None:
-        """Tell a worker to look at a tenant."""
-        self._ask(f"hint {tenant}")
 
     def close(self) -> None:
         """End it."""
@@ -119,7 +114,7 @@ class Appender:
 
 @dataclass(slots=True)
 class OutboxStage:
-    """An outbox that is ready to be used, with its schema; `setup` goes through `outbox`, which sends no hints."""
+    """An outbox that is ready to be used, with its schema."""
 
     folder: Path
     mongo: EmbeddedMongo
@@ -156,17 +151,17 @@ class OutboxStage:
                 self.outbox.subscribe(tenant, sub_id, BOT, **terms)
         return self
 
-    def start_worker(self, processes: int, *, hints: bool = True) -> Process:
+    def start_worker(self, processes: int) -> Process:
         """Start a pool of workers; return when it is ready."""
-        return self.start_program("worker", programs.worker(processes), " ready.", hints=hints)
+        return self.start_program("worker", programs.worker(processes), " ready.")
 
     def start_beat(self) -> Process:
         """Start the ticks."""
         return self.start_program("beat", programs.beat(), "Starting")
 
-    def appender(self, tenants: int = 1, rules: int = 1, *, hints: bool = True) -> Appender:
+    def appender(self, tenants: int = 1, rules: int = 1) -> Appender:
         """Start a process that appends."""
-        appender = Appender(self._environment(hints=hints), tenants, rules, self.folder / "appender.log")
+        appender = Appender(self.environment, tenants, rules, self.folder / "appender.log")
         self._appenders.append(appender)
         return appender
 
@@ -183,7 +178,7 @@ class OutboxStage:
         return total - self.count(_LIVE) - self.count([State.FAILED.value])
 
     def append(self, first: int, count: int, tenant: str = "", rules: int = 1) -> None:
-        """Append from this process, without hints."""
+        """Append from this process."""
         for start in range(first, first + count, CHUNK):
             chunk = range(start, min(start + CHUNK, first + count))
             events = [job_event(number, rules) for number in chunk]
@@ -203,15 +198,12 @@ class OutboxStage:
         self.outbox.close()
         self.database.client.close()
 
-    def _environment(self, *, hints: bool) -> dict[str, str]:
-        return {**self.environment, "OUTBOX_HINTS": "on" if hints else "off"}
-
-    def start_program(self, name: str, argv: tuple[str, ...], ready: str, *, hints: bool = True) -> Process:
+    def start_program(self, name: str, argv: tuple[str, ...], ready: str) -> Process:
         """Start a Celery program; return when its log says that it is ready."""
         log = self.folder / f"{name}.log"
         log.unlink(missing_ok=True)
         command = [sys.executable, "-m", "celery", *argv]
-        process = self._supervisor.spawn(name, command, log=log, env=self._environment(hints=hints))
+        process = self._supervisor.spawn(name, command, log=log, env=self.environment)
         self.running.append(process)
         process.await_ready(lambda: ready in log.read_text("utf-8", "replace"), _READY)
         return process
@@ -236,7 +228,7 @@ def outbox_stage(folder: Path, **limits: str) -> Iterator[OutboxStage]:
         with environ(environment):
             settings = load_settings()
         load_bots([BOTS])
-        outbox = Outbox.from_settings(settings, hints=NoHints())
+        outbox = Outbox.from_settings(settings)
         outbox.ensure_schema()
         database = connect(mongo.url, DATABASE, settings.limits)
         # The embedded server is made for development; a server of its own has more memory than a quarter of a gigabyte.

@@ -1,9 +1,10 @@
 """Render results into docs/benchmarks.md, between its markers, and draw the plots.
 
-    python -m benchmarks.report RESULTS.json [MORE.json …] [--keep] [--no-plots]
+    python -m benchmarks.report RESULTS.json [MORE.json …] [--drop a,b] [--keep] [--no-plots]
 
-Several files are merged as one run on one machine; cases in later files replace earlier ones. `--keep` saves the
-merged results as docs/benchmarks/results.json. Text outside the markers is unchanged.
+Several files are merged as one run on one machine; cases in later files replace earlier ones. Cases that no longer
+exist, and those named by `--drop`, are left out. `--keep` saves the merged results as docs/benchmarks/results.json.
+Text outside the markers is unchanged.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from benchmarks.cases.all import CASES
 from benchmarks.targets import judged, table
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs" / "benchmarks.md"
@@ -36,14 +37,19 @@ PLOTS_OF = {
 }
 
 
-def merged(parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Return several results as one."""
-    whole: dict[str, Any] = {**parts[-1], "cases": {}, "contestants": {}, "failures": {}}
+def merged(parts: Sequence[dict[str, Any]], drop: Collection[str] = ()) -> dict[str, Any]:
+    """Return several results as one. Each case keeps the start and the number of rounds of its own run."""
+    whole: dict[str, Any] = {**parts[-1], "contestants": {}, "failures": {}}
+    cases: dict[str, Any] = {}
     for part in parts:
-        for name in ("cases", "contestants", "failures"):
+        run = {name: part[name] for name in ("began", "rounds", "quick")}
+        cases |= {name: run | case for name, case in part["cases"].items()}
+        for name in ("contestants", "failures"):
             whole[name] |= part.get(name, {})
-    order = [case.name for case in CASES]
-    whole["cases"] = dict(sorted(whole["cases"].items(), key=lambda item: order.index(item[0])))
+    whole["cases"] = {case.name: cases[case.name] for case in CASES if case.name in cases and case.name not in drop}
+    whole["quick"] = any(case["quick"] for case in whole["cases"].values())
+    figures = json.dumps([case["figures"] for case in whole["cases"].values()])
+    whole["contestants"] = {name: facts for name, facts in whole["contestants"].items() if json.dumps(name) in figures}
     whole["targets"] = judged(whole["cases"])
     return whole
 
@@ -64,14 +70,39 @@ def blocks(results: dict[str, Any], plots: Sequence[str]) -> dict[str, str]:
         "machine": _machine(results),
         "targets": _table(table(results["targets"]).document(), titled=False),
         "contestants": _contestants(results),
-        "cases": "\n\n".join(_case(name, case, plots) for name, case in results["cases"].items()),
+        "cases": "\n\n".join(_case(name, case, plots) for name, case in _sections(results).items()),
     }
+
+
+def _sections(results: dict[str, Any]) -> dict[str, Any]:
+    """Return one section per case or group. A group's tables are joined if they have the same title."""
+    groups = {case.name: case.group for case in CASES}
+    sections: dict[str, Any] = {}
+    for name, case in results["cases"].items():
+        section = sections.setdefault(groups.get(name) or name, {"title": case["title"], "tables": [], "remarks": []})
+        run = _run(results | case)
+        if run != _run(results) and run not in section["remarks"]:
+            section["remarks"].append(run)
+        if "failed" in case:
+            section["remarks"].append(f"The case `{name}` failed: {case['failed']}")
+        earlier = {made["title"]: made for made in section["tables"]}
+        for made in case["tables"]:
+            if made["title"] in earlier:
+                earlier[made["title"]]["rows"] += made["rows"]
+            else:
+                section["tables"].append({**made, "rows": list(made["rows"])})
+    return sections
+
+
+def _run(run: dict[str, Any]) -> str:
+    size = "**Quick** run (small sizes, not representative)" if run["quick"] else "Full run"
+    rounds = "1 round" if run["rounds"] == 1 else f"{run['rounds']} rounds"
+    return f"{size}, {rounds}, started {run['began']}."
 
 
 def _machine(results: dict[str, Any]) -> str:
     lines = [f"- {name}: {value}" for name, value in results["machine"].items()]
-    size = "**Quick** run (small sizes, not representative)" if results["quick"] else "Full run"
-    return "\n".join([f"{size}, {results['rounds']} rounds, started {results['began']}.", "", *lines])
+    return "\n".join([_run(results), "", *lines])
 
 
 def _contestants(results: dict[str, Any]) -> str:
@@ -86,9 +117,7 @@ def _contestants(results: dict[str, Any]) -> str:
 
 
 def _case(name: str, case: dict[str, Any], plots: Sequence[str]) -> str:
-    parts = [f"### {case['title']}"]
-    if "failed" in case:
-        return "\n\n".join([*parts, f"This case failed: {case['failed']}"])
+    parts = [f"### {case['title']}", *case["remarks"]]
     parts += [_table(one, titled=True) for one in case["tables"]]
     parts += [f"![{case['title']}](benchmarks/{plot}.svg)" for plot in PLOTS_OF.get(name, ()) if plot in plots]
     return "\n\n".join(parts)
@@ -123,10 +152,11 @@ def draw(results: Path) -> list[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("results", type=Path, nargs="+")
+    parser.add_argument("--drop", default="", help="comma-separated cases whose figures are out of date")
     parser.add_argument("--keep", action="store_true", help="save the results as docs/benchmarks/results.json")
     parser.add_argument("--no-plots", action="store_true", help="do not redraw the plots")
     given = parser.parse_args()
-    results = merged([json.loads(path.read_text("utf-8")) for path in given.results])
+    results = merged([json.loads(path.read_text("utf-8")) for path in given.results], given.drop.split(","))
     whole = ROOT / ".bench" / "rendered.json"
     whole.parent.mkdir(exist_ok=True)
     whole.write_text(json.dumps(results, indent=1) + "\n", "utf-8")

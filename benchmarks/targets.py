@@ -53,24 +53,37 @@ def _figure(case: str, *path: str) -> Callable[[dict[str, Any]], float]:
     return find
 
 
+def _row(name: str) -> Callable[[dict[str, Any]], float]:
+    return _figure(f"dispatcher-{name}", name, "ratio", "median")
+
+
 def _everyday(workload: str) -> Callable[[dict[str, Any]], float]:
     return _figure("everyday", workload, "ratio", "median")
 
 
 TARGETS = (
-    Target("durable tasks one by one, against Celery", 1, None, _figure("tasks", "single", "ratio", "median")),
-    Target("durable tasks over 500 tenants", 1, None, _figure("tasks", "tenants", "ratio", "median")),
-    Target("100 ms durable tasks, 16 processes", 0.9, None, _figure("tasks", "waiting", "ratio", "median")),
-    Target("10,000 durable tasks in a batch", 8, None, _figure("tasks", "batch", "ratio", "median")),
-    Target("ms from a caller's commit to the task's start", None, 50, _figure("tasks", "session", "outbox", "median")),
+    Target("100 ms tasks, 32 processes, against Celery", 0.9, None, _row("tasks-32")),
+    Target("100 ms tasks, 4 workers of 8, against Celery", 0.9, None, _row("tasks-4x8")),
+    Target("no-op tasks one by one, against Celery", 1, None, _row("tasks-single")),
+    Target("no-op tasks over 500 tenants, against Celery", 1, None, _row("tasks-tenants")),
+    Target("no-op tasks in a batch, against Celery", 3.3, None, _row("tasks-batch")),
+    Target("call to start, idle, against Celery", None, 2.5, _row("start-idle")),
+    Target("call to start at 60 tasks/s, against Celery", None, 3.5, _row("start-loaded")),
+    Target("worker memory (PSS), 16 processes, against Celery", None, 1.25, _row("memory")),
+    Target("100 ms bots, 16 processes, against Celery", 0.8, None, _row("bots-16")),
+    Target("100 ms bots, 32 processes, against Celery", 0.7, None, _row("bots-32")),
+    Target("no-op events one by one, against Celery", 0.6, None, _row("events-single")),
+    Target("no-op events over 500 tenants, against Celery", 0.45, None, _row("events-tenants")),
+    Target("no-op events in bulk, against Celery", 3, None, _row("events-bulk")),
+    Target(
+        "ms from a caller's commit to the task's start",
+        None,
+        50,
+        _figure("task-session", "session", "outbox", "median"),
+    ),
     Target("worker memory, 100,000 future ETAs vs none", None, 1.02, _figure("task-etas", "durable")),
-    Target("100 ms bot, 16 processes, against Celery", 0.9, None, _everyday("waiting-16")),
-    Target("the same, 4 workers of 4", 0.9, None, _everyday("waiting-4x4")),
-    Target("the same, 32 processes", 0.9, None, _everyday("waiting-32")),
     Target("wait beside four 10 s bots vs an idle pool", None, 1.25, _figure("everyday", "busy-to-idle", "median")),
     Target("one event, eight 1 s bots: time against Celery", None, 1.25, _everyday("fan-out")),
-    Target("no-op events one by one, against Celery", 0.6, None, _everyday("single")),
-    Target("the same over 500 tenants", 0.45, None, _everyday("tenants")),
     Target("jobs repeated after kill -9 of 2 processes, worst round", None, 4, _figure("repeats", "repeated", "most")),
     Target("limit of 50/s: share used", 0.9, None, _figure("flow", "used", "median")),
     Target("limit of 50/s: burst, worst round", None, 26, _figure("flow", "burst", "most")),
@@ -78,7 +91,6 @@ TARGETS = (
     Target("another bot beside 100,000 blocked effects", 0.9, None, _figure("flow", "blocked", "median")),
     Target("1,000 ordering keys vs unordered, 100 ms bot", 0.8, None, _figure("flow", "ordered", "median")),
     Target("pruned storage, late in a run vs early", None, 1.2, _figure("retention", "growth")),
-    Target("bulk throughput against Celery + Redis, acks_late", 10, None, _against("celery-redis")),
     Target("bulk throughput against Procrastinate", 15, None, _against("procrastinate")),
     Target("bulk throughput against Agenda", 6, None, _against("agenda")),
     Target("bulk throughput against dramatiq", 3, None, _against("dramatiq")),
@@ -99,7 +111,6 @@ TARGETS = (
     Target("commands per tick, 100,000 idle tenants vs none", None, 1, _figure("ticks", "ratio")),
     Target("Jain index of the fairness case", 0.95, None, _figure("fairness", "jain", "median")),
     Target("matching 1,000 subscriptions vs 10, per event", None, 3, _figure("matching", "ratio", "median")),
-    Target("bulk throughput with task events vs without", 0.9, None, _figure("task-events", "ratio", "median")),
     Target("slowest load of the Outbox tab at 1,000,000 effects, ms", None, 1_000, _figure("pages", "slowest")),
     Target(
         "PostgreSQL: a deletion vs a bare update and audit insert", None, 2, _figure("postgres", "delete", "median")

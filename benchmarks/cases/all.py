@@ -5,6 +5,7 @@ from __future__ import annotations
 from benchmarks.cases import (
     appends,
     commands,
+    dispatcher,
     drains,
     durable,
     everyday,
@@ -21,6 +22,7 @@ from benchmarks.cases import (
 )
 
 CASES = (
+    *dispatcher.CASES,
     *durable.CASES,
     *everyday.CASES,
     *flow.CASES,

@@ -26,7 +26,6 @@ from benchmarks.raw_process import attributes, connected
 from outbox_core import Outbox
 from outbox_core.adapters.mongo.client import DURABLE
 from outbox_core.domain.errors import TransientError
-from outbox_core.ports.hints import NoHints
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -143,7 +142,7 @@ def _until(end: float, once: Callable[[], object]) -> tuple[int, int]:
 
 def _outbox() -> Outbox:
     global _opened  # noqa: PLW0603 - one connection per writing process
-    _opened = _opened or Outbox.from_settings(hints=NoHints())
+    _opened = _opened or Outbox.from_settings()
     return _opened
 
 

@@ -1,25 +1,25 @@
 """How many MongoDB commands an effect costs, from its append to its settlement.
 
-A worker of one process and no beat, so that nothing but the jobs is counted. A lone effect is appended with a hint, and
-counted when MongoDB is left alone again. Full batches: the log is filled first, without hints; then one hint.
+A worker of one process and no beat. An idle worker also sends commands, so their rate is measured first and subtracted.
+The counts are therefore estimates.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from itertools import pairwise
+import time
 from typing import TYPE_CHECKING
 
 from benchmarks.bench import Case, Outcome, Table
 from benchmarks.figures import number
 from benchmarks.outbox_contestant import OutboxContestant, OutboxDeployment
-from benchmarks.outbox_stage import tenant_names
 from benchmarks.rounds import Running, Tally
 
 if TYPE_CHECKING:
     from benchmarks.bench import Bench
 
-LONE = 5
+LONE = 20
+PAUSE_S = 0.25
+IDLE_S = 10
 
 
 def run(bench: Bench) -> Outcome:
@@ -35,32 +35,33 @@ def counted(one: Running, deployment: OutboxDeployment, full: int, times: int = 
     """Return what a lone effect costs, looked at so many times, and one of many."""
     one.enqueue(1)
     one.await_done()
-    counts = [deployment.mongo.quiet().commands]
-    for jobs in (*[1] * times, full):
-        _put_in(one, deployment, jobs)
-        counts.append(deployment.mongo.quiet().commands)
-    *alone, many = [after - before for before, after in pairwise(counts)]
-    usual = Counter(tuple(sorted(spent.items())) for spent in alone).most_common(1)[0][0]
-    lone = dict(usual)
-    each = {name: times / full for name, times in many.most_common()}
+    time.sleep(PAUSE_S)
+    idle = deployment.mongo.rates(IDLE_S)
+    lone = _per_job(one, deployment, idle, [1] * times)
+    each = _per_job(one, deployment, idle, [full])
+    totals = sum(lone.values()), sum(each.values())
     figures = {
-        "lone": {"total": sum(lone.values()), "by_name": lone, "totals": [spent.total() for spent in alone]},
-        "full": {"total": many.total() / full, "by_name": each, "jobs": full},
+        "lone": {"total": totals[0], "by_name": lone},
+        "full": {"total": totals[1], "by_name": each, "jobs": full},
     }
     names = sorted({*lone, *each}, key=lambda name: -lone.get(name, 0))
-    rows = [[name, str(lone.get(name, 0)), number(each.get(name, 0.0) * 200)] for name in names]
-    rows.append(["all", str(sum(lone.values())), number(many.total() / full * 200)])
-    columns = ("command", "a lone effect", f"200 effects of {full:,} in full batches")
+    rows = [[name, number(lone.get(name, 0)), number(each.get(name, 0) * 200)] for name in names]
+    rows.append(["all", number(totals[0]), number(totals[1] * 200)])
+    columns = ("command", "a lone effect", f"200 effects of {full:,} appended in bulk")
     return Outcome(figures, [Table("MongoDB commands, from append to done", columns, rows)])
 
 
-def _put_in(one: Running, deployment: OutboxDeployment, jobs: int) -> None:
-    if jobs == 1:
-        one.enqueue(1)
-    else:
-        deployment.stage.append(one.skip(jobs), jobs)
-        deployment.appender.hint(tenant_names(1)[0])
-    one.await_done()
+def _per_job(one: Running, deployment: OutboxDeployment, idle: dict[str, float], sizes: list[int]) -> dict[str, float]:
+    """Run groups of jobs one after another, and return the commands per job beyond the `idle` rates."""
+    before = deployment.mongo.counts()
+    began = time.monotonic()
+    for jobs in sizes:
+        one.enqueue(jobs)
+        one.await_done()
+        time.sleep(PAUSE_S)
+    sent = deployment.mongo.counts().since(before).commands
+    seconds = time.monotonic() - began
+    return {name: max(0, count - idle.get(name, 0) * seconds) / sum(sizes) for name, count in sent.items()}
 
 
 CASES = (Case("commands", "MongoDB commands per effect", run),)

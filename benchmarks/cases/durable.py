@@ -7,7 +7,6 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING
 
-import psutil
 import redis
 
 from benchmarks.bench import Case, Outcome, Table, interleaved
@@ -35,17 +34,12 @@ def _commit_to_start_ms(system: Pool, _workload: Workload) -> float:
     return 1_000 * statistics.median(delays)
 
 
-WORKLOADS = (
-    Workload("single", "no-op tasks, one tenant, 2 processes: jobs/s", (2,), rate, jobs=2_000),
-    Workload("tenants", "no-op tasks, 500 tenants, 2 processes: jobs/s", (2,), rate, jobs=2_000, tenants=500),
-    Workload("waiting", "100 ms tasks, 16 processes: jobs/s", (16,), rate, 0.1, 1_000),
-    Workload("batch", "10,000 no-op tasks in a batch, 2 processes: jobs/s", (2,), rate, jobs=BULK, bulk=True),
-    Workload("session", "caller's session: ms from commit (Celery: call) to start", (2,), _commit_to_start_ms),
-)
+BATCH = Workload("batch", "no-op tasks in a batch, 2 processes: jobs/s", (2,), rate, jobs=BULK, bulk=True)
+SESSION = Workload("session", "caller's session: ms from commit (Celery: call) to start", (2,), _commit_to_start_ms)
 
 
-def tasks(bench: Bench) -> Outcome:
-    return compare_all(bench, "durable", bench.size(WORKLOADS, WORKLOADS[:1]), "Calls of delay()")
+def in_session(bench: Bench) -> Outcome:
+    return compare_all(bench, "durable", [SESSION], "Calls of delay()")
 
 
 def beside_pgqueuer(bench: Bench) -> Outcome:
@@ -57,7 +51,7 @@ def beside_pgqueuer(bench: Bench) -> Outcome:
         if peers.failed:
             return Outcome({}, [Table("PgQueuer did not start", ("reason",), [[*peers.failed.values()]])])
         steps: list[tuple[str, Callable[[], float]]] = [
-            ("outbox", lambda: rate(durable, WORKLOADS[3])),
+            ("outbox", lambda: rate(durable, BATCH)),
             ("pgqueuer", lambda: peers.running["pgqueuer"].measure(BULK, []).rate),
         ]
         for _, warm_up in steps:
@@ -65,7 +59,7 @@ def beside_pgqueuer(bench: Bench) -> Outcome:
         found = interleaved(bench, steps)
     spreads = {name: Spread.of(values) for name, values in found.items()}
     spreads["ratio"] = ratios(found["outbox"], found["pgqueuer"])
-    table = Table(WORKLOADS[3].title, ("outbox", "PgQueuer", "ratio"), [[one.text() for one in spreads.values()]])
+    table = Table(BATCH.title, ("outbox", "PgQueuer", "ratio"), [[one.text() for one in spreads.values()]])
     return Outcome({name: spread.document() for name, spread in spreads.items()}, [table])
 
 
@@ -87,8 +81,7 @@ def _megabytes_after_work(system: Pool) -> float:
     system.send(200, 0)
     system.wait()
     time.sleep(6)  # One sweep.
-    worker = psutil.Process(system.workers[0].pid)
-    return float(sum(process.memory_info().rss for process in (worker, *worker.children()))) / 2**20
+    return float(sum(process.memory_info().rss for process in system.processes())) / 2**20
 
 
 def losses(bench: Bench) -> Outcome:
@@ -104,7 +97,7 @@ def losses(bench: Bench) -> Outcome:
             if len(system.records("finished")) == CRASH_TASKS:
                 raise RuntimeError("all tasks finished before the faults")
             system.add_worker(4)
-            recovered = time.time() + 40  # Longer than a lease or a slot hold, plus a sweep.
+            recovered = time.time() + 40  # Longer than a lease plus a sweep.
             while time.time() < max(recovered, system.wait(count=1) + 6):
                 time.sleep(0.5)
             runs = Counter(job for job, _ in system.records("finished"))
@@ -116,7 +109,7 @@ def losses(bench: Bench) -> Outcome:
 
 
 CASES = (
-    Case("tasks", "Durable tasks", tasks),
+    Case("task-session", "Durable tasks in a transaction", in_session),
     Case("task-batch", "Durable tasks beside PgQueuer", beside_pgqueuer),
     Case("task-etas", "Future ETAs", eta_memory),
     Case("task-losses", "A broker flush and kill -9", losses),

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from benchmarks.everyday_pool import Pool
 
 SAMPLES = 9
+_WARM_UP_JOBS = 128
 LEASE_S = 23
 """The shortest valid lease. It shortens the wait after a kill and does not affect what is repeated."""
 
@@ -35,6 +36,8 @@ class Workload:
     jobs: int = 0
     tenants: int = 1
     bulk: bool = False
+    interval: float = 0
+    kind: str = "prefork"
 
 
 def rate(system: Pool, workload: Workload) -> float:
@@ -61,20 +64,18 @@ def _fan_out_seconds(system: Pool, workload: Workload) -> float:
 
 
 WORKLOADS = (
-    Workload("waiting-16", "100 ms bot, 16 processes: jobs/s", (16,), rate, 0.1, 1_000),
     Workload("waiting-4x4", "100 ms bot, 4 workers of 4: jobs/s", (4, 4, 4, 4), rate, 0.1, 1_000),
-    Workload("waiting-32", "100 ms bot, 32 processes: jobs/s", (32,), rate, 0.1, 1_000),
-    Workload("backlog-32", "the same, sent with append_many: jobs/s", (32,), rate, 0.1, 1_000, bulk=True),
+    Workload(
+        "backlog-32", "100 ms bot, 32 processes, sent with append_many: jobs/s", (32,), rate, 0.1, 1_000, bulk=True
+    ),
     Workload("idle", "quick job, 8 idle processes: ms to start", (8,), _start_delay_ms),
     Workload("busy", "quick job beside four 10 s jobs, 8 processes: ms to start", (8,), _start_delay_ms, jobs=4),
     Workload("fan-out", "one event, eight 1 s bots, 8 processes: seconds", (8,), _fan_out_seconds, 1),
-    Workload("single", "no-op events, one tenant, 2 processes: jobs/s", (2,), rate, jobs=1_000),
-    Workload("tenants", "no-op events, 500 tenants, 2 processes: jobs/s", (2,), rate, jobs=1_000, tenants=500),
 )
 
 
 def everyday(bench: Bench) -> Outcome:
-    return compare_all(bench, "outbox", bench.size(WORKLOADS, WORKLOADS[-2:-1]), "Events sent one by one")
+    return compare_all(bench, "outbox", bench.size(WORKLOADS, WORKLOADS[-1:]), "Events sent one by one")
 
 
 def compare_all(bench: Bench, ours: str, workloads: Sequence[Workload], title: str) -> Outcome:
@@ -93,10 +94,9 @@ def compare_all(bench: Bench, ours: str, workloads: Sequence[Workload], title: s
     if "busy" in figures:
         figures["busy-to-idle"] = ratios(*(figures[name]["outbox"]["values"] for name in ("busy", "idle"))).document()
     cpu_columns = ("workload", "outbox: sender", "workers", "servers", "Celery: sender", "workers", "broker")
-    tables = [
-        Table(title, ("workload", "outbox", "Celery", "ratio"), rows),
-        Table("CPU milliseconds per job", cpu_columns, cpu_rows),
-    ]
+    tables = [Table(title, ("workload", "outbox", "Celery", "ratio"), rows)]
+    if cpu_rows:
+        tables.append(Table("CPU milliseconds per job", cpu_columns, cpu_rows))
     return Outcome(figures, tables)
 
 
@@ -105,12 +105,13 @@ def _compare(bench: Bench, ours: str, workload: Workload) -> tuple[dict[str, lis
     with (
         bench.folder("outbox") as outbox_folder,
         bench.folder("celery") as celery_folder,
-        pool(ours, outbox_folder, workload.workers, workload.tenants) as outbox,
-        pool("celery", celery_folder, workload.workers) as celery,
+        pool(ours, outbox_folder, workload.workers, workload.tenants, workload.kind) as outbox,
+        pool("celery", celery_folder, workload.workers, kind=workload.kind) as celery,
     ):
         systems = {"outbox": outbox, "celery": celery}
+        warm_up = max(min(4 * sum(workload.workers), _WARM_UP_JOBS), workload.tenants)
         for system in systems.values():
-            system.send(max(4 * sum(workload.workers), workload.tenants), workload.seconds, tenants=workload.tenants)
+            system.send(warm_up, workload.seconds, tenants=workload.tenants)
             system.wait()
         before = outbox.cpu() + celery.cpu()
         steps = [(name, partial(workload.measure, system, workload)) for name, system in systems.items()]
@@ -124,11 +125,13 @@ def _compare(bench: Bench, ours: str, workload: Workload) -> tuple[dict[str, lis
 
 
 def repeats(bench: Bench) -> Outcome:
-    """Count the finished 20 ms jobs that run again after kill -9. Each round kills at another point of a slice."""
+    """Count the finished 20 ms jobs that run again after kill -9. Each round kills at another moment."""
     counts = []
-    limits = {"effect_lease": f"{LEASE_S}s", "slot_hold": "10s", "sweep_tick": "1s"}
     for delay in bench.size((0.0, 0.33, 0.67), (0.33,)):
-        with bench.folder("repeats") as folder, pool("outbox", folder, (2,), 1, **limits) as outbox:
+        with (
+            bench.folder("repeats") as folder,
+            pool("outbox", folder, (2,), effect_lease=f"{LEASE_S}s", sweep_tick="1s") as outbox,
+        ):
             outbox.send(600, 0.02)
             outbox.wait(count=150)
             time.sleep(delay)

@@ -11,7 +11,6 @@ from benchmarks.bench import Bench, Case, Outcome, Table, interleaved
 from benchmarks.figures import Spread, ratios
 from benchmarks.jobs import FLOW_BOTS, KEYS, RATE
 from benchmarks.outbox_stage import CHUNK, OutboxStage, outbox_stage
-from outbox_core.integrations.celery.hints import hints_to
 
 TENANT = "flow"
 _TIMEOUT_S = 300
@@ -33,7 +32,6 @@ def _run(stage: OutboxStage, bot: str, jobs: int, seconds: float = 0) -> float:
     began = time.monotonic()
     for start in range(0, jobs, CHUNK):
         stage.outbox.append_many(TENANT, [{"type": bot, "data": {"seconds": seconds}}] * min(CHUNK, jobs - start))
-        hints_to(stage.broker.url, _TIMEOUT_S).turn(TENANT)
     effects = stage.database["trigger_effects"]
     live = {"queue": {"$in": [None, "#limit:limited"]}, "tenant_id": TENANT, "state": {"$in": ["pending", "claimed"]}}
     while (

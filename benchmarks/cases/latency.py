@@ -1,8 +1,8 @@
 """How long a lone job takes, from the moment it is durable to the start of its bot, and to done.
 
-Sample by sample in turn, the outbox with hints and Celery's plain publish, each on an idle deployment; then at half
+Sample by sample in turn, the outbox and Celery's plain publish, each on an idle deployment; then at half
 load, where jobs go in every 50 ms at half the pace that the same deployment showed just before, and one more in the
-middle of the pause is looked at. By ticks alone there are no hints: beat's ticks find the event, and then its row.
+middle of the pause is looked at. `outbox-polling` has OUTBOX_HINTS=off, so its workers only poll.
 
 A job is durable when the call that puts it in has returned, in the process that makes it: the append's commit, the
 publish's answer. A worker may begin before that answer is heard, then nothing is counted; a message is often taken
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from benchmarks.peers.peer import Published
     from benchmarks.rounds import Running
 
-OURS, TICKS, PEERS = "outbox", "outbox-ticks", "celery-redis"
+OURS, POLLING, PEERS = "outbox", "outbox-polling", "celery-redis"
 PROCESSES = 2
 PAUSE_S = 0.05
 WARM = 20
@@ -62,9 +62,9 @@ class Times:
 
 
 def run(bench: Bench) -> Outcome:
-    """Measure idle, at half load, and by ticks alone."""
+    """Measure idle, at half load, and with polling only."""
     everyone, _ = known()
-    names = [name for name in bench.contestants if name in {OURS, TICKS} or name.startswith(PEERS)]
+    names = [name for name in bench.contestants if name in {OURS, POLLING} or name.startswith(PEERS)]
     with Field(bench, [everyone[name] for name in names], PROCESSES) as contestants:
         for name in names:
             contestants.guarded(name, lambda one: one.measure(WARM, ()))
@@ -84,11 +84,11 @@ def _idle(bench: Bench, contestants: Field) -> dict[str, Times]:
     times = {name: Times() for name in contestants.running}
     for number_of_round in range(bench.rounds):
         samples: dict[str, list[Sample]] = {name: [] for name in contestants.running}
-        ticked = bench.size(2, 1)
+        polled = bench.size(2, 1)
         for at in range(bench.size(40, 10)):
             for name in list(contestants.running):
-                # A tick may take seconds.
-                if name != TICKS or at < ticked:
+                # Each sample waits for a poll.
+                if name != POLLING or at < polled:
                     contestants.guarded(name, partial(_alone, samples[name]))
         for name, one in contestants.running.items():
             _note(times[name], one, samples[name])
@@ -97,7 +97,7 @@ def _idle(bench: Bench, contestants: Field) -> dict[str, Times]:
 
 
 def _half_load(bench: Bench, contestants: Field) -> dict[str, Times]:
-    times = {name: Times() for name in contestants.running if name != TICKS}
+    times = {name: Times() for name in contestants.running if name != POLLING}
     paces: dict[str, float] = {}
     for name in times:
         contestants.guarded(name, partial(_pace, bench.size(2_000, 500), paces))

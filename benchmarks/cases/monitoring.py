@@ -1,4 +1,4 @@
-"""Flower: the cost of task events, and page loads over a million effects."""
+"""Flower: page loads over a million effects."""
 
 from __future__ import annotations
 
@@ -8,12 +8,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import httpx
-from celery import Celery
 
 from benchmarks.bench import Case, Outcome, Table, interleaved
-from benchmarks.cases.durable import WORKLOADS
-from benchmarks.cases.everyday import rate
-from benchmarks.everyday_pool import pool
 from benchmarks.figures import Spread, number, ratios
 from benchmarks.outbox_stage import outbox_stage
 from outbox_core.cli import programs
@@ -34,29 +30,6 @@ PAGES = (
 def _free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as server:
         return int(server.getsockname()[1])
-
-
-def task_events(bench: Bench) -> Outcome:
-    """Switch one deployment's events on and off, with Flower receiving them on the same machine."""
-    with (
-        bench.folder("events") as folder,
-        pool("durable", folder, (2,)) as system,
-        Celery(broker=system.broker_url, set_as_current=False) as app,
-    ):
-        port = _free_port()
-        system.add_program("flower", "--address=127.0.0.1", f"--port={port}", "--enable-events=false")
-        rate(system, WORKLOADS[3])
-
-        def measure(switch: str) -> float:
-            app.control.broadcast(f"{switch}_events", reply=True, timeout=2)
-            return rate(system, WORKLOADS[3])
-
-        found = interleaved(bench, [(switch, partial(measure, switch)) for switch in ("enable", "disable")])
-        (worker,) = httpx.get(f"http://127.0.0.1:{port}/workers?json=1").json()["data"]
-    spreads = [*map(Spread.of, found.values()), ratios(*found.values())]
-    columns = ("events on", "off", "ratio", "successes that Flower saw")
-    table = Table(WORKLOADS[3].title, columns, [[*(one.text() for one in spreads), str(worker["task-succeeded"])]])
-    return Outcome({"ratio": spreads[-1].document()}, [table])
 
 
 def pages(bench: Bench) -> Outcome:
@@ -112,4 +85,4 @@ def _fill(stage: OutboxStage, count: int) -> None:
     stage.observer.database.aggregate(pipeline)
 
 
-CASES = (Case("task-events", "Task events", task_events), Case("pages", "The Outbox tab", pages))
+CASES = (Case("pages", "The Outbox tab", pages),)

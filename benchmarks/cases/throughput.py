@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 OURS = "outbox"
 HUNDRED = "outbox-100-tenants"
 PROCESSES = (2, 1, 4)
-LEFT_OUT = frozenset({"outbox-ticks"})
+LEFT_OUT = frozenset({"outbox-polling"})
 """Who is no other queue, and for throughput no other figure."""
 
 NOT_QUICK = frozenset({HUNDRED, "raw-born-claimed"})

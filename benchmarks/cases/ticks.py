@@ -1,7 +1,7 @@
 """What a tick costs with 100 busy tenants, beside 100,000 idle ones and beside none.
 
-A tick is run in this process, its offers are taken and forgotten; before each, what it leaves behind is undone. Keys
-and documents are what the server's queries examined.
+A tick is run in this process. Each busy tenant has due effects, and gets new events before each tick. Keys and
+documents are what the server's queries examined.
 """
 
 from __future__ import annotations
@@ -9,18 +9,13 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from benchmarks.bench import Case, Outcome, Table, interleaved
 from benchmarks.figures import Spread
 from benchmarks.history import fill_idle_tenants
-from benchmarks.jobs import BOT
-from benchmarks.outbox_stage import SUBSCRIPTION, outbox_stage, tenant_names
-from benchmarks.raw_process import SEPARATOR
-from outbox_core import Outbox
-from outbox_core.ports.hints import NoHints
+from benchmarks.outbox_stage import environ, outbox_stage, tenant_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,27 +29,6 @@ DUE_EACH = 10
 TICKS = ("drain_tick", "sweep_tick")
 
 
-class TakingHints(NoHints):
-    """Takes every offer, and forgets it."""
-
-    def __init__(self) -> None:
-        self.taken: set[str] = set()
-
-    def drain(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - the port's names
-        """Take it."""
-        self.taken.add(tenant_id)
-        return True
-
-    def slice(self, tenant_id: str, token: str) -> bool:  # noqa: ARG002 - the port's names
-        """Take it."""
-        self.taken.add(tenant_id)
-        return True
-
-    def waiting(self, lane: object) -> int:  # noqa: ARG002 - the port's name
-        """Return 0: all was taken."""
-        return 0
-
-
 @dataclass(frozen=True, slots=True)
 class Tick:
     """What one tick took."""
@@ -63,29 +37,28 @@ class Tick:
     milliseconds: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Tenants:
-    """A stage with busy tenants, and what they look like before a tick."""
+    """A stage with busy tenants."""
 
     stage: OutboxStage
-    outbox: Outbox
-    offers: TakingHints
-    cursors: list[dict[str, Any]]
+    appended: int = 0
+
+    def append(self) -> None:
+        """Give each busy tenant new events."""
+        for tenant in tenant_names(BUSY):
+            self.stage.append(self.appended + 1, DUE_EACH, tenant)
+            self.appended += DUE_EACH
 
     def tick(self, name: str) -> Tick:
-        """Run one tick over all tenants, from the same state each time."""
-        database = self.stage.database
-        for collection in ("ticks", "tenant_slots"):
-            database[collection].delete_many({})
-        for cursor in self.cursors:
-            database["trigger_cursors"].replace_one({"_id": cursor["_id"]}, cursor)
-        self.offers.taken.clear()
+        """Run one tick over all tenants."""
+        self.append()
+        self.stage.database["ticks"].delete_many({})
         before = self.stage.observer.quiet(0.2)
-        begun = time.perf_counter()
-        getattr(self.outbox, name)()
-        took = time.perf_counter() - begun
-        if len(self.offers.taken) != BUSY:
-            raise RuntimeError(f"{name} offered {len(self.offers.taken)} tenants, not {BUSY}")
+        with environ(self.stage.environment):
+            begun = time.perf_counter()
+            getattr(self.stage.outbox, name)()
+            took = time.perf_counter() - begun
         return Tick(self.stage.observer.counts().since(before), took * 1000)
 
 
@@ -115,25 +88,13 @@ def _tenants(bench: Bench, stack: ExitStack, idle: int) -> Tenants:
     bench.tell(f"  {idle:,} idle tenants, {BUSY} busy")
     stage = stack.enter_context(outbox_stage(stack.enter_context(bench.folder(f"idle-{idle}"))))
     fill_idle_tenants(stage, idle)
-    names = tenant_names(BUSY)
-    stage.subscribe(BUSY)
-    for tenant in names:
-        stage.append(1, DUE_EACH, tenant)
-    now = datetime.now(UTC)
-    due = {"kind": "launch", "state": "pending", "sub_id": SUBSCRIPTION, "bot_id": BOT, "attempts": 0, "claims": 0}
-    rows = [
-        {"_id": f"{tenant}{SEPARATOR}due-{at}{SEPARATOR}{SUBSCRIPTION}", "tenant_id": tenant, "not_before": now, **due}
-        for tenant in names
-        for at in range(DUE_EACH)
-    ]
-    stage.database["trigger_effects"].insert_many(rows)
-    for tenant in names:
-        stage.outbox.tenant(tenant).progress.load()
-    cursors = list(stage.database["trigger_cursors"].find({"_id": {"$in": names}}))
-    offers = TakingHints()
-    outbox = Outbox.from_settings(stage.outbox.settings, offers=offers)
-    stack.callback(outbox.close)
-    return Tenants(stage, outbox, offers, cursors)
+    tenants = Tenants(stage.subscribe(BUSY))
+    tenants.append()
+    for tenant in tenant_names(BUSY):
+        stage.outbox.drain_tenant(tenant)
+    if not stage.count(["pending"]):
+        raise RuntimeError("the busy tenants have no due effects")
+    return tenants
 
 
 def _figures(ticks: list[Tick]) -> dict[str, Any]:

@@ -30,8 +30,8 @@ PROCESSES = 2
 BARE = ("-A", "benchmarks.bare_celery", "worker", "--loglevel=INFO", f"--concurrency={PROCESSES}")
 MEGABYTE = 2**20
 
-QUICK_LIMITS = {"op_timeout": "2s", "effect_lease": "15s", "slot_hold": "5s", "claim_batch": "200"}
-"""A quick run does not wait a whole minute for a lease to end."""
+QUICK_LIMITS = {"op_timeout": "2s", "effect_lease": "15s"}
+"""A quick run does not wait for the default lease to end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,7 +189,7 @@ def _halted_with_claims(stage: OutboxStage, pid: int) -> int:
 
 SENT_S = 0.2
 LONGEST_S = 180.0
-"""No lease and no slot of a dead worker is held for longer."""
+"""No lease of a dead worker is held for longer."""
 
 CASES = (
     Case("startup", "Start of a worker", start_up),

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.cases import dispatcher
 from benchmarks.contestant import Ledger
 from benchmarks.figures import Spread, jain, number, percentile, ratios
 from benchmarks.report import blocks, merged, with_block
@@ -25,8 +26,8 @@ def cases(ours: float = 3_000.0) -> dict[str, Any]:
     """Return a part of a recorded run."""
     at_two = {
         "outbox": {"rate": spread(ours, ours)},
-        "celery-redis-always": {"rate": spread(200, 300), "ratio": spread(ours / 200, ours / 300)},
-        "celery-redis-everysec": {"rate": spread(500, 500), "ratio": spread(ours / 500, ours / 500)},
+        "dramatiq-redis-always": {"rate": spread(200, 300), "ratio": spread(ours / 200, ours / 300)},
+        "dramatiq-redis-everysec": {"rate": spread(500, 500), "ratio": spread(ours / 500, ours / 500)},
         "raw": {"rate": spread(4_000, 4_000), "ratio": spread(ours / 4_000, ours / 4_000)},
         "failed": {"agenda": "no Node here"},
     }
@@ -89,7 +90,7 @@ def test_each_target_is_met_not_met_or_not_measured() -> None:
     found = {one["what"]: (one["value"], one["met"]) for one in judged(cases())}
     assert len(found) == len(TARGETS)
     # Against the faster of the two variants.
-    assert found["bulk throughput against Celery + Redis, acks_late"] == (6.0, False)
+    assert found["bulk throughput against dramatiq"] == (6.0, True)
     assert found["bulk throughput against the raw limit"] == (0.75, True)
     assert found["commands per effect, lone"] == (12.0, True)
     assert found["commands per effect, full batches"] == (0.06, False)
@@ -102,6 +103,37 @@ def test_the_later_part_of_a_run_replaces_the_cases_that_it_has() -> None:
     assert whole["cases"].keys() == cases().keys()
     assert whole["contestants"].keys() == {"outbox"}
     assert {one["what"]: one["value"] for one in whole["targets"]}["bulk throughput against the raw limit"] == 1.5
+
+
+def dispatcher_row(name: str) -> dict[str, Any]:
+    table = {"title": "Ratios", "columns": ["workload"], "rows": [[name]], "note": ""}
+    return {"title": "The dispatcher", "figures": {name: {"ratio": spread(1.0)}}, "tables": [table]}
+
+
+def test_merging_leaves_out_removed_cases_dropped_cases_and_unused_contestants() -> None:
+    published = results(cases={**cases(), "removed": dispatcher_row("removed")})
+    published["contestants"]["retired"] = {}
+    whole = merged([published], drop=["commands"])
+    assert list(whole["cases"]) == ["throughput", "ticks"]
+    assert list(whole["contestants"]) == ["outbox"]
+
+
+def test_a_group_is_one_table_and_earlier_cases_name_their_own_run() -> None:
+    rows = {f"dispatcher-{name}": dispatcher_row(name) for name in ("memory", "tasks-32")}
+    whole = merged([merged([results(), results(cases=rows, began="tomorrow", rounds=1)])])
+    text = blocks(whole, [])["cases"]
+    assert text.startswith("### The dispatcher\n\n**Ratios**\n\n| workload |\n| --- |\n| tasks-32 |\n| memory |\n")
+    assert "### Throughput\n\nFull run, 2 rounds, started today." in text
+    assert blocks(whole, [])["cases"] == text
+
+
+def test_every_dispatcher_row_has_a_target_except_the_two_that_are_only_reported() -> None:
+    without = []
+    for case in dispatcher.CASES:
+        targets = judged({case.name: dispatcher_row(case.name.removeprefix("dispatcher-"))})
+        if all(target["value"] is None for target in targets):
+            without.append(case.name)
+    assert without == ["dispatcher-gevent", "dispatcher-idle-workers"]
 
 
 def test_the_page_shows_what_was_measured_what_failed_and_leaves_the_prose() -> None:

@@ -1,0 +1,139 @@
+"""The dispatcher's targets: tasks and bots beside plain Celery, both with default settings.
+
+Plain Celery acknowledges late, and its Redis syncs every write. Each row is a case named `dispatcher-<row>`, and the
+group `dispatcher` selects them all.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from dataclasses import replace
+from functools import partial
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+import psutil
+
+from benchmarks.bench import Case, Outcome, Table
+from benchmarks.cases.durable import BATCH, BULK
+from benchmarks.cases.everyday import Workload, compare_all, rate
+from benchmarks.everyday_pool import pool
+from benchmarks.figures import number
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from benchmarks.bench import Bench
+    from benchmarks.everyday_pool import Pool
+
+GROUP = "dispatcher"
+IDLE_WORKERS = 16
+QUICK_DIVISOR = 4
+"""A quick run sends this many times fewer jobs."""
+
+_TABLE = "Beside plain Celery"
+
+
+def _call_to_start_ms(system: Pool, workload: Workload) -> float:
+    """Send jobs at a fixed interval, and return their median delay."""
+    first = system.sent
+    system.send(workload.jobs, workload.seconds, interval=workload.interval)
+    system.wait()
+    called = dict(system.records("called"))
+    started = dict(system.records("started"))
+    return 1_000 * statistics.median(started[job] - called[job] for job in range(first, system.sent))
+
+
+def _megabytes(system: Pool, workload: Workload) -> float:
+    """Return the worker's proportional set size after a backlog that is long enough to occupy every process."""
+    rate(system, workload)
+    return float(sum(process.memory_full_info().pss for process in system.processes())) / 2**20
+
+
+def _seconds_to_finish(system: Pool, workload: Workload) -> float:
+    return workload.jobs / rate(system, workload)
+
+
+TASKS = (
+    Workload("tasks-32", "100 ms tasks, 32 processes: jobs/s", (32,), rate, 0.1, 2_000),
+    Workload("tasks-4x8", "100 ms tasks, 4 workers of 8: jobs/s", (8, 8, 8, 8), rate, 0.1, 2_000),
+    Workload("tasks-single", "no-op tasks one by one, 2 processes: jobs/s", (2,), rate, jobs=2_000),
+    Workload("tasks-tenants", "no-op tasks, 500 tenants, 2 processes: jobs/s", (2,), rate, jobs=2_000, tenants=500),
+    replace(BATCH, name="tasks-batch"),
+    Workload("start-idle", "call to start, 8 idle processes: ms", (8,), _call_to_start_ms, jobs=40, interval=0.23),
+    Workload(
+        "start-loaded",
+        "call to start, 60 tasks/s of 50 ms, 8 processes: ms",
+        (8,),
+        _call_to_start_ms,
+        seconds=0.05,
+        jobs=600,
+        interval=1 / 60,
+    ),
+    Workload("memory", "worker memory (PSS), 16 processes: MB", (16,), _megabytes, 0.1, 640),
+)
+BOTS = (
+    Workload("bots-16", "100 ms bots, 16 processes: jobs/s", (16,), rate, 0.1, 1_000),
+    Workload("bots-32", "100 ms bots, 32 processes: jobs/s", (32,), rate, 0.1, 1_000),
+    Workload("events-single", "no-op events one by one, 2 processes: jobs/s", (2,), rate, jobs=2_000),
+    Workload("events-tenants", "no-op events, 500 tenants, 2 processes: jobs/s", (2,), rate, jobs=2_000, tenants=500),
+    Workload("events-bulk", "no-op events in bulk, 2 processes: jobs/s", (2,), rate, jobs=BULK, bulk=True),
+)
+GEVENT = Workload(
+    "gevent", "200 tasks of 1 s, 200 greenlets: seconds", (200,), _seconds_to_finish, 1, 200, kind="gevent"
+)
+
+
+def _compare(system: str, workload: Workload, bench: Bench) -> Outcome:
+    jobs = bench.size(workload.jobs, workload.jobs // QUICK_DIVISOR)
+    return compare_all(bench, system, [replace(workload, jobs=jobs)], _TABLE)
+
+
+def gevent(bench: Bench) -> Outcome:
+    if find_spec("gevent") is None:
+        reason = "skipped: gevent is not installed"
+        return Outcome({}, [Table("gevent", ("workload", "result"), [[GEVENT.title, reason]])])
+    return compare_all(bench, "durable", [GEVENT], _TABLE)
+
+
+def idle_workers(bench: Bench) -> Outcome:
+    """Count MongoDB's commands and connections for idle workers of one process each, with beat running."""
+    seconds = bench.size(20, 5)
+    with bench.folder("idle") as folder, pool("durable", folder, (1,) * IDLE_WORKERS) as system:
+        if system.mongo is None:
+            raise RuntimeError("the deployment has no MongoDB")
+        system.send(4 * IDLE_WORKERS, 0.1)
+        system.wait()
+        time.sleep(bench.size(5, 1))
+        before = system.cpu()
+        rates = system.mongo.rates(seconds)
+        _, workers, servers = ((now - then) / seconds for now, then in zip(system.cpu(), before, strict=True))
+        connections = _connections(system)
+    commands = sum(rates.values())
+    figures = {"commands": commands, "by_name": rates, "connections": connections}
+    figures |= {"worker_cpu": workers, "server_cpu": servers}
+    columns = ("MongoDB commands/s", "MongoDB connections", "% of a core: workers", "servers")
+    row = [number(commands), str(connections), number(100 * workers, 2), number(100 * servers, 2)]
+    note = "Commands/s by name: " + ", ".join(f"{name} {number(each)}" for name, each in rates.items())
+    return Outcome(figures, [Table(f"{IDLE_WORKERS} idle workers of one process", columns, [row], note)])
+
+
+def _connections(system: Pool) -> int:
+    """Return the number of the workers' connections to MongoDB."""
+    mongod = psutil.Process(system.servers[0])
+    ports = {one.laddr.port for one in mongod.net_connections("tcp") if one.status == psutil.CONN_LISTEN}
+    opened = (one for process in system.processes() for one in process.net_connections("tcp"))
+    return len({one.laddr for one in opened if one.status == psutil.CONN_ESTABLISHED and one.raddr.port in ports})
+
+
+def _case(name: str, run: Callable[[Bench], Outcome]) -> Case:
+    return Case(f"{GROUP}-{name}", "The dispatcher", run, GROUP)
+
+
+CASES = (
+    *(_case(workload.name, partial(_compare, "durable", workload)) for workload in TASKS),
+    *(_case(workload.name, partial(_compare, "outbox", workload)) for workload in BOTS),
+    _case("gevent", gevent),
+    _case("idle-workers", idle_workers),
+)
