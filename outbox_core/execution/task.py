@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 from uuid import NAMESPACE_URL, uuid5
 
 from outbox_core.domain.bot import launch_arguments
-from outbox_core.domain.effect import ENQUEUED, Delivered, Failed, PassedOver, Paused, Rerouted, RunRecord
+from outbox_core.domain.effect import ENQUEUED, Delivered, Failed, Hung, PassedOver, Paused, Rerouted, RunRecord
 from outbox_core.domain.errors import EventConflictError, InvalidInputError, TransientError, UnclearCommitError
 from outbox_core.domain.flow import Placement
 from outbox_core.domain.queues import limited_bot, limited_queue
@@ -33,6 +33,8 @@ def check_task(runtime: Runtime, job: Job, call: StoredCall) -> Outcome | None:
     handler = runtime.tasks.get(effect.bot_id)
     if handler is None:
         return _unknown(effect.bot_id)
+    if effect.attempts > runtime.limits.max_effect_attempts:  # Even its failure handlers ended their process.
+        return Hung()
     if handler.flow.limited and not limited_bot(effect.queue):  # The sender did not know the limit.
         return Rerouted(Placement(limited_queue(effect.queue, effect.bot_id), effect.rank))
     return None

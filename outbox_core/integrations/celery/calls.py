@@ -109,7 +109,7 @@ def _build(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Map
             retries=_count("retries", options.get("retries", 0), 2**31),
             due=due,
             may_exist="task_id" in options,
-            trace=trace,
+            trace=dict(trace),
         )
 
 

@@ -14,8 +14,8 @@ from functools import cache, cached_property
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from billiard.einfo import ExceptionInfo
-from celery.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from celery.exceptions import Retry, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celery.platforms import signals as platform_signals
 from celery.utils.imports import symbol_by_name
 from celery.utils.saferepr import saferepr
@@ -145,7 +145,7 @@ class OutboxRequest(Request):
             self.end(value, None)
 
     def _raised(self, einfo: Any) -> None:
-        self.end(None, getattr(einfo.exception, "exc", einfo.exception))
+        self.end(None, _exception(einfo))
 
     def _timed_out(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - the pool's signature
         if not soft:
@@ -295,8 +295,8 @@ class EffectRequest(OutboxRequest):
             return
         exception = settlement.error
         if self.work.effect.call is not None:
-            error = getattr(exc_info.exception, "exc", None) or exc_info.exception
-            exception = redact(saferepr(getattr(error, "exc", None) or error))
+            error = _exception(exc_info)
+            exception = redact(saferepr(error.exc or error if isinstance(error, Retry) else error))
         self.send_event(kind, exception=exception, traceback=settlement.traceback)
 
     def terminate(self, pool: Any, signal: Any = None) -> None:
@@ -331,6 +331,11 @@ def request_class(configured: Any) -> type[EffectRequest]:
     """Return the class for a task's `Request` setting. A custom class's methods reach ours by `super`."""
     own = symbol_by_name(configured)
     return EffectRequest if own is Request else type(own.__name__, (own, EffectRequest), {})
+
+
+def _exception(einfo: Any) -> Any:
+    error = einfo.exception
+    return error.exc if isinstance(error, ExceptionWithTraceback) else error
 
 
 def _exception_info(error: BaseException) -> Any:
