@@ -7,6 +7,7 @@ import gc
 import os
 import shutil
 import uuid
+from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
@@ -31,7 +32,6 @@ from tests.harness.on_mongo import (
 )
 from tests.harness.twin import TwinHarness
 from tests.promises import pytest_configure  # noqa: F401 - pytest calls it
-from tests.simulation.crash.summary import pytest_terminal_summary  # noqa: F401 - pytest calls it
 from tests.tiers import LONG
 
 if TYPE_CHECKING:
@@ -104,6 +104,13 @@ def pytest_runtest_makereport():
     report = yield
     report.sections = [(name, text.encode("utf-8", "backslashreplace").decode()) for name, text in report.sections]
     return report
+
+
+def pytest_terminal_summary(terminalreporter):
+    """Print what the crash matrix covered. It is imported only if it ran, so that no other test depends on it."""
+    passed = terminalreporter.getreports("passed")
+    if any(name == "crash-matrix" for report in passed for name, _ in getattr(report, "user_properties", ())):
+        import_module("tests.simulation.crash.summary").pytest_terminal_summary(terminalreporter)
 
 
 def pytest_report_header():

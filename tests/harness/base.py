@@ -8,7 +8,6 @@ from datetime import timedelta
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.limits import Limits
 from outbox_core.ports.runtime import Runtime
 from tests.harness.surroundings import CountingEntropy, KnownBots, KnownProjectors, RecordingHints, SkewedClock
@@ -68,7 +67,7 @@ class Harness(ABC):
     ) -> Runtime:
         """Return surroundings for a use case; their hints are `self.hints`.
 
-        Unless `adaptive`, claims are sized as in local mode, so the first is a full batch however slow the machine.
+        Unless `adaptive`, a slice claims and settles whole batches, however slow the machine.
         """
         if not adaptive:
             whole_slice = limits.get("slice_time", self.limits.slice_time)
@@ -80,7 +79,6 @@ class Harness(ABC):
             bots=KnownBots(bots or {}),
             projectors=KnownProjectors(projectors or {}),
             limits=_changed(self.limits, **limits),
-            pace=BatchSizer() if adaptive else BatchSizer(unknown_s=0.0),
             worker=worker,
             writer=writer,
             stopping=stopping or (lambda: False),

@@ -23,7 +23,6 @@ from outbox_core.ports.maintenance import Maintenance
 from outbox_core.ports.metrics import MetricsStore
 from outbox_core.ports.pauses import Pauses
 from outbox_core.ports.schedules import Schedules
-from outbox_core.ports.slots import Slots
 from outbox_core.ports.store import TenantStore
 from outbox_core.ports.subscriptions import Subscriptions
 from outbox_core.ports.transactions import Transactions
@@ -41,7 +40,6 @@ PORTS: dict[str, type] = {
     "subscriptions": Subscriptions,
     "boards": Boards,
     "cards": Cards,
-    "slots": Slots,
     "stream": LifecycleStream,
     "consumers": Consumers,
     "audit": AuditLog,

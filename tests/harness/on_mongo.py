@@ -39,9 +39,8 @@ _PATIENT = Limits(
 """What the connection takes its time-out from: a busy machine that holds up one insert has broken nothing."""
 
 _NESTED_TIMES = {
-    "trigger_cursors": ("marks", "drain", "journal"),
+    "trigger_cursors": ("marks", "journal"),
     "limiters": ("permits",),
-    "tenant_slots": ("slice",),
     "trigger_effects": ("history",),
 }
 """Lists of documents that hold times, by collection."""

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.ports.runtime import Clock
-    from outbox_core.ports.slots import Lane
 
 
 class MovableClock:
@@ -88,7 +87,6 @@ class RecordingHints:
 
     def __init__(self) -> None:
         self.sent: list[tuple[str, str, str | None]] = []
-        self.waits: dict[Lane, int] = {}
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:
         self.sent.append(("drain", tenant_id, token))
@@ -98,7 +96,7 @@ class RecordingHints:
         self.sent.append(("turn", tenant_id, token))
         return True
 
-    def slice(self, tenant_id: str, token: str) -> bool:
+    def slice(self, tenant_id: str, token: str | None) -> bool:
         self.sent.append(("slice", tenant_id, token))
         return True
 
@@ -109,9 +107,6 @@ class RecordingHints:
     def wake(self, tenant_id: str) -> bool:
         self.sent.append(("wake", tenant_id, None))
         return True
-
-    def waiting(self, lane: Lane) -> int:
-        return self.waits.get(lane, 0)
 
 
 class KnownProjectors:
