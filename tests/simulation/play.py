@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.drain.tenant import Step, drain_tenant
 from outbox_core.events.append import append_events
 from outbox_core.execution.slice import run_slice
-from outbox_core.worker.turn import run_turn
 from tests.harness.examples import new_event
 
 if TYPE_CHECKING:
@@ -21,7 +20,17 @@ if TYPE_CHECKING:
     from tests.harness.base import Document, Harness
 
 
-WORK = {"drain": drain_tenant, "turn": run_turn, "slice": run_slice}
+def run_turn(store, runtime):
+    """Drain, and then run a slice, as `Outbox.run_turn` does. Returns None if the tenant is paused."""
+    drained = drain_tenant(store, runtime)
+    return drained and (drained, run_slice(store, runtime))
+
+
+WORK = {
+    "drain": lambda store, runtime, _token=None: drain_tenant(store, runtime),
+    "turn": lambda store, runtime, _token=None: run_turn(store, runtime),
+    "slice": lambda store, runtime, _token=None: run_slice(store, runtime),
+}
 """What a hint of each kind starts."""
 
 
@@ -31,7 +40,7 @@ def append(store: TenantStore, runtime: Runtime, *event_ids: str, **more: Any) -
 
 
 def drain(store: TenantStore, runtime: Runtime) -> DrainReport:
-    """Drain once; the slot is free."""
+    """Drain once; the tenant is not paused."""
     report = drain_tenant(store, runtime)
     assert report is not None
     return report
