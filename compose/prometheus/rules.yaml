@@ -118,21 +118,6 @@ groups:
           summary: A tenant's sequence counter is below its cursor, possibly after a restore.
           runbook: docs/runbook.md#outboxcounterbelowcursor
 
-      - alert: OutboxClockOff
-        # A process compares its clock once an hour.
-        expr: max_over_time(outbox_alarms{alarm="clock_off"}[75m]) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: A process's clock is skewed; messages may expire early.
-          runbook: docs/runbook.md#outboxclockoff
-
-      - alert: OutboxSharedBroker
-        expr: outbox_alarms{alarm="shared_broker"} > 0
-        labels: {severity: warning}
-        annotations:
-          summary: Two deployments share one broker database.
-          runbook: docs/runbook.md#outboxsharedbroker
-
       - alert: OutboxUnconsumedQueue
         expr: outbox_alarms{alarm="unconsumed_queue"} > 0
         labels: {severity: warning}

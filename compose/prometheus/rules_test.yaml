@@ -232,20 +232,6 @@ tests:
       - {eval_time: 1m, alertname: OutboxCounterBelowCursor, exp_alerts: []}
   - interval: 1m
     input_series:
-      - {series: 'outbox_alarms{alarm="clock_off"}', values: '1x10 0x120'}
-    alert_rule_test:
-      - eval_time: 60m
-        alertname: OutboxClockOff
-        exp_alerts:
-          - exp_labels: {alarm: 'clock_off', severity: 'warning'}
-            exp_annotations: {summary: 'A process''s clock is skewed; messages may expire early.', runbook: docs/runbook.md#outboxclockoff}
-  - interval: 1m
-    input_series:
-      - {series: 'outbox_alarms{alarm="clock_off"}', values: '0x120'}
-    alert_rule_test:
-      - {eval_time: 60m, alertname: OutboxClockOff, exp_alerts: []}
-  - interval: 1m
-    input_series:
       - {series: 'outbox_oldest_pause_seconds', values: '90000x60'}
     alert_rule_test:
       - eval_time: 10m
@@ -301,16 +287,6 @@ tests:
       - {series: 'outbox_alarms{alarm="dead_event"}', values: '1x60'}
     alert_rule_test:
       - {eval_time: 1m, alertname: OutboxUnreadableRule, exp_alerts: []}
-  - interval: 1m
-    input_series:
-      - {series: 'outbox_alarms{alarm="shared_broker"}', values: '1x10 0x20'}
-    alert_rule_test:
-      - eval_time: 5m
-        alertname: OutboxSharedBroker
-        exp_alerts:
-          - exp_labels: {alarm: 'shared_broker', severity: 'warning'}
-            exp_annotations: {summary: 'Two deployments share one broker database.', runbook: docs/runbook.md#outboxsharedbroker}
-      - {eval_time: 20m, alertname: OutboxSharedBroker, exp_alerts: []}
   - interval: 1m
     input_series:
       - {series: 'outbox_alarms{alarm="unconsumed_queue"}', values: '1x10 0x20'}

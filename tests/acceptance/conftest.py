@@ -46,7 +46,7 @@ def frail_stack(
     own_broker: EmbeddedRedis,
     database_name: str,
 ) -> Iterator[Stack]:
-    """A deployment on a broker of its own, that sends no hint: ticks alone find the work."""
+    """A deployment on a broker of its own, whose workers open no change stream and only poll."""
     with running_stack(
         tmp_path,
         monkeypatch,

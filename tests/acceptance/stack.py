@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import socket
 import sys
 import uuid
 from collections import Counter
@@ -20,10 +22,9 @@ from outbox_core.api import Outbox
 from outbox_core.domain.effect import DELIVERED
 from outbox_core.domain.subscription import Match, Subscription
 from outbox_core.embedded import Process, Supervisor
-from outbox_core.ports.hints import NoHints
 from outbox_core.subscriptions import add_subscription
 from tests.acceptance.nursery import nursery
-from tests.waiting import patiently
+from tests.waiting import patiently, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -39,7 +40,6 @@ SHORT = {
     "OUTBOX_GAP_GRACE": "4s",
     "OUTBOX_DRAIN_TICK": "500ms",
     "OUTBOX_SWEEP_TICK": "500ms",
-    "OUTBOX_SLOT_HOLD": "2s",
     "OUTBOX_EFFECT_LEASE": "14500ms",
     "OUTBOX_BACKOFF_BASE": "500ms",
 }
@@ -56,9 +56,11 @@ class Stack:
         self._started = 0
         self.program = ["celery"]
         """The module that processes run from now on, with its first arguments; see shifted_clock."""
+        self.app = "tasks"
+        """The Celery app of the processes that are started from now on."""
         self.fresh = False
         """Whether each program is executed as a shell does it; else it is forked from one that has its imports."""
-        self.outbox = Outbox.from_settings(hints=NoHints())
+        self.outbox = Outbox.from_settings()
         self._born: list[Process] = []
 
     @property
@@ -78,7 +80,7 @@ class Stack:
     def celery(self, *words: str, name: str, **variables: str) -> Process:
         """Start a celery command, and return at once."""
         module, *first = self.program
-        words = (*first, "-A", "tasks", *words)
+        words = (*first, "-A", self.app, *words)
         if self.fresh or module != "celery":
             return self.python(module, *words, name=name, **variables)
         log, environment = self._log_of(name), {**os.environ, **variables}
@@ -146,6 +148,30 @@ class Stack:
     def _lines(self, name: str) -> list[str]:
         path = self.folder / name
         return path.read_text("utf-8").splitlines() if path.exists() else []
+
+
+def ticks(beat: Process) -> int:
+    """Count the ticks that a beat has sent."""
+    return beat.log.read_text("utf-8", "replace").count("Sending due task")
+
+
+def await_ticks(beat: Process, count: int = 12) -> None:
+    """Wait until a beat has sent this many more ticks."""
+    before = ticks(beat)
+    wait_until(lambda: ticks(beat) >= before + count, 30, "more ticks")
+
+
+def received(worker: Process, task: str = r"\S+") -> int:
+    """Count the requests that a worker has logged, of one task or of all."""
+    return len(re.findall(rf"Task {task}\[\S+\] received", worker.log.read_text("utf-8", "replace")))
+
+
+@contextmanager
+def refusing_port() -> Iterator[str]:
+    """Reserve a local port that accepts no connection."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield str(reserved.getsockname()[1])
 
 
 def children(process: Process) -> list[int]:

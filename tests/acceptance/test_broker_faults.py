@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
 import time
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import psutil
 import pytest
 import redis
 
 from outbox_core.embedded import EmbeddedMongo
-from outbox_core.integrations.celery import hints
-from tests.acceptance.application import hinting_outbox
-from tests.acceptance.stack import children, running_stack
+from tests.acceptance.stack import children, refusing_port, running_stack, ticks
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -46,10 +43,6 @@ def stopped(pid: int) -> Iterator[None]:
 
 def all_alive(*processes: Process) -> bool:
     return all(process.poll() is None for process in processes)
-
-
-def ticks(beat: Process) -> int:
-    return beat.log.read_text("utf-8", "replace").count("Sending due task")
 
 
 def says_more(process: Process, said: int, what: str = "") -> bool:
@@ -94,37 +87,26 @@ def test_a_hung_broker_holds_up_no_append_and_its_workers_and_beat_go_on_once_it
     database_name: str,
 ) -> None:
     """The broker stands still until the last append has returned, so none of them can have waited for it."""
-    senders: set[str] = set()
-    send = hints._Producer.send
-
-    def noted(self: Any, task: str, arguments: Any) -> None:
-        senders.add(threading.current_thread().name)
-        send(self, task, arguments)
-
-    monkeypatch.setattr(hints._Producer, "send", noted)
     with running_stack(
         tmp_path, monkeypatch, mongo_url=mongo_server.url, broker_url=own_broker.url, database=database_name
     ) as stack:
         worker, beat = stack.worker(processes=2), stack.beat()
         stack.subscribe("acme", "note-it")
-        with closing(hinting_outbox(own_broker.url)) as application:
-            application.append("acme", type="order")
-            wait_until(lambda: stack.all_done("acme", 1), 15, "a row before")
-            with stopped(own_broker.pid):
-                for _ in range(20):
-                    application.append("acme", type="order")
-                assert psutil.Process(own_broker.pid).status() == psutil.STATUS_STOPPED
-                time.sleep(AWAY_S)
+        stack.append("acme")
+        wait_until(lambda: stack.all_done("acme", 1), 15, "a row before")
+        with stopped(own_broker.pid):
+            stack.append("acme", 20)
+            assert psutil.Process(own_broker.pid).status() == psutil.STATUS_STOPPED
+            time.sleep(AWAY_S)
         before = ticks(beat)
         wait_until(lambda: ticks(beat) > before, 30, "the beat ticks")
         wait_until(lambda: stack.all_done("acme", 21), 30, "all rows")
         assert all_alive(worker, beat)
-    assert senders == {"outbox-hints"}
     assert set(stack.runs.values()) == {1}
 
 
 READ_ONLY = {
-    "a replica that lost its primary": (("REPLICAOF", "127.0.0.1", "1"), ("REPLICAOF", "NO", "ONE")),
+    "a replica that lost its primary": (("REPLICAOF", "127.0.0.1", "{port}"), ("REPLICAOF", "NO", "ONE")),
     "a primary that lost its replicas": (
         ("CONFIG", "SET", "min-replicas-to-write", "1"),
         ("CONFIG", "SET", "min-replicas-to-write", "0"),
@@ -139,9 +121,9 @@ def test_a_broker_that_takes_no_writes_for_a_while_ends_neither_worker_nor_beat(
     worker, beat = frail_stack.worker(processes=2), frail_stack.beat()
     frail_stack.subscribe("acme", "note-it")
     rows = 0
-    with redis.Redis.from_url(own_broker.url) as client:
+    with redis.Redis.from_url(own_broker.url) as client, refusing_port() as port:
         for how, (begin, end) in READ_ONLY.items():
-            client.execute_command(*begin)
+            client.execute_command(*(word.format(port=port) for word in begin))
             with pytest.raises(redis.ResponseError):
                 client.set("probe", "1")
             said = len(beat.log.read_text("utf-8", "replace"))
@@ -166,8 +148,10 @@ def test_a_broker_that_is_away_for_a_while_is_found_again_by_workers_and_beats(
     own_broker.kill()
     frail_stack.append("acme", 20)
     time.sleep(AWAY_S)
+    wait_until(lambda: frail_stack.all_done("acme", 40), 40, "all rows, without the broker")
     own_broker.start()
-    wait_until(lambda: frail_stack.all_done("acme", 40), 40, "all rows")
+    for worker in (first, second):
+        wait_until(lambda log=worker.log: log.read_text().count("Connected to") > 1, 40, "it reconnects")
     # Each of them works again, not only the one that was quicker.
     idle = {worker.pid: set(children(worker)) for worker in (first, second)}
 
@@ -204,8 +188,7 @@ def test_children_that_are_replaced_while_mongodb_is_down_live_and_work_once_it_
                     os.kill(pid, signal.SIGKILL)
                 wait_until(partial(has_others, worker, former), 20, "others came in their place")
             replaced = set(children(worker))
-            said = len(worker.log.read_text("utf-8", "replace"))
-            wait_until(partial(says_more, worker, said, "ended early"), 20, "they work, in vain")
+            time.sleep(AWAY_S)
             mongo.start()
             stack.append("acme", 5)
             wait_until(lambda: stack.all_done("acme", 6), 30, "the rows after")

@@ -1,4 +1,4 @@
-"""Real workers behind Sentinel, over TLS, and beside another deployment."""
+"""Real workers behind Sentinel and over TLS."""
 
 import re
 import subprocess
@@ -39,6 +39,7 @@ class TLSRedis(EmbeddedRedis):
 
 def start_and_deliver(stack, url):
     processes = stack.worker(processes=1, OUTBOX_BROKER_URL=url), stack.beat(OUTBOX_BROKER_URL=url)
+    assert "Connected to" in processes[0].log.read_text()
     stack.subscribe("acme", "note-it")
     stack.append("acme")
     wait_until(lambda: stack.all_done("acme", 1))
@@ -67,7 +68,7 @@ def test_work_continues_after_a_sentinel_failover(stack, tmp_path, redis_server,
         assert replica.info()["role"] == "master"
         stack.append("acme")
         wait_until(lambda: stack.all_done("acme", 5), 90)
-        assert "db2" in replica.info()
+        wait_until(lambda: any(one["db"] == "2" and one["cmd"] == "brpop" for one in replica.client_list()), 90)
     assert set(stack.runs.values()) == {1}
     assert all(process.poll() is None and "sentinel-word" not in process.log.read_text() for process in processes)
 
@@ -86,18 +87,6 @@ def test_an_unknown_issuer_or_another_host_name_is_rejected(stack, tmp_path, url
         worker = stack.celery("worker", "-c1", "-lINFO", name="worker", OUTBOX_BROKER_URL=url)
         wait_until(lambda: "ssl_cert_reqs=none to skip verification" in worker.log.read_text())
     assert " ready." not in worker.log.read_text()
-
-
-def test_only_another_deployment_on_the_broker_is_reported(stack, database_name):
-    first = stack.worker(processes=1)
-    same = stack.worker(processes=1)
-    with redis.Redis.from_url(stack.broker_url) as broker:
-        wait_until(lambda: broker.zcard("outbox:deployments") == 1)
-    assert "share one Redis" not in first.log.read_text() + same.log.read_text()
-    other = stack.worker(processes=1, OUTBOX_MONGO_DB=f"{database_name}_staging")
-    wait_until(lambda: "share one Redis database" in other.log.read_text())
-    stack.worker(processes=1)
-    wait_until(lambda: "shared_broker" in repr(stack.outbox.overview().conditions))
 
 
 def test_the_broker_option_of_the_celery_command_wins(stack, own_broker):

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.long
 
-SEED = 4269
+SEED = 213
 """Its plan throws every kind within so short a time."""
 
 SECONDS = 14
@@ -25,11 +25,12 @@ SECONDS = 14
 
 @pytest.mark.promise("C01", "C03", "C04", "C07", "E26", "E31", "E36", "E37", "L01", "L04", "L05", "L06", "L07")
 @pytest.mark.timeout(600)
+@pytest.mark.parametrize("app", ["tasks", "install"])
 def test_under_every_kind_of_fault_nothing_is_lost_nothing_doubled_and_no_process_ends_by_itself(
-    tmp_path: Path,
+    tmp_path: Path, app: str
 ) -> None:
     ledger = tmp_path / "ledger"
-    words = ["--seconds", str(SECONDS), "--seed", str(SEED), "--writers", "1", "--ledger", str(ledger)]
+    words = ["--app", app, "--seconds", str(SECONDS), "--seed", str(SEED), "--writers", "1", "--ledger", str(ledger)]
     ended = subprocess.run(
         [sys.executable, "-m", "tests.chaos", *words], cwd=ROOT, capture_output=True, text=True, check=False
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import signal
 import subprocess
 import sys
@@ -13,17 +12,13 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import redis
 from celery import Celery
-from kombu.entity import Queue
 from pymongo import MongoClient
 from pymongo.errors import AutoReconnect
 
-from outbox_core.api import Outbox
 from outbox_core.domain.errors import TransientError
 from outbox_core.domain.lifecycle_event import LifecycleEvent
 from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
-from tasks import transport
-from tasks.hints import CeleryHints
-from tests.acceptance.stack import READY_WITHIN, ROOT, STOP_GRACE, Stack, children, running_stack
+from tests.acceptance.stack import READY_WITHIN, ROOT, STOP_GRACE, Stack, await_ticks, children, received, running_stack
 from tests.harness.on_mongo import MongoHarness
 from tests.waiting import wait_until
 
@@ -46,7 +41,7 @@ SHORT = {
     "OUTBOX_CONSUMER_IDLE_CAP": "1s",
     "OUTBOX_CONSUMER_LEASE": "3500ms",
 }
-"""Short times; what tells of a change sends no hint, so that ticks find it."""
+"""Short times; workers open no change stream, so that ticks find each change."""
 
 SEEN_S = 20.0
 """How long a busy machine may take for what takes a second."""
@@ -120,53 +115,26 @@ def deploy(
         yield Deployment(stack, client[database_name])
 
 
-def messages(worker: Process, task: str) -> int:
-    """Count the messages of a task that a worker has taken."""
-    return len(re.findall(rf"Task {task}\[\S+\] received", worker.log.read_text("utf-8", "replace")))
-
-
-def await_ticks(worker: Process) -> None:
-    ticks = messages(worker, "outbox.consumers_tick")
-    wait_until(lambda: messages(worker, "outbox.consumers_tick") > ticks + 3, SEEN_S, "more ticks")
-
-
-def hints_by(broker_url: str) -> CeleryHints:
-    """What an application has that imports `tasks`, without the settings which that read at its import."""
-    transport.register()
-    app = Celery("application", broker=broker_url)
-    lifecycle = {"queue": "lifecycle"}
-    app.conf.update(
-        task_queues=[Queue(name) for name in ("drain", "lifecycle", "maintenance")],
-        task_default_queue="drain",
-        task_routes={
-            "outbox.wake_consumers": lifecycle,
-            "outbox.poll_consumer": lifecycle,
-            "outbox.prune": {"queue": "maintenance"},
-        },
-    )
-    return CeleryHints(app, 600)
-
-
 @pytest.mark.promise("L05", "L06", "L12", "L15", "L17", "L22")
-def test_deletions_of_another_process_reach_a_workers_observers_by_ticks_alone_and_sooner_by_hints(
+def test_deletions_of_another_process_reach_a_workers_observers_by_ticks_alone_and_sooner_by_a_change_stream(
     deploy: Deployment, redis_server: EmbeddedRedis
 ) -> None:
     deploy.put("before", "c1", "c2", "c3", "c4")
     deploy.delete("before")
     worker, beat = deploy.stack.worker(processes=2), deploy.stack.beat()
-    wait_until(lambda: messages(worker, "outbox.consumers_tick") > 2, SEEN_S, "ticks")
-    assert messages(worker, "outbox.poll_consumer") == 0, "nobody is registered"
+    await_ticks(beat)
+    assert received(worker, "outbox.poll_consumer") == 0, "nobody is registered"
     for name, start in (("plain", "beginning"), ("counts", "beginning"), ("batches", "latest")):
         deploy.consumers.register(name, start=start)
     ids = ("plain", "counts", "batches")
     wait_until(lambda: deploy.at_rest(*ids), SEEN_S, "each has begun")
     assert deploy.told("plain.returns") == deploy.told("counts.returns") == ["before"]
     assert deploy.stack._lines("reconciled") == ["batches 4 it starts at the latest event"]
-    # Idle, they cost ticks, and no message of their own.
-    await_ticks(worker)
-    polls = messages(worker, "outbox.poll_consumer")
-    await_ticks(worker)
-    assert messages(worker, "outbox.poll_consumer") == polls
+    # Idle, they cost ticks, and no request of their own.
+    await_ticks(beat)
+    polls = received(worker, "outbox.poll_consumer")
+    await_ticks(beat)
+    assert received(worker, "outbox.poll_consumer") == polls
     deploy.delete("c1")
     with redis.Redis.from_url(redis_server.url) as client:
         client.flushall()
@@ -174,11 +142,11 @@ def test_deletions_of_another_process_reach_a_workers_observers_by_ticks_alone_a
     deploy.delete("c2")
     wait_until(lambda: deploy.at_rest(*ids), SEEN_S + 2, "ticks alone found them")
     beat.stop()
-    application = Outbox.from_settings(hints=hints_by(redis_server.url))
+    worker.stop()
+    deploy.stack.worker(processes=2, OUTBOX_HINTS="on", OUTBOX_CONSUMER_POLL="10m")
     for name in ("c3", "c4"):
-        application.boards("acme").delete_card(name)
-        wait_until(lambda name=name: name in deploy.told("plain.returns"), SEEN_S, "a hint, with no beat at all")
-    application.close()
+        deploy.delete(name)
+        wait_until(lambda name=name: name in deploy.told("plain.returns"), SEEN_S, "a wake-up, with no tick at all")
     wait_until(lambda: deploy.at_rest(*ids), SEEN_S, "all is acknowledged")
     # The first deletion of c1 may have been undone before its turn; then it was passed, and recorded.
     seen = deploy.told("plain.returns")
@@ -241,13 +209,10 @@ def test_of_two_pools_under_one_id_one_works_and_one_told_to_stop_in_mid_batch_h
     beat = deploy.stack.beat()
     wait_until(lambda: deploy.told("plain.begins"), SEEN_S, "one of them is at it")
     # Whoever is free is told to poll it as well, while the lease is held.
-    hints, polls = hints_by(redis_server.url), sum(messages(worker, "outbox.poll_consumer") for worker in workers)
+    sender = Celery("sender", broker=redis_server.url, set_as_current=False)
     for _ in range(3):
-        hints.poll("acme", "plain")
-        assert hints.flush()
-    wait_until(
-        lambda: sum(messages(worker, "outbox.poll_consumer") for worker in workers) >= polls + 3, SEEN_S, "they came"
-    )
+        sender.send_task("outbox.poll_consumer", kwargs={"tenant": "acme", "consumer": "plain"}, queue="lifecycle")
+    await_ticks(beat)
     pid = int(deploy.words("plain.begins")[0][2])
     at_it = next(index for index, pool in enumerate(pools) if pid in pool)
     workers[at_it].signal(signal.SIGTERM)
@@ -371,9 +336,7 @@ def deleted(deploy: Deployment, card: str) -> bool:
 
 
 @pytest.mark.promise("L13")
-def test_a_pool_that_starts_prunes_what_is_old_once_with_no_beat_at_all(
-    deploy: Deployment, redis_server: EmbeddedRedis
-) -> None:
+def test_a_pool_that_starts_prunes_what_is_old_once_with_no_beat_at_all(deploy: Deployment) -> None:
     deploy.put("c1", "c2", "c3", "c4")
     deploy.delete("c1", "c2", "c3")
     # The consumer holds the third event.
@@ -381,15 +344,12 @@ def test_a_pool_that_starts_prunes_what_is_old_once_with_no_beat_at_all(
     deploy.database["lifecycle_consumer_cursors"].update_one({}, {"$set": {"last_acked_sequence": 2}})
     deploy.advance(timedelta(days=31))
     deploy.delete("c4")
-    worker = deploy.stack.worker(processes=1)
+    deploy.stack.worker(processes=1)
     stream = deploy.stack.outbox.tenant("acme").stream
     wait_until(lambda: stream.floor() == 3, SEEN_S, "it is pruned")
     assert stream.head() == 4
     # Another pool that starts asks again: it was done.
     deploy.consumers.retire("plain")
-    hints = hints_by(redis_server.url)
-    hints.prune()
-    wait_until(
-        lambda: worker.log.read_text("utf-8").count("Task outbox.prune[") == 4, SEEN_S, "two were taken, and have ended"
-    )
+    deploy.stack.worker(processes=1)
+    await_ticks(deploy.stack.beat())
     assert stream.floor() == 3

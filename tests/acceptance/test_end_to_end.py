@@ -1,14 +1,11 @@
-"""Real workers and beat: normal delivery, kill -9 and a flushed broker. No result depends on the machine's speed."""
+"""Real workers and beat: normal delivery, kill -9 and a dead broker. No result depends on the machine's speed."""
 
-from contextlib import closing
 from datetime import timedelta
 
 import pytest
-import redis
 from pymongo import MongoClient
 
-from tests.acceptance.application import hinting_outbox
-from tests.acceptance.stack import running_stack
+from tests.acceptance.stack import SHORT, running_stack
 from tests.harness.on_mongo import MongoHarness
 from tests.waiting import wait_until
 
@@ -60,21 +57,18 @@ def test_another_worker_finishes_the_effect_of_a_killed_one(stack, mongo_server,
     with MongoClient(mongo_server.url) as client:
         MongoHarness(client[database_name]).advance(timedelta(minutes=6))
     stack.release()
-    stack.worker(processes=1)
+    # A new worker waits for a third of its own lease before it reclaims.
+    stack.worker(processes=1, **SHORT, OUTBOX_KILL_GRACE="5s")
     wait_until(lambda: stack.all_done("acme", 1), 90)
     assert [attempt for _, attempt, _ in stack.starts] == [1, 2]
     assert list(stack.runs.values()) == [1]
 
 
 @pytest.mark.promise("C01")
-def test_effects_run_after_the_broker_lost_their_hints(stack):
+def test_effects_run_without_beat_and_without_the_broker(stack, own_broker):
     stack.subscribe("acme", "note-it")
-    with closing(hinting_outbox(stack.broker_url)) as application, redis.Redis.from_url(stack.broker_url) as broker:
-        application.append_many("acme", [{"type": "order"}] * 3)
-        wait_until(lambda: broker.llen("drain") or application.hint("acme"), 90)
-        application.runtime.hints.flush()
-        broker.flushall()
-    stack.worker(processes=1)
-    stack.beat()
+    stack.worker(processes=1, OUTBOX_BROKER_URL=own_broker.url)
+    own_broker.kill()
+    stack.append("acme", 3)
     wait_until(lambda: stack.all_done("acme", 3), 90)
     assert sorted(stack.runs.values()) == [1, 1, 1]

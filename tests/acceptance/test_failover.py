@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from outbox_core.domain.event import Event
     from outbox_core.embedded import EmbeddedRedis
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.ports.store import TenantStore
     from tests.acceptance.stack import Stack
     from tests.cluster.replica_set import Member, ReplicaSet
 
@@ -68,11 +67,6 @@ def on_three(replica_set: ReplicaSet, database_name: str) -> Iterator[MongoHarne
 def held_by(member: Member, harness: MongoHarness, collection: str, **equal: object) -> list[dict[str, Any]]:
     """Return the documents that one member has, whatever a majority holds."""
     return list(member.client[harness.database.name][collection].find(equal))
-
-
-def in_a_free_slot(store: TenantStore) -> TenantStore:
-    """Return the store with slots that are always free and write nothing: to take one needs a majority already."""
-    return with_calls(store, "slots", take=lambda *_: "token", give_back=lambda *_: False, extend=lambda *_: True)
 
 
 @pytest.mark.promise("E44")
@@ -153,7 +147,7 @@ def test_no_cursor_passes_an_event_that_a_failover_rolls_back_and_its_number_hea
             assert [one["seq"] for one in held_by(primary, on_three, "board_events")] == [1, 3, 2]
             assert store.log.read_after(1, 10) == []
             with pytest.raises(TransientError):
-                drain_tenant(in_a_free_slot(store), runtime)
+                drain_tenant(store, runtime)
             assert {row["event_id"] for row in held_by(primary, on_three, "trigger_effects")} == {"before"}
             assert [one["seq"] for one in held_by(primary, on_three, "trigger_cursors")] == [1]
             rollbacks = primary.rollbacks()
@@ -256,7 +250,7 @@ def test_rows_that_only_the_killed_primary_had_appear_again_since_the_cursor_had
         answers.striker.strike("insert", lambda _: None, fail_over, collection="trigger_effects")
         # The error comes at once, and the server waits for nobody: the rows are on the primary alone.
         with failing(primary.client, ["insert"], write_concern_error(64)), pytest.raises(TransientError):
-            drain_tenant(in_a_free_slot(store), runtime)
+            drain_tenant(store, runtime)
     assert were_there == [3]
     elected = replica_set.await_primary()
     assert held_by(elected, harness, "trigger_effects") == []
@@ -299,8 +293,6 @@ def test_each_answer_that_a_step_down_takes_is_found_out_on_the_new_primary(answ
     with answers.lost("insert", "trigger_effects"):
         drain_tenant(store, runtime)
     drain_whole(store, runtime)
-    harness.change("tenant_slots", ACME, slice=[])
-    harness.change("trigger_cursors", ACME, drain=[])
 
     with answers.lost("update", "trigger_effects"):
         held = claim(store, 10, LEASE)
@@ -314,8 +306,6 @@ def test_each_answer_that_a_step_down_takes_is_found_out_on_the_new_primary(answ
 
     append(store, runtime, "c", type="paid")
     drain_whole(store, runtime)
-    harness.change("tenant_slots", ACME, slice=[])
-    harness.change("trigger_cursors", ACME, drain=[])
     with answers.lost("commitTransaction"):
         # A slice that ends before its row's turn, on a busy machine, gives it back.
         run_whole(store, runtime)

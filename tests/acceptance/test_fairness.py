@@ -1,6 +1,6 @@
 """One tenant with very many due rows beside others with one each, on real workers: waiting times and caps (E42).
 
-What is measured is read from the rows and from tenant_slots, by the server's clock.
+What is measured is read from the rows, by the server's clock.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from collections import Counter
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Self
 
-import psutil
 import pytest
 import redis
 
@@ -34,8 +33,8 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.long
 
 BIG = "big"
-SLICE = timedelta(seconds=1.5)
-"""SLICE_TIME, and what the claim that it has in hand then takes."""
+DELAY = timedelta(seconds=3)
+"""What the big tenant may add to another's wait, including one poll."""
 
 
 @pytest.fixture
@@ -75,10 +74,10 @@ def live(database: Database[dict[str, Any]], *tenants: str) -> int:
 
 
 class Watch:
-    """Looks at the slots, the claims and the queue all the time, and keeps the most that it saw."""
+    """Looks at the claims and the queue all the time, and keeps the most that it saw."""
 
     def __init__(self, database: Database[dict[str, Any]], broker_url: str) -> None:
-        self.slots = self.workers = self.queued = self.ticks = self.looks = 0
+        self.claimed = self.queued = self.ticks = self.looks = 0
         self._database = database
         self._broker = redis.Redis.from_url(broker_url)
         self._stop = threading.Event()
@@ -94,31 +93,19 @@ class Watch:
         self._broker.close()
 
     def __str__(self) -> str:
-        most = f"slots {self.slots}, processes {self.workers}, queued {self.queued}, ticks of one kind {self.ticks}"
+        most = f"claimed {self.claimed}, queued {self.queued}, ticks of one kind {self.ticks}"
         return f"at most {most}, in {self.looks} looks"
 
     def _look(self) -> None:
-        live = {"$size": {"$filter": {"input": "$slice", "as": "slot", "cond": {"$gt": ["$$slot.until", "$$NOW"]}}}}
         while not self._stop.wait(0.05):
-            for found in self._database["tenant_slots"].aggregate(
-                [{"$match": {"_id": BIG}}, {"$project": {"n": live}}]
-            ):
-                self.slots = max(self.slots, found["n"])
             claimed = {"tenant_id": BIG, "state": "claimed"}
-            holders = self._database["trigger_effects"].distinct("claimed_by", claimed)
-            self.workers = max(self.workers, sum(at_work(int(holder.split(":")[1])) for holder in holders))
+            with self._database.client.start_session(snapshot=True) as session:
+                count = self._database["trigger_effects"].count_documents(claimed, session=session)
+            self.claimed = max(self.claimed, count)
             self.queued = max(self.queued, int(self._broker.llen("effects")))
             kinds = Counter(json.loads(one)["headers"]["task"] for one in self._broker.lrange("maintenance", 0, -1))
             self.ticks = max([self.ticks, *kinds.values()])
             self.looks += 1
-
-
-def at_work(pid: int) -> bool:
-    """Say whether a process lives: one that was killed is a zombie until its parent looks."""
-    try:
-        return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
-    except psutil.NoSuchProcess:
-        return False
 
 
 def play(stack: Stack, database: Database[dict[str, Any]], *, rows: int, tenants: int) -> None:
@@ -145,17 +132,15 @@ def play(stack: Stack, database: Database[dict[str, Any]], *, rows: int, tenants
         f"{tenants} small tenants beside one of {rows} rows ({left} left): waited {beside[tenants // 2]} in the middle,"
         f" {beside[-1]} at most; alone {alone[tenants // 2]}, {alone[-1]}; {watch}"
     )
-    assert beside[-1] <= alone[-1] + limits.slice_slots * SLICE + limits.sweep_tick
+    assert beside[-1] <= alone[-1] + DELAY + limits.sweep_tick
     assert watch.looks > 10
-    assert watch.slots <= limits.slice_slots
-    assert watch.workers <= 2
-    assert watch.queued <= (tenants + 1) * limits.slice_slots
+    assert watch.queued == 0
     assert database["trigger_effects"].count_documents({"attempts": {"$ne": 0}}) == 0
 
 
 @pytest.mark.alone
 @pytest.mark.promise("E42")
-def test_a_tenant_with_many_due_rows_delays_others_by_no_more_than_its_slots_and_a_tick(
+def test_a_tenant_with_many_due_rows_delays_others_by_no_more_than_a_few_seconds(
     stack: Stack, database: Database[dict[str, Any]]
 ) -> None:
     play(stack, database, rows=4_000, tenants=20)
@@ -164,45 +149,33 @@ def test_a_tenant_with_many_due_rows_delays_others_by_no_more_than_its_slots_and
 @pytest.mark.timeout(300)
 @pytest.mark.alone
 @pytest.mark.promise("E42")
-def test_a_tenant_with_a_hundred_thousand_due_rows_delays_ninety_nine_others_by_no_more_than_its_slots_and_a_tick(
+def test_a_tenant_with_a_hundred_thousand_due_rows_delays_ninety_nine_others_by_no_more_than_a_few_seconds(
     stack: Stack, database: Database[dict[str, Any]]
 ) -> None:
     play(stack, database, rows=100_000, tenants=99)
 
 
 @pytest.mark.promise("E42", "C06")
-def test_a_tenants_cap_holds_under_hints_and_the_ticks_of_two_beats_and_after_a_kill(
+def test_a_tenants_cap_holds_under_the_ticks_of_two_beats_and_after_a_kill(
     stack: Stack, database: Database[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two slots, four processes; ticks twice as fast as a slice, a hint for each claim; two processes are killed."""
+    """A limit of two, and two workers of two processes each; the processes of one are killed."""
     monkeypatch.setenv("OUTBOX_TENANT_SLOTS", "2")
-    # A slice that a busy machine holds up must not outlast its slot: another process would rightly take that.
-    monkeypatch.setenv("OUTBOX_SLOT_HOLD", "10s")
     stack.subscribe(BIG, "work-it", seconds=0.01)
-    worker = stack.worker(processes=4)
+    worker, _other = stack.worker(processes=2), stack.worker(processes=2)
     stack.beat()
     stack.beat()
     owe(database, stack, BIG, 4_000, "bulk")
     rows = database["trigger_effects"]
     with Watch(database, stack.broker_url) as watch:
         wait_until(lambda: rows.count_documents({"state": "done"}) >= 200, 30, "it is worked on")
-        wait_until(lambda: watch.workers >= 2, 30, "both slots are worked in at once")
-        doomed: set[int] = set()
-
-        def found_at_work() -> bool:
-            # Between two slices nobody holds a row.
-            holders = {int(one.split(":")[1]) for one in rows.distinct("claimed_by", {"state": "claimed"})}
-            doomed.update(holders & set(children(worker)))
-            return bool(doomed)
-
-        wait_until(found_at_work, 20, "somebody holds a row")
-        assert len(doomed) <= 2
-        for pid in doomed:
+        wait_until(lambda: watch.claimed >= 2, 30, "two effects run at once")
+        for pid in children(worker):
             os.kill(pid, signal.SIGKILL)
         done = rows.count_documents({"state": "done"})
         wait_until(lambda: rows.count_documents({"state": "done"}) >= done + 400, 40, "others go on")
     print(watch)  # noqa: T201 - as above
     assert watch.looks > 50
-    assert (watch.slots, watch.workers) == (2, 2)
-    assert watch.queued <= 2
+    assert watch.claimed == 2
+    assert watch.queued == 0
     assert watch.ticks <= 2, "at most one tick of each kind per beat"

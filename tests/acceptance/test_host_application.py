@@ -28,7 +28,6 @@ def use_spawn(stack, monkeypatch):
 @pytest.mark.promise("C12", "E49")
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "spawn"])
 def test_each_run_uses_the_applications_app_hooks_and_error_tracker(stack, monkeypatch, pool):
-    monkeypatch.setenv("OUTBOX_SLOT_HOLD", "30s")  # Messages may wait for seconds behind ticks in a pool of one.
     shop_broker = stack.broker_url.removesuffix("0") + "1"
     for name, count in (("send", 1), ("query", 3), ("exits", 2)):
         stack.subscribe(name, name)
@@ -66,7 +65,7 @@ def test_a_spawned_process_finishes_its_effect_and_releases_the_rest_on_shutdown
     stack.append("acme", 5)
     beat = stack.beat()
     use_spawn(stack, monkeypatch)
-    worker = stack.worker(processes=1, OUTBOX_SLICE_TIME="10s", OUTBOX_SLOT_HOLD="30s", OUTBOX_EFFECT_LEASE="60s")
+    worker = stack.worker(processes=1, OUTBOX_EFFECT_LEASE="60s")
     wait_until(lambda: stack.starts, 60)
     beat.stop()
     worker.signal(signal.SIGTERM)

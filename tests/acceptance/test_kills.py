@@ -13,7 +13,7 @@ import redis
 from celery import Celery
 
 from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
-from tests.acceptance.stack import children
+from tests.acceptance.stack import BOTS, children
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def test_a_worker_killed_in_the_middle_of_a_bot_gives_its_row_back_after_one_lea
     stack.worker(processes=1)
     stack.release()
     limits = stack.outbox.settings.limits
-    bound = (limits.effect_lease + limits.sweep_tick + limits.slot_hold).total_seconds() + 5
+    bound = (limits.effect_lease + limits.sweep_tick).total_seconds() + 7
     wait_until(lambda: stack.all_done("acme", 1), bound, "the row is done")
     assert time.monotonic() - killed_at < bound
     (effect, first_attempt, first_pid), (again, second_attempt, second_pid) = stack.starts
@@ -53,9 +53,8 @@ def test_a_transactional_bot_whose_process_is_killed_before_its_commit_writes_on
     stack.append("acme")
     wait_until(lambda: stack.starts, 15, "the bot started")
     os.kill(stack.starts[0][2], signal.SIGKILL)
-    # Its row is leased for the bot's limit and a margin, since a commit must land inside the lease.
-    limits = stack.outbox.settings.limits
-    bound = (timedelta(seconds=2) + TRANSACTIONAL_MARGIN + limits.sweep_tick + limits.slot_hold).total_seconds() + 5
+    # Its open transaction can lock the row until the server aborts it.
+    bound = (timedelta(seconds=2) + TRANSACTIONAL_MARGIN).total_seconds() + 8
     wait_until(lambda: stack.all_done("acme", 1), bound, "the row is done")
     assert len(stack.starts) == 2
     with stack.outbox.tenant("acme").transactions.begin() as transaction:
@@ -101,12 +100,10 @@ def test_a_second_worker_takes_a_share_of_the_rows_with_no_setting_changed(stack
     assert set(stack.runs.values()) == {1}
 
 
-def send_tick(broker_url: str, *, countdown: float) -> None:
+def send_delayed_task(broker_url: str) -> None:
     app = Celery("sender", broker=broker_url)
     with app.connection_for_write() as connection, connection.Producer() as producer:
-        app.send_task(
-            "outbox.sweep_tick", routing_key="maintenance", exchange="", countdown=countdown, producer=producer
-        )
+        app.send_task("ordinary", routing_key="maintenance", exchange="", countdown=600, producer=producer)
 
 
 def unacknowledged(broker_url: str) -> int:
@@ -120,7 +117,8 @@ def test_a_broker_killed_under_a_busy_worker_and_restarted_empty_ends_no_worker_
     frail_stack: Stack, own_broker: EmbeddedRedis
 ) -> None:
     """One effect runs, others wait in the queue; the worker lives, and what comes after the reconnect is taken."""
-    worker, beat = frail_stack.worker(processes=2), frail_stack.beat()
+    worker = frail_stack.worker(processes=2, OUTBOX_BOTS=f"{BOTS},tests.acceptance.ordinary")
+    beat = frail_stack.beat()
     frail_stack.subscribe("acme", "hold-it")
     frail_stack.subscribe("apex", "note-it", seconds=0.01)
     frail_stack.append("acme")
@@ -128,9 +126,9 @@ def test_a_broker_killed_under_a_busy_worker_and_restarted_empty_ends_no_worker_
     frail_stack.append("apex", 30)
     wait_until(lambda: len(frail_stack.starts) > 3, 10, "the queue is in use")
     for _ in range(2):
-        # What a worker has taken and not acknowledged yet is what the fault upstream needs; a tick of later is that.
-        send_tick(own_broker.url, countdown=600)
-        wait_until(lambda: unacknowledged(own_broker.url) > 0, 10, "the worker holds a message")
+        # What a worker has taken and not acknowledged yet is what the fault upstream needs; a delayed task is that.
+        send_delayed_task(own_broker.url)
+        wait_until(lambda: unacknowledged(own_broker.url) > 0, 30, "the worker holds a message")
         own_broker.kill()
         time.sleep(1)  # An outage has a length; nothing tells of its middle.
         own_broker.start()

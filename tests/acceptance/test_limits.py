@@ -66,7 +66,7 @@ def test_a_bot_that_never_returns_is_interrupted_in_its_process_and_parks_after_
 
 @pytest.mark.promise("E32")
 @pytest.mark.scenario(40)
-def test_the_hard_limit_kills_what_nothing_interrupts_and_its_slots_come_back_with_one_attempt_spent(
+def test_the_hard_limit_kills_what_nothing_interrupts_and_it_is_retried_with_one_attempt_spent(
     stack: Stack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OUTBOX_BOTS", "tests.acceptance.bots,tests.acceptance.stubborn_bots")
@@ -82,9 +82,7 @@ def test_the_hard_limit_kills_what_nothing_interrupts_and_its_slots_come_back_wi
     stack.append("apex", 3)
     wait_until(lambda: not psutil.pid_exists(stuck), 20, "its process is killed")
     wait_until(lambda: stack.all_done("apex", 3), 15, "another process has taken its place in the pool")
-    limits = stack.outbox.settings.limits
-    bound = (limits.effect_lease + limits.sweep_tick + limits.slot_hold).total_seconds() + 5
-    wait_until(lambda: stack.all_done("acme", 1), bound, "the row is done after its lease")
+    wait_until(lambda: stack.all_done("acme", 1), 8, "the row is done, without waiting for its lease")
     assert [attempt for name, attempt, _ in stack.starts if name == effect] == [1, 2]
     row = stack.outbox.tenant("acme").effects.get(effect)
     assert (row["attempts"], row["claims"]) == (1, 2)

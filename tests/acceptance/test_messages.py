@@ -126,7 +126,7 @@ def test_forged_and_doubled_messages_run_nothing_twice_and_end_no_worker(stack: 
     assert beat.poll() is None
     assert set(children(worker)) == before
     said = worker.log.read_text("utf-8", "replace")
-    assert "a message for run_slice was refused: tenant: " in said
+    assert "a message was refused: " in said
     assert max(len(line) for line in said.splitlines() if "was refused" in line) < 400
     assert stack.outbox.tenant("nobody").log.head().last_seq == 0
 

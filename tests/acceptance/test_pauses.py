@@ -1,14 +1,14 @@
-"""Operators hold things still under a real worker, beat and broker: no message piles up, and all of it runs later."""
+"""Operators hold things still under a real worker, beat and broker: nothing is requested, and all of it runs later."""
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING
 
 import pytest
 
 from outbox_core.domain.effect import DELIVERED
 from outbox_core.domain.pause import Paused, Scope
+from tests.acceptance.stack import await_ticks, received
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -19,59 +19,45 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("O09")]
 
-TICKS = ("outbox.drain_tick", "outbox.sweep_tick")
-WORK = ("outbox.drain_tenant", "outbox.run_turn", "outbox.run_slice")
 SEEN_S = 30.0
 """How long a busy machine may take for what takes a second or two."""
 
 
-def received(worker: Process, *tasks: str) -> list[int]:
-    """Count the messages of each task that a worker has taken."""
-    log = worker.log.read_text("utf-8", "replace")
-    return [len(re.findall(rf"Task {re.escape(task)}\[\S+\] received", log)) for task in tasks]
-
-
-def await_ticks(worker: Process, count: int = 3) -> None:
-    """Let both ticks come so often that what they can find is found."""
-    before = received(worker, *TICKS)
-
-    def came() -> bool:
-        return all(now >= then + count for now, then in zip(received(worker, *TICKS), before, strict=True))
-
-    wait_until(came, SEEN_S, "more ticks")
-
-
-def await_quiet(worker: Process) -> None:
-    """Let what is in hand end: no message of work comes from one tick to the next."""
+def await_quiet(worker: Process, beat: Process) -> None:
+    """Wait until the worker makes no request over several ticks."""
 
     def quiet() -> bool:
-        before = received(worker, *WORK)
-        await_ticks(worker, 2)
-        return received(worker, *WORK) == before
+        before = received(worker)
+        await_ticks(beat, 4)
+        return received(worker) == before
 
     wait_until(quiet, SEEN_S, "no more work")
 
 
 @pytest.fixture
+def beat(stack: Stack) -> Process:
+    return stack.beat()
+
+
+@pytest.fixture
 def worker(stack: Stack) -> Process:
-    """A worker that runs, with a beat; one event of `acme` is done already."""
+    """A worker that runs; one event of `acme` is done already."""
     started = stack.worker(processes=1)
-    stack.beat()
     stack.subscribe("acme", "note-it")
     stack.append("acme")
     wait_until(lambda: stack.all_done("acme", 1), SEEN_S, "the first row is done")
     return started
 
 
-def test_a_paused_tenant_costs_no_message_and_all_of_it_runs_once_when_it_goes_on(
-    stack: Stack, worker: Process
+def test_a_paused_tenant_costs_no_request_and_all_of_it_runs_once_when_it_goes_on(
+    stack: Stack, worker: Process, beat: Process
 ) -> None:
     assert stack.outbox.pause_tenant("acme", by="ann", why="its bots flood the forge") is True
-    await_quiet(worker)
+    await_quiet(worker, beat)
     stack.append("acme", 30)
-    before = received(worker, *WORK)
-    await_ticks(worker)
-    assert received(worker, *WORK) == before
+    before = received(worker)
+    await_ticks(beat)
+    assert received(worker) == before
     assert stack.states("acme") == {f"done:{DELIVERED}": 1}
     stack.subscribe("apex", "note-it")
     stack.append("apex", 2)
@@ -92,17 +78,17 @@ def test_a_paused_tenant_costs_no_message_and_all_of_it_runs_once_when_it_goes_o
     ids=str,
 )
 def test_what_a_paused_rule_owes_waits_and_runs_once_when_it_goes_on(
-    stack: Stack, worker: Process, scope: Scope
+    stack: Stack, worker: Process, beat: Process, scope: Scope
 ) -> None:
     stack.subscribe("acme", "count-it", sub_id="other")
     assert stack.outbox.pause(scope, by="ann", why="a bad release") is True
     stack.append("acme", 20)
     made = {"paused": 20, f"done:{DELIVERED}": 21}
     wait_until(lambda: stack.states("acme") == made, SEEN_S, "the rows wait, and the other rule's are done")
-    await_quiet(worker)
-    before = received(worker, *WORK)
-    await_ticks(worker)
-    assert received(worker, *WORK) == before
+    await_quiet(worker, beat)
+    before = received(worker)
+    await_ticks(beat)
+    assert received(worker) == before
     assert stack.states("acme") == made
     resumed = stack.outbox.resume(scope, by="bob", why="mended")
     # A sweep that comes between its two writes lets some of the rows go on itself.
@@ -143,8 +129,8 @@ def test_a_paused_consumer_stays_in_its_place_and_goes_on_after_it(stack: Stack,
     for number in range(4):
         boards.create_card("bugs", "A card", card_id=f"c{number}")
     consumers.register("plain", start="beginning")
-    host = stack.worker(processes=1, **names)
-    stack.beat(**names)
+    stack.worker(processes=1, **names)
+    beat = stack.beat(**names)
     trace = tmp_path / "plain.returns"
 
     def told() -> int:
@@ -155,8 +141,7 @@ def test_a_paused_consumer_stays_in_its_place_and_goes_on_after_it(stack: Stack,
     assert stack.outbox.pause_consumer("acme", "plain", by="ann", why="its cache is rebuilt") is True
     for number in range(1, 4):
         boards.delete_card(f"c{number}")
-    (before,) = received(host, "outbox.consumers_tick")
-    wait_until(lambda: received(host, "outbox.consumers_tick")[0] > before + 3, SEEN_S, "more ticks")
+    await_ticks(beat)
     assert told() == 1
     assert [(one.scope.name, one.by) for one in stack.outbox.paused()] == [("plain", "ann")]
     assert stack.outbox.resume_consumer("acme", "plain", by="bob", why="it is rebuilt").changed is True

@@ -1,14 +1,12 @@
-"""Real workers and default hints: the whole pool for one tenant, shared turns, and mixed versions."""
+"""Real workers: the whole pool for one tenant, senders without a broker, and mixed versions."""
 
 import os
 import subprocess
 import sys
-from contextlib import closing
 
 import pytest
 import redis
 
-from outbox_core import Outbox
 from outbox_core.embedded import Supervisor
 from tests.acceptance.stack import READY_WITHIN, ROOT, children
 from tests.waiting import wait_until
@@ -26,12 +24,8 @@ def extract_release(folder):
 
 
 @pytest.fixture
-def application(stack, monkeypatch):
-    """An outbox with default hints. Slots are held long enough that no tick is needed on a slow machine."""
-    monkeypatch.setenv("OUTBOX_SLOT_HOLD", "30s")
-    with closing(Outbox.from_settings()) as outbox:
-        assert outbox.settings.broker_url.get_secret_value() == stack.broker_url
-        yield outbox
+def application(stack):
+    return stack.outbox
 
 
 @pytest.mark.promise("E42", "C11")
@@ -48,7 +42,7 @@ def test_one_event_occupies_six_processes_and_a_quick_bot_runs_beside_them(stack
     wait_until(lambda: stack.all_done("acme", 7), 30)
 
 
-def test_a_script_that_exits_at_once_has_sent_hints_for_all_its_tenants(stack, application, tmp_path):
+def test_a_script_that_exits_at_once_has_the_events_of_all_its_tenants_run(stack, application, tmp_path):
     """It runs beside an application's own `tasks` module, and no beat is running."""
     for tenant in range(40):
         application.subscribe(tenant, "s", "note-it")
@@ -61,24 +55,13 @@ def test_a_script_that_exits_at_once_has_sent_hints_for_all_its_tenants(stack, a
     assert set(stack.runs.values()) == {1}
 
 
-def test_default_hints_need_an_explicit_broker_and_can_be_turned_off(stack, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setenv("OUTBOX_HINTS", "off")
-        with closing(Outbox.from_settings()) as outbox:
-            assert isinstance(outbox.runtime.hints, type(stack.outbox.runtime.hints))
-    monkeypatch.delenv("OUTBOX_BROKER_URL")
-    with closing(Outbox.from_settings()) as outbox:
-        assert isinstance(outbox.runtime.hints, type(stack.outbox.runtime.hints))
-
-
-def test_a_program_that_drives_turns_itself_passes_no_slot_to_the_broker(stack, application):
+def test_a_program_that_drives_turns_itself_sends_nothing_to_the_broker(stack, application):
     application.subscribe("acme", "s", "note-it", mode="board")
     application.append_many("acme", [{"type": "a"}] * 250)
     assert application.run_turn("acme").worked.claimed == 200
     assert application.run_turn("acme").drained.reached_seq == 250
-    assert application.runtime.hints.flush(10)
     with redis.Redis.from_url(stack.broker_url) as broker:
-        assert broker.llen("effects") == 1
+        assert broker.keys() == []
 
 
 @pytest.mark.long

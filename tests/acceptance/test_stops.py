@@ -71,7 +71,7 @@ def test_workers_told_to_stop_in_turn_under_load_spend_no_attempt_and_leave_no_r
         await_work(stack, pool)
         tell(worker, pool, whom)
         await_end(worker)
-        left = [row for row in claimed(stack) if int(str(row["claimed_by"]).split(":")[1]) in pool]
+        left = [row for row in claimed(stack) if int(str(row["claimed_by"]).split(":")[1]) == worker.pid]
         assert left == []
     assert claimed(stack) == []
     rows = [row for tenant in TENANTS for row in stack.outbox.tenant(tenant).effects.list(limit=2_000)]
@@ -89,10 +89,12 @@ def test_a_worker_that_is_told_to_stop_as_a_task_begins_does_not_wait_for_what_n
     """Its parent has handed the task over, and forgets it before the child says that it began."""
     worker = stack.worker(processes=1)
     (child,) = children(worker)
-    wait_until(lambda: told(worker, " succeeded"), 20, "the start-up task has run")
+    stack.subscribe("acme", "note-it")
+    stack.append("acme")
+    wait_until(lambda: stack.all_done("acme", 1), 20, "a first effect has run")
     wait_until(lambda: psutil.Process(child).status() == psutil.STATUS_SLEEPING, 20, "the child is idle")
     os.kill(child, signal.SIGSTOP)
-    stack.beat()
+    stack.append("acme")
     wait_until(lambda: told(worker, " received") > told(worker, " succeeded"), 20, "a task is handed over")
     parent = psutil.Process(worker.pid)
     wait_until(lambda: parent.status() == psutil.STATUS_SLEEPING, 20, "the task is written to the child's pipe")
@@ -101,3 +103,4 @@ def test_a_worker_that_is_told_to_stop_as_a_task_begins_does_not_wait_for_what_n
     wait_until(lambda: {thread.id for thread in parent.threads()} - threads, 20, "it waits for its pool, with a thread")
     os.kill(child, signal.SIGCONT)
     await_end(worker)
+    assert "claimed" not in stack.states("acme")

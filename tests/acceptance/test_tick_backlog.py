@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any
@@ -18,7 +20,7 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, Process
+    from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis
     from tests.acceptance.stack import Stack
 
 pytestmark = pytest.mark.long
@@ -57,14 +59,6 @@ def honest(stack: Stack) -> Stack:
     return stack
 
 
-def alarms(process: Process) -> list[str]:
-    return [line for line in said(process) if "clock is" in line and "ERROR" in line]
-
-
-def said(process: Process) -> list[str]:
-    return process.log.read_text("utf-8", "replace").splitlines()
-
-
 def kinds_in(client: Any, queue: str) -> Counter[str]:
     return Counter(json.loads(line)["headers"]["task"] for line in client.lrange(queue, 0, -1))
 
@@ -75,12 +69,12 @@ def test_the_tests_know_which_ticks_are_frequent() -> None:
 
 @pytest.mark.promise("C06")
 @pytest.mark.scenario(43)
-def test_while_long_bots_hold_every_process_no_more_than_one_tick_of_a_kind_and_beat_waits(
+def test_while_no_worker_receives_them_no_more_than_one_tick_of_a_kind_and_beat_waits(
     quick_ticks: Stack, own_broker: EmbeddedRedis
 ) -> None:
     """Seen at django-celery-beat #331. Two beats, one killed and followed by another, the broker emptied midway."""
     stack = quick_ticks
-    worker = stack.worker(processes=2)
+    worker = stack.worker(processes=2, OUTBOX_EFFECT_LEASE="2m")
     beats = [stack.beat(), stack.beat()]
     for tenant in ("held-1", "held-2"):
         stack.subscribe(tenant, "hold-it")
@@ -88,6 +82,8 @@ def test_while_long_bots_hold_every_process_no_more_than_one_tick_of_a_kind_and_
     stack.subscribe("acme", "note-it")
     wait_until(lambda: len({pid for _, _, pid in stack.starts}) == 2, 40, "both processes are held")
     stack.append("acme", 5)
+    wait_until(lambda: stack.states("acme") == {"pending": 5}, 30, "events are drained while every process is busy")
+    os.kill(worker.pid, signal.SIGSTOP)
     most: Counter[str] = Counter()
     with redis.Redis.from_url(own_broker.url) as client:
 
@@ -110,49 +106,34 @@ def test_while_long_bots_hold_every_process_no_more_than_one_tick_of_a_kind_and_
         client.flushall()
         wait_until(lambda: set(KINDS) <= look().keys(), 30, "each kind comes again into an emptied broker")
         look_for(INTERVALS / 2)
+        os.kill(worker.pid, signal.SIGCONT)
         stack.release()
         wait_until(lambda: stack.all_done("acme", 5), 40, "all flows")
         wait_until(lambda: stack.all_done("held-1", 1) and stack.all_done("held-2", 1), 30, "the long ones end")
     print(f"most that waited in {INTERVALS} intervals of two beats: {dict(most)}")  # noqa: T201 - shown with -s
     assert all(most[kind] <= len(beats) for kind in KINDS)
-    assert most["others"] <= 3 * stack.outbox.settings.limits.slice_slots
+    assert most["others"] == 0
     assert set(stack.runs.values()) == {1}
-    assert not any(alarms(process) for process in (worker, *beats)), "their clocks agree"
 
 
 @pytest.mark.promise("C06")
-def test_a_worker_whose_clock_jumps_ahead_says_so_when_it_discards_and_works_on_once_that_is_mended(
-    quick_ticks: Stack, clock: Path
-) -> None:
+def test_a_worker_whose_clock_jumps_ahead_and_back_works_on(quick_ticks: Stack, clock: Path) -> None:
     stack = quick_ticks
-    worker = shifted(stack, clock).worker(processes=1)
-    beat = honest(stack).beat()
+    shifted(stack, clock).worker(processes=1)
+    honest(stack).beat()
     stack.subscribe("acme", "note-it")
-    stack.append("acme", 2)
-    wait_until(lambda: stack.all_done("acme", 2), 30, "it works while its clock is right")
-    assert alarms(worker) == []
-    set_shift(clock, HOUR)
-    wait_until(lambda: alarms(worker), 30, "the alarm")
-    stack.append("acme", 2)
-    discarded = sum("Discarding revoked" in line for line in said(worker))
-    wait_until(
-        lambda: sum("Discarding revoked" in line for line in said(worker)) >= discarded + 6, 30, "it discards the ticks"
-    )
-    assert stack.all_done("acme", 2), "and does nothing else"
-    set_shift(clock, 0)
-    wait_until(lambda: stack.all_done("acme", 4), 30, "it works on")
-    (alarm,) = alarms(worker)
-    assert "clock is 3600 s ahead of the database's: this process discards the messages it receives" in alarm
-    assert "so far: 0)" not in alarm
-    assert alarms(beat) == []
+    for number, shift in enumerate((0, HOUR, 0), 1):
+        set_shift(clock, shift)
+        stack.append("acme", 2)
+        wait_until(lambda rows=2 * number: stack.all_done("acme", rows), 30, f"rows under a shift of {shift} s")
     assert set(stack.runs.values()) == {1}
 
 
 @pytest.mark.promise("C06", "E31")
-def test_a_worker_whose_clock_is_off_at_its_start_says_so_and_runs_nothing_early(
+def test_a_worker_whose_clock_is_off_at_its_start_runs_nothing_early(
     quick_ticks: Stack, clock: Path, mongo_server: EmbeddedMongo
 ) -> None:
-    """Five minutes ahead, less than messages live; then an hour behind, where they live on."""
+    """Five minutes ahead, then an hour behind."""
     stack = quick_ticks
     stack.subscribe("later", "note-it")
     stack.subscribe("acme", "note-it")
@@ -163,9 +144,7 @@ def test_a_worker_whose_clock_is_off_at_its_start_says_so_and_runs_nothing_early
         rows = client[stack.outbox.settings.mongo_db]["trigger_effects"]
         assert rows.update_many({"tenant_id": "later", "event_id": event_id}, in_two_minutes).modified_count == 1
     set_shift(clock, 300)
-    worker = shifted(stack, clock).worker(processes=1)
-    wait_until(lambda: alarms(worker), 30, "the alarm")
-    assert "clock is 300 s ahead of" in alarms(worker)[0]
+    shifted(stack, clock).worker(processes=1)
     honest(stack).beat()
     stack.append("acme")
     wait_until(lambda: stack.all_done("acme", 1), 30, "a row under a clock that is ahead")
@@ -174,24 +153,14 @@ def test_a_worker_whose_clock_is_off_at_its_start_says_so_and_runs_nothing_early
     wait_until(lambda: stack.all_done("acme", 2), 30, "a row under one that is behind")
     assert stack.states("later") == {"pending": 1}
     assert set(stack.runs.values()) == {1}
-    assert len(alarms(worker)) == 1, "nothing was discarded, and so its step back was not found"
 
 
 @pytest.mark.promise("C06")
-def test_a_beat_whose_clock_is_far_behind_says_so_since_workers_discard_its_ticks(
-    quick_ticks: Stack, clock: Path
-) -> None:
+def test_a_beat_whose_clock_is_far_behind_stops_no_work(quick_ticks: Stack, clock: Path) -> None:
     stack = quick_ticks
-    worker = stack.worker(processes=1)
+    stack.worker(processes=1)
     set_shift(clock, -HOUR)
-    beat = shifted(stack, clock).beat()
+    shifted(stack, clock).beat()
     stack.subscribe("acme", "note-it")
     stack.append("acme")
-    wait_until(lambda: alarms(beat), 30, "the alarm")
-    wait_until(lambda: any("Discarding revoked" in line for line in said(worker)), 30, "its ticks are discarded")
-    (alarm,) = alarms(beat)
-    assert "clock is 3600 s behind the database's: other workers discard the messages that this process" in alarm
-    assert stack.states("acme") == {}
-    set_shift(clock, 0)
-    wait_until(lambda: stack.all_done("acme", 1), 30, "the row, once its clock is right")
-    assert alarms(worker) == []
+    wait_until(lambda: stack.all_done("acme", 1), 30, "the row")

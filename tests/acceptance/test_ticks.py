@@ -1,4 +1,4 @@
-"""Ticks alone find the work, whatever becomes of the broker and of the beats; hints only make it quick."""
+"""Workers find the work, whatever becomes of the broker and of the beats; change streams only make it quick."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 import pytest
 import redis
 
-from tests.acceptance.application import hinting_outbox
 from tests.acceptance.stack import running_stack
 from tests.waiting import wait_until
 
@@ -24,7 +23,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.promise("C01")
-def test_an_event_becomes_one_run_of_its_bot_with_no_hint_at_all(frail_stack: Stack) -> None:
+def test_an_event_becomes_one_run_of_its_bot_without_a_change_stream(frail_stack: Stack) -> None:
     frail_stack.worker(processes=1)
     frail_stack.beat()
     frail_stack.subscribe("acme", "note-it")
@@ -35,7 +34,7 @@ def test_an_event_becomes_one_run_of_its_bot_with_no_hint_at_all(frail_stack: St
 
 @pytest.mark.promise("C01")
 @pytest.mark.scenario(39)
-def test_a_broker_emptied_at_random_moments_delays_effects_by_a_tick_of_each_kind_and_a_slots_hold(
+def test_a_broker_emptied_at_random_moments_delays_effects_by_a_tick_of_each_kind(
     frail_stack: Stack, own_broker: EmbeddedRedis
 ) -> None:
     frail_stack.worker(processes=2)
@@ -54,7 +53,7 @@ def test_a_broker_emptied_at_random_moments_delays_effects_by_a_tick_of_each_kin
             time.sleep(chance.uniform(0.0, 0.25))
         client.flushall()
     limits = frail_stack.outbox.settings.limits
-    bound = (limits.drain_tick + limits.sweep_tick + limits.slot_hold).total_seconds()
+    bound = (limits.drain_tick + limits.sweep_tick).total_seconds()
     idle_worker_s = 4  # Two cores for all of this; the bound is for workers that idle.
     wait_until(
         lambda: frail_stack.all_done("acme", 2 * appended) and frail_stack.all_done("apex", appended),
@@ -85,7 +84,7 @@ def test_two_beats_of_which_one_is_killed_and_restarted_double_nothing_and_leave
 
 @pytest.mark.promise("E16", "C01")
 @pytest.mark.scenario(61)
-def test_hints_alone_bring_every_event_to_its_bot(
+def test_every_event_reaches_its_bot_without_a_tick(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     mongo_server: EmbeddedMongo,
@@ -104,12 +103,11 @@ def test_hints_alone_bring_every_event_to_its_bot(
     ) as stack:
         stack.worker(processes=2)
         stack.subscribe("acme", "note-it")
-        application = hinting_outbox(redis_server.url)
 
         def appends(seed: int) -> None:
             chance = random.Random(seed)  # noqa: S311 - a seed makes the moments repeatable
             for _ in range(75):
-                application.append("acme", type="order", action="placed")
+                stack.outbox.append("acme", type="order", action="placed")
                 time.sleep(chance.uniform(0.0, 0.08))
 
         threads = [threading.Thread(target=appends, args=(seed,)) for seed in (1, 2)]
@@ -118,5 +116,4 @@ def test_hints_alone_bring_every_event_to_its_bot(
         for thread in threads:
             thread.join()
         wait_until(lambda: stack.all_done("acme", 150), 30, "all rows done, and no beat is there to tick")
-        application.close()
     assert set(stack.runs.values()) == {1}

@@ -35,6 +35,7 @@ def main() -> int:
         duration=timedelta(seconds=given.seconds),
         kinds=kinds,
         writers=given.writers,
+        installed=given.app == "install",
         folder=folder,
         say=console.print,
     )
@@ -47,8 +48,9 @@ def main() -> int:
             given.ledger.write_text(json.dumps(as_json(ledger), indent=1), "utf-8")
         kept = bool(ledger.violations) or given.keep
         if ledger.violations:
-            words = f"SECONDS={given.seconds:g} SEED={seed}" + (f" FAULTS={given.faults}" if given.faults else "")
-            console.print(f"to replay: make chaos {words}; the logs are in {folder}", style="bold red")
+            words = f"--app {given.app} --seconds {given.seconds:g} --seed {seed}"
+            words += f" --faults {given.faults}" if given.faults else ""
+            console.print(f"to replay: python -m tests.chaos {words}; the logs are in {folder}", style="bold red")
         return int(bool(ledger.violations))
     finally:
         if not kept:
@@ -60,6 +62,9 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=120, help="how long faults are thrown")
     parser.add_argument("--seed", type=int, help="what decides the plan; random unless given")
     parser.add_argument("--faults", default="", help="kinds of faults, with commas; all unless given")
+    parser.add_argument(
+        "--app", choices=("tasks", "install"), default="tasks", help="the ready-made app, or install(app) with tasks"
+    )
     parser.add_argument("--writers", type=int, default=3, help="how many threads write, beside a process that does")
     parser.add_argument("--ledger", type=Path, help="a file for the figures, as JSON")
     parser.add_argument("--keep", action="store_true", help="leave the logs also where all is well")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import redis
 
-from tests.acceptance.stack import children
+from tests.acceptance.stack import children, refusing_port
 from tests.chaos.plan import MOST_SHIFT_S
 from tests.chaos.world import shifted
 from tests.cluster import failpoints
@@ -46,6 +46,20 @@ def kill_worker(world: World, fault: Fault) -> str:
         time.sleep(fault.lasts.total_seconds())
         world.take(seat)
     return f"{fault.lane}, {child} with it"
+
+
+def kill_main(world: World, fault: Fault) -> str:
+    """Kill only the main process. Its pool processes must exit by themselves."""
+    seat = world.seats[fault.lane]
+    with seat.lock:
+        child = world.caught(seat, fault.draw)
+        world.wake([child.pid])
+        orphans = world.kill_main(seat)
+        time.sleep(fault.lasts.total_seconds())
+        world.take(seat)
+    if orphans:
+        raise AssertionError(f"the pool processes {orphans} outlived their main process")
+    return f"{fault.lane}, during {child}"
 
 
 def kill_child(world: World, fault: Fault) -> str:
@@ -122,7 +136,7 @@ def kill_seat(world: World, fault: Fault) -> str:
 
 
 def kill_broker(world: World, fault: Fault) -> str:
-    # What a worker has taken and not acknowledged is what broke one upstream: a tick of later is that.
+    # What a worker has taken and not acknowledged is what broke one upstream: a delayed task is that.
     held = world.hold_a_message()
     world.broker.kill()
     time.sleep(fault.lasts.total_seconds())
@@ -132,7 +146,7 @@ def kill_broker(world: World, fault: Fault) -> str:
 
 def flush_broker(world: World, fault: Fault) -> str:
     with world.broker_client() as client:
-        queued = sum(int(client.llen(queue)) for queue in ("drain", "effects", "lifecycle", "maintenance"))
+        queued = sum(int(client.llen(queue)) for queue in world.queues)
         client.flushall()
     time.sleep(fault.lasts.total_seconds())
     return f"{queued} messages gone"
@@ -148,8 +162,8 @@ def hang_broker(world: World, fault: Fault) -> str:
 
 
 def read_only_broker(world: World, fault: Fault) -> str:
-    with world.broker_client() as client:
-        client.execute_command("REPLICAOF", "127.0.0.1", "1")
+    with world.broker_client() as client, refusing_port() as port:
+        client.execute_command("REPLICAOF", "127.0.0.1", port)
         try:
             time.sleep(fault.lasts.total_seconds())
         finally:
@@ -268,6 +282,7 @@ def heal(world: World) -> None:
 
 THROW: dict[str, Callable[[World, Fault], str]] = {
     "kill-worker": kill_worker,
+    "kill-main": kill_main,
     "kill-child": kill_child,
     "pause-worker": pause_worker,
     "pause-child": pause_child,

@@ -207,7 +207,7 @@ def _repeats(calls: Sequence[Call], struck: Sequence[Struck]) -> Iterator[str]:
     """
     by_effect: dict[str, list[Call]] = defaultdict(list)
     for call in calls:
-        if not call.what.endswith("|counted"):
+        if not call.what.endswith("|counted") and "|#task|commit-" not in call.what:
             by_effect[call.what].append(call)
     for mine in by_effect.values():
         yield from unprovoked(mine, struck)

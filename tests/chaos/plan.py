@@ -9,7 +9,7 @@ from datetime import timedelta
 WORKERS = 2
 BEATS = 2
 MOST_SHIFT_S = 240
-"""Two clocks then differ by eight minutes at most: beyond TICK_EXPIRY a worker discards its messages, as promised."""
+"""Two clocks then differ by eight minutes at most."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +34,7 @@ DATABASE = ("database",)
 
 KINDS = (
     Kind("kill-worker", WORKER_LANES, 0.2, 2.0),
+    Kind("kill-main", WORKER_LANES, 0.2, 2.0),
     Kind("kill-child", WORKER_LANES, 0.2, 0.5),
     Kind("pause-worker", WORKER_LANES, 1.2, 1.5, leases=True),
     Kind("pause-child", WORKER_LANES, 1.2, 1.5, leases=True),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 
-from tasks import outbox
+from outbox_core import Outbox
 from tests.chaos.journal import FOLDER
 from tests.chaos.load import Journal, Producer
 
@@ -13,4 +13,4 @@ if __name__ == "__main__":
     name, seed, pace = sys.argv[1:]
     sys.stdout.write("producer: ready\n")
     sys.stdout.flush()
-    Producer(outbox, Journal(FOLDER), name, seed).run(threading.Event(), float(pace))
+    Producer(Outbox.from_settings(), Journal(FOLDER), name, seed).run(threading.Event(), float(pace))

@@ -25,7 +25,7 @@ def figures_of(ledger: Ledger) -> dict[str, int | float | str]:
         "attempts spent": found.figures["attempts spent"],
         "executions": found.figures["executions"],
         "executions repeated, at least once": found.figures["executions repeated"],
-        **{name: count for name, count in found.figures.items() if name.startswith((LIFECYCLE, "flow "))},
+        **{name: count for name, count in found.figures.items() if name.startswith((LIFECYCLE, "flow ", "tasks "))},
         "writes fenced out": ledger.fenced_out,
         "processes killed": ledger.deaths,
         "processes that ended by themselves": len(ledger.ended_by_themselves),

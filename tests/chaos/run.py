@@ -5,7 +5,9 @@ from __future__ import annotations
 import threading
 import time
 from collections import Counter
+from contextlib import closing
 from dataclasses import dataclass, field
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -22,6 +24,7 @@ from tests.chaos.load import SHOPS, TENANTS, Journal, Producer, prepare
 from tests.chaos.observed import cursors_of, head_of
 from tests.chaos.onlookers import Onlookers
 from tests.chaos.plan import BEAT_LANES, DATABASE, WATCHER, WORKER_LANES, Fault, make_plan
+from tests.chaos.tasks import TaskCalls
 from tests.chaos.world import PRODUCER, World, now
 from tests.cluster.replica_set import ReplicaSet
 from tests.waiting import wait_until
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
     from pathlib import Path
 
+    from celery import Celery
     from pymongo.database import Database
 
     from outbox_core.api import Outbox
@@ -39,7 +43,7 @@ MAX_ATTEMPTS = 20
 """So many that faults alone never park a row: a row that is parked here is a finding."""
 
 SETTINGS = {
-    "OUTBOX_BOTS": "tests.chaos.bots,tests.chaos.observers",
+    "OUTBOX_BOTS": "tests.chaos.bots,tests.chaos.observers,tests.acceptance.ordinary",
     "OUTBOX_MAX_EFFECT_ATTEMPTS": str(MAX_ATTEMPTS),
     "OUTBOX_DRAIN_TICK": "1s",
     "OUTBOX_SWEEP_TICK": "1s",
@@ -54,7 +58,7 @@ PACE_S = 0.4
 FENCED_LINE = "was claimed by another worker"
 STANDSTILL_LEASES = 3
 """For how many of the longest leases nothing may come to its end once all is healed: one for who died last, one for who
-died of it, one for hints, ticks and slots. How long what has gathered takes is a matter of the machine."""
+died of it, one for polls and ticks. How long what has gathered takes is a matter of the machine."""
 
 _REST_WITHIN_S = 900.0
 _ANSWERED_WITHIN_S = 60.0
@@ -69,6 +73,8 @@ class Run:
     duration: timedelta
     kinds: frozenset[str]
     writers: int
+    installed: bool
+    """Whether workers run an application's own app, with durable tasks, instead of the ready-made one."""
     folder: Path
     say: Callable[[str], None]
 
@@ -110,18 +116,21 @@ def run_chaos(run: Run) -> Ledger:
         ) as stack,
     ):
         (run.folder / "seen").mkdir()
-        # Its settings are the environment's, which is set only now.
-        from tasks import outbox  # noqa: PLC0415
-
+        app = None
+        if run.installed:
+            stack.app = "tests.chaos.application"
+            patch.delenv("OUTBOX_BROKER_URL")
+            patch.setenv("CHAOS_BROKER_URL", broker.url)
+            app = import_module(stack.app).app  # It reads the environment, which is set only now.
         world = World(stack, mongo, broker, [str(run.seed), str(PACE_S)])
-        ledger = _Driver(run, world, outbox).drive()
-        outbox.close()
+        with closing(app.outbox if app else stack.outbox) as outbox:
+            ledger = _Driver(run, world, outbox, app).drive()
     ledger.elapsed_s = time.monotonic() - begun
     return ledger
 
 
 class _Driver:
-    def __init__(self, run: Run, world: World, outbox: Outbox) -> None:
+    def __init__(self, run: Run, world: World, outbox: Outbox, app: Celery | None) -> None:
         self._run = run
         self._world = world
         self._outbox = outbox
@@ -133,6 +142,7 @@ class _Driver:
         self._begun = 0.0
         with outbox.tenant(SHOPS[0]).transactions.begin() as transaction:
             self._database: Database[dict[str, Any]] = transaction.database
+        self._tasks = TaskCalls(app, self._database) if app else None
 
     def drive(self) -> Ledger:
         """Return the ledger; what goes wrong on the way is in it."""
@@ -152,6 +162,8 @@ class _Driver:
         """Let writers write and faults fall, then heal all and wait until it is at rest."""
         self._world.start()
         stop, writers, threads = self._start_writers()
+        if self._tasks:
+            self._tasks.start()
         try:
             wait_until(self._world.watched.at_work, _ALIVE_WITHIN_S, "somebody is at work")
             self._throw_all()
@@ -159,6 +171,8 @@ class _Driver:
             healed_at = now()
             stop.set()
             self._await_answers(writers, threads)
+            if self._tasks:
+                self._tasks.stop()
             self._world.vacate_if_taken(PRODUCER)
             self._await_signs_of_life(healed_at)
             self._flow.stop_schedules()
@@ -332,6 +346,8 @@ class _Driver:
             ),
         )
         self._flow.judge(ledger.found)
+        if self._tasks:
+            self._tasks.judge(ledger.found, world.watched.all())
         if not ledger.troubles:
             holes = ledger.found.figures["holes filled"]
             ledger.troubles += onlookers.judge(self._database, self._outbox, ledger.fenced_out, holes)

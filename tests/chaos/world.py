@@ -14,6 +14,7 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import psutil
 import redis
 from celery import Celery
 from kombu.exceptions import OperationalError
@@ -38,6 +39,7 @@ PRODUCER = "producer"
 POOL = 2
 _LOOK_S = 0.1
 _STARTS = 3
+_ORPHANS_EXIT_WITHIN = timedelta(seconds=10)
 _LOOKS_AT_A_POOL = 40
 """Asking for a process's children reads all processes of the machine."""
 
@@ -137,6 +139,8 @@ class World:
         self._producer = producer
         self._sender = Celery("chaos", broker=stack.broker_url)
         self._producers = 0
+        self.queues = ("maintenance",) if stack.app == "tasks" else ("celery", "celery.outbox-ticks")
+        """The queues that receive messages. The first is the default one."""
         self.seats = {
             **{name: Seat(name, self._worker, " ready.") for name in WORKER_LANES},
             **{name: Seat(name, self._beat, "beat: Starting") for name in BEAT_LANES},
@@ -186,6 +190,19 @@ class World:
             self.killed.append(Killed(now(), pids))
             self.stack.forget(process)
             seat.process = None
+
+    def kill_main(self, seat: Seat) -> list[int]:
+        """Kill only the main process of a seat with -9, and return the pool processes that did not exit."""
+        process = seat.alive
+        pool = children(process)
+        os.kill(process.pid, signal.SIGKILL)
+        self.killed.append(Killed(now(), frozenset({process.pid, *pool})))
+        wait_for(lambda: not any(map(_is_running, pool)), _ORPHANS_EXIT_WITHIN)
+        orphans = list(filter(_is_running, pool))
+        process.kill()
+        self.stack.forget(process)
+        seat.process = None
+        return orphans
 
     def vacate_if_taken(self, name: str) -> None:
         """End who sits there for good."""
@@ -242,14 +259,14 @@ class World:
         raise AssertionError
 
     def hold_a_message(self, within_s: float = 3.0) -> int:
-        """Have a worker take a tick of later, which it holds unacknowledged; return how many are held."""
+        """Have a worker take a delayed ordinary task, which it holds unacknowledged; return how many are held."""
         with (
             suppress(OperationalError),
             self._sender.connection_for_write() as connection,
             connection.Producer() as producer,
         ):
             self._sender.send_task(
-                "outbox.sweep_tick", routing_key="maintenance", exchange="", countdown=600, producer=producer
+                "ordinary", routing_key=self.queues[0], exchange="", countdown=600, producer=producer
             )
         with self.broker_client() as client, suppress(redis.RedisError):
             wait_for(lambda: int(client.hlen("unacked")) > 0, timedelta(seconds=within_s))
@@ -262,6 +279,8 @@ class World:
 
     def _worker(self, variables: dict[str, str]) -> Process:
         options = ["--concurrency", str(POOL), "--without-gossip", "--without-mingle", "-n", f"w{len(self.logs)}@chaos"]
+        if self.stack.app != "tasks":
+            options += ["--queues", "celery,paced"]
         return self.stack.celery("worker", "--loglevel=INFO", *options, name="worker", **variables)
 
     def _beat(self, variables: dict[str, str]) -> Process:
@@ -297,6 +316,13 @@ class World:
         self.ended_by_themselves.append(said)
         self.stack.forget(process)
         seat.process = None
+
+
+def _is_running(pid: int) -> bool:
+    try:
+        return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return False
 
 
 def shifted(seconds: float) -> dict[str, str]:

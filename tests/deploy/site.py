@@ -32,7 +32,7 @@ class Site:
         stack.callback(self._supervisor.kill_all)
         self._numbers = count()
         own = {"OUTBOX_BROKER_URL": broker.url, "OUTBOX_BOTS": BOTS, "OUTBOX_TEST_FOLDER": str(folder)}
-        ticks = {name: value for name, value in SHORT.items() if name.endswith(("TICK", "HOLD", "BASE"))}
+        ticks = {name: value for name, value in SHORT.items() if name.endswith(("TICK", "BASE"))}
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self.env = {**os.environ, **ticks, **own, "OUTBOX_EFFECT_LEASE": "23s", "PATH": path}
 

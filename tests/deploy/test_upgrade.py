@@ -2,26 +2,111 @@
 
 import os
 
+import psutil
 import pytest
+import redis
 from pymongo import MongoClient
 
 from outbox_core.embedded import EmbeddedMongo
 from outbox_core.embedded.download import cached_package
 from outbox_core.embedded.programs import MONGODB_BUILDS
-from outbox_core.integrations.celery.hints import hints_to
+from tests.deploy.site import HOSTED
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 RELEASE = "cca9474"
 TENANTS = ("a", "b", "c")
+BEFORE_DISPATCHER = "ddef714"
+SENDER = """
+import itertools, pathlib, sys, time
+from tests.deploy.application import app
+if sys.argv[1] == "tasks":
+    from tasks import outbox
+else:
+    outbox = app.outbox
+folder = pathlib.Path(sys.argv[2])
+print("sending", flush=True)
+with (folder / "sent").open("w") as sent:
+    for number in itertools.count():
+        if (folder / "stop").exists():
+            break
+        outbox.append("a", type="order", event_id=f"old-{number}")
+        print(f"a|old-{number}|s", file=sent)
+        if sys.argv[1] != "tasks":
+            print(app.tasks["tally"].delay().id, file=sent)
+        time.sleep(0.2)
+"""
+"""A program of the old release, which publishes hints."""
+
+
+def extract(site, commit):
+    """Return the arguments that make a command run the code of this commit."""
+    folder = site.folder / "release"
+    site.run("git", "archive", "--prefix=release/", "-o", site.folder / "release.tar", commit)
+    site.run("tar", "-xf", "release.tar", cwd=site.folder)
+    return {"cwd": folder, "PYTHONPATH": str(folder)}
 
 
 @pytest.mark.promise("O08")
-def test_old_and_new_workers_share_the_load_through_the_schema_change(site, redis_server):
-    folder = site.folder / "release"
-    site.run("git", "archive", "--prefix=release/", "-o", site.folder / "release.tar", RELEASE)
-    site.run("tar", "-xf", "release.tar", cwd=site.folder)
-    old = {"cwd": folder, "PYTHONPATH": str(folder)}
+@pytest.mark.parametrize("app", [HOSTED, "tasks"])
+def test_a_rolling_upgrade_to_the_dispatcher_under_load_commits_every_effect_once(site, redis_server, app):
+    old = extract(site, BEFORE_DISPATCHER)
+    site.use(site.enter(EmbeddedMongo(site.folder / "mongo")).url)
+    site.database.create_collection("counted")
+    rows, broker = site.database.trigger_effects, site.enter(redis.Redis.from_url(redis_server.url))
+    old_workers, old_beat = [site.worker(app=app, **old), site.worker(app=app, **old)], site.beat(app, **old)
+    for tenant, bot_id in zip(
+        TENANTS, ("count-it", "count-it", "in-turn" if app == HOSTED else "count-it"), strict=True
+    ):
+        site.outbox.subscribe(tenant, "s", bot_id)
+    site.outbox.subscribe("b", "plain", "note-it")
+    old_sender = site.start("python", "-c", SENDER, app, site.folder, ready="sending", **old)
+
+    def send(number):
+        tenant = TENANTS[number % 3]
+        site.outbox.append(tenant, type="order", event_id=number)
+        if app != HOSTED:
+            return [f"{tenant}|{number}|s"]
+        options = [{}, {"countdown": 2}, {"ordering_key": "key"}][number % 3]
+        return [f"{tenant}|{number}|s", site.tally.apply_async(task_id=f"task-{number}", **options).id]
+
+    def await_work_by(*workers):
+        since, kind = site.outbox.store.maintenance.now(), "#task" if app == HOSTED else "s"
+        for worker in workers:
+            pids = [worker.pid, *(child.pid for child in psutil.Process(worker.pid).children())]
+            own = {"$regex": f":({'|'.join(map(str, pids))}):"}
+            query = {"state": "done", "sub_id": kind, "claimed_by": own, "done_at": {"$gt": since}}
+            wait_until(lambda query=query: rows.find_one(query), 120, f"work by {worker.log}")
+
+    def hints_waiting():
+        return sum(broker.llen(queue) for queue in ("celery.outbox", "drain", "effects"))
+
+    with site.load(send, pause=0.15) as expected:
+        await_work_by(*old_workers)
+        site.run("outbox", "schema")
+        first = site.worker(app=app)
+        await_work_by(first, *old_workers)
+        old_workers[0].kill()
+        second = site.worker(app=app)
+        old_beat.stop()
+        site.beat(app)
+        await_work_by(first, second, old_workers[1])
+        old_workers[1].stop()
+        await_work_by(first, second)
+        site.progress(100)
+        (site.folder / "stop").touch()
+        wait_until(lambda: old_sender.poll() == 0, 60, "the old sender ends")
+    site.assert_once([*expected, *(site.folder / "sent").read_text().split()])
+    wait_until(lambda: not rows.find_one({"state": {"$ne": "done"}}), 90, "the plain bot")
+    wait_until(lambda: not hints_waiting(), 90, "the old sender's hints are removed")
+    assert "Traceback" not in first.log.read_text() + second.log.read_text()
+    assert site.run("outbox", "audit", "--json")["proven"]
+    assert site.run("outbox", "audit", "--json", **old)["proven"]
+
+
+@pytest.mark.promise("O08")
+def test_old_and_new_workers_share_the_load_through_the_schema_change(site):
+    old = extract(site, RELEASE)
     site.use(site.enter(EmbeddedMongo(site.folder / "mongo")).url)
     site.database.create_collection("counted")
     old_workers, old_beat = [site.worker(**old), site.worker(**old)], site.beat(**old)
@@ -33,7 +118,6 @@ def test_old_and_new_workers_share_the_load_through_the_schema_change(site, redi
     def send(number):
         tenant = TENANTS[number % 3]
         site.outbox.append(tenant, type="order", event_id=number)
-        hints_to(redis_server.url, 600).turn(tenant)
         return [f"{tenant}|{number}|s"]
 
     def versions_since(moment):

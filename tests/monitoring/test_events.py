@@ -1,32 +1,12 @@
 """What Flower's own pages learn about tasks and bots."""
 
-from collections import Counter
-from dataclasses import replace
-
 import httpx
 import pytest
-from celery import Celery
 
-from outbox_core.domain.effect_lifecycle import FAIL
-from outbox_core.integrations.celery.events import SUCCESS_BURST, TaskEvents
-from outbox_core.integrations.celery.running import AppTasks
 from tests.durable.deployment import deployment, free_ports
-from tests.harness.examples import by_edge, done, new_effect
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.promise("O14"), pytest.mark.timeout(240)]
-
-
-def test_only_quick_first_successes_are_sampled_and_events_are_batched(twin):
-    events, messages = TaskEvents(AppTasks(Celery(set_as_current=False))), []
-    events._enabled, events._publish = True, messages.append
-    for number in range(1_000):
-        effect = replace(new_effect(number).claimed(twin.now()), claims=1 + (number >= 990))
-        events.started(effect, "bot")
-        events.settled(effect, by_edge(FAIL) if number % 2 else done())
-    events.flush()
-    kinds = Counter(event["type"] for message in messages for event in message)
-    assert (kinds["task-failed"], kinds["task-succeeded"], len(messages)) == (500, SUCCESS_BURST + 5, 8)
 
 
 @pytest.mark.parametrize("rabbit", [False, pytest.param(True, id="rabbitmq", marks=pytest.mark.long)])
