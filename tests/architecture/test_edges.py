@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from outbox_core.ports.finding import WorkFinder
 from outbox_core.ports.group import TenantGroup
 from outbox_core.ports.maintenance import Maintenance
 from outbox_core.ports.metrics import MetricsStore
@@ -28,7 +29,8 @@ NAMED_EDGES = {
     "outbox_core/execution/handlers.py": (4, "a bot, a transactional bot, a projector, and str() of their errors"),
     "outbox_core/drain/planning.py": (2, "matching one event, and a bot's ordering_key function"),
     "outbox_core/execution/effect.py": (1, "a bot's ordering_key function"),
-    "outbox_core/execution/claim.py": (1, "the heart: a beat that fails must not stop it"),
+    "outbox_core/execution/slice.py": (1, "the thread that renews leases survives a failed renewal"),
+    "outbox_core/worker/loop.py": (1, "the dispatcher's threads survive a failed step"),
     "outbox_core/lifecycle/delivery.py": (2, "an observer's call, in a transaction and not: counted, parked"),
     "outbox_core/lifecycle/reconcile.py": (1, "an observer's reconcile: tried again"),
     "outbox_core/lifecycle/poll.py": (1, "an observer's call at a replay: the letter is put back"),
@@ -50,17 +52,19 @@ NAMED_EDGES = {
     "outbox_core/cli/host_app.py": (1, "importing the application: the command ends with one line"),
     "outbox_core/execution/event_loop.py": (1, "a coroutine's error is passed to the thread that waits for it"),
     "outbox_core/integrations/celery/running.py": (3, "a task's routers, decoders and result backend"),
-    "outbox_core/integrations/celery/attempt.py": (2, "a task's handlers and result backend"),
+    "outbox_core/integrations/celery/attempt.py": (3, "a task's handlers and result backend"),
     "outbox_core/integrations/celery/ticks.py": (1, "a look into a queue: beat sends as it would without one"),
-    "outbox_core/integrations/celery/events.py": (2, "publishing task events, and closing after a failure"),
     "outbox_core/integrations/flower/background.py": (1, "an operator's action: its page shows the error"),
     "outbox_core/integrations/celery/health.py": (1, "any broker error makes the process not ready"),
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
-    "outbox_core/integrations/celery/sender.py": (2, "sending a hint and closing after a failure; a tick covers it"),
-    "outbox_core/integrations/celery/hints.py": (
-        2,
-        "reading a queue's length or consumers: dispatch proceeds without it",
-    ),
+    "outbox_core/integrations/celery/control.py": (1, "a thread's error is passed to the thread that waits for it"),
+    "outbox_core/integrations/celery/feeder.py": (1, "publishing a task event"),
+    "outbox_core/integrations/celery/installation.py": (1, "each transport has its own errors"),
+    "outbox_core/integrations/celery/outage.py": (1, "a connection error is passed to the worker's thread"),
+    "outbox_core/integrations/celery/pool_process.py": (1, "pickling a task's exception"),
+    "outbox_core/integrations/celery/receiving.py": (1, "a custom request class"),
+    "outbox_core/integrations/celery/request.py": (3, "request hooks, and unpickling or wrapping an exception"),
+    "outbox_core/integrations/celery/step.py": (1, "trimming a queue that may not exist"),
 }
 """Foreign code and threads, where an error of any kind must be seen to. How often each file catches, and why."""
 
@@ -149,7 +153,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "group",
     ]
     # Only the tenants that are named.
-    assert port_methods(TenantGroup) == ("read", "commit", "clear_undrained", "with_free_slot", "pauses")
+    assert port_methods(TenantGroup) == ("read", "commit", "clear_undrained", "pauses")
     assert set(port_methods(MetricsStore)) == {
         "add",  # The counters belong to no tenant.
         "add_activity",  # As above.
@@ -179,11 +183,17 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "due_queues",  # As above, and queue names.
         "remember_revoked",  # Celery revokes by task id, without a tenant.
         "lagging_tenants",  # As above.
-        "take_slots",  # One slot of each tenant that is named.
         "due_consumers",  # Names of tenants and consumers alone.
         "lifecycle_tenants",  # Tenants' names alone.
         "dead_tenants",  # As above.
         "ensure_schema",  # The schema belongs to no tenant.
-        "identity",  # As above.
         "pending_schema",  # As above.
+    }
+    assert set(port_methods(WorkFinder)) == {
+        "queues",  # Queue names only.
+        "due_within",  # Tenant ids and delays only.
+        "expired_tenants",  # Tenant ids only.
+        "is_tick_overdue",  # The ticks belong to no tenant.
+        "scheduled",  # Waiting calls, for operators who run `celery inspect`.
+        "watch",  # Tenant ids, queue names and delays only.
     }
