@@ -77,14 +77,8 @@ def lived(harness: Harness) -> Runtime:
     store.log.allocate(1)
     append(store, runtime, *(f"more-{number}" for number in range(EVENTS - 17)))
     _past_the_hole(harness, runtime)
-    slots_free(harness)
     run_whole(store, runtime)
     return runtime
-
-
-def slots_free(harness: Harness) -> None:
-    """Let the slots that were offered be over."""
-    harness.advance(harness.limits.slot_hold + timedelta(seconds=1))
 
 
 _KEPT: dict[str, list[Document]] = {}
@@ -142,5 +136,4 @@ def drained_again(harness: Harness, runtime: Runtime, *, cursor: str) -> None:
         harness.change("trigger_cursors", ACME, seq=0)
     harness.change("event_sequences", ACME, undrained=True)
     drain_whole(harness.acme, runtime)
-    slots_free(harness)
     run_whole(harness.acme, runtime)

@@ -23,7 +23,7 @@ from tests.harness.base import ACME
 from tests.harness.examples import attributes, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, with_calls
 from tests.harness.twin import TwinHarness
-from tests.simulation.audited import EVENTS, drained_again, lived, lived_before, runtime_of, slots_free
+from tests.simulation.audited import EVENTS, drained_again, lived, lived_before, runtime_of
 from tests.simulation.play import append, drain, drain_whole, run_whole
 
 if TYPE_CHECKING:
@@ -86,7 +86,6 @@ def test_rows_without_a_run_that_left_before_they_were_looked_for_again_are_no_f
     append(harness.acme, runtime, "a", "b")
     drain_whole(harness.acme, runtime)
     harness.acme.subscriptions.set_enabled("s", enabled=False)
-    slots_free(harness)
     run_whole(harness.acme, runtime)
     harness.acme.subscriptions.set_enabled("s", enabled=True)
     harness.advance(DONE_TTL - timedelta(minutes=30))
@@ -116,7 +115,6 @@ def test_what_happens_while_it_goes_on_is_no_finding(harness: Harness) -> None:
             append(harness.acme, runtime, *(f"new-{number}" for number in range(70)))
             harness.acme.subscriptions.remove("things")
             drain_whole(harness.acme, runtime)
-            slots_free(harness)
             run_whole(harness.acme, runtime)
         return harness.acme.effects.made(event_ids, document_ids)
 
@@ -136,7 +134,6 @@ def test_rows_of_a_batch_that_did_not_count_are_told_from_forged_ones(harness: H
     with pytest.raises(Death):
         drain(dying.tenant(ACME), runtime)
     harness.acme.subscriptions.remove("short-lived")
-    slots_free(harness)
     drain_whole(harness.acme, runtime)
     report = audited(harness)
     assert told(report) == []
@@ -158,7 +155,6 @@ def test_dead_events_that_an_operator_settled_are_no_finding(harness: Harness) -
     assert rematch_event(harness.acme, runtime, letters["poison"], said).rows == 1
     for settling, left in ((Settling.DISCARD, [letters[""]]), (Settling.REPLAY, DeadFilter(until=harness.now()))):
         settle_dead_letters(harness.acme, runtime, settling, said, left, pace=RateLimiter(runtime, 100))
-    slots_free(harness)
     run_whole(harness.acme, runtime)
     report = audited(harness)
     assert told(report) == []
@@ -314,10 +310,8 @@ def _take(harness: TwinHarness, number: int, step: str, one: object, other: obje
             if f"s{one}" in store.subscriptions.get([f"s{one}"]):
                 store.subscriptions.set_enabled(f"s{one}", enabled=False)
         case "drain":
-            slots_free(harness)
             drain(store, runtime_of(harness, event_batch=one))
         case _:
-            slots_free(harness)
             run_whole(store, runtime)
 
 

@@ -18,7 +18,7 @@ from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, with_calls
-from tests.simulation.audited import lived_before, slots_free
+from tests.simulation.audited import lived_before
 from tests.simulation.play import append, drain_whole, run_whole
 
 if TYPE_CHECKING:
@@ -46,7 +46,6 @@ def pending(harness: Harness, *event_ids: str) -> tuple[Runtime, Counter[str]]:
     add_subscription(harness.acme, subscription("s"))
     append(harness.acme, runtime, *event_ids)
     drain_whole(harness.acme, runtime)
-    slots_free(harness)
     harness.hints.sent.clear()
     return runtime, ran
 
@@ -82,7 +81,6 @@ def test_a_missing_row_stands_again_once_is_audited_and_runs(harness: Harness) -
         for effect_id, event_id, seq in ((E1, "e1", 1), (E2, "e2", 2))
     ]
     assert [lane for lane, _tenant, _token in harness.hints.sent] == ["slice"]
-    slots_free(harness)
     run_whole(harness.acme, runtime)
     assert ran == {"e1": 1, "e2": 1, "e3": 1}
 
@@ -131,14 +129,12 @@ def test_a_finished_launch_whose_row_is_made_again_is_recognised(harness: Harnes
     def log_get(event_ids: object) -> object:
         if not harness.raw("runs"):
             harness.put_raw("trigger_effects", row)
-            slots_free(harness)
             run_whole(harness.acme, runtime)
             gone(harness, E1)
         return harness.acme.log.get(event_ids)
 
     report = repair_tenant(with_calls(harness.acme, "log", get=log_get), harness.runtime(), SAID)
     assert report.repairs == {E1: Repair.MADE}
-    slots_free(harness)
     run_whole(harness.acme, runtime)
     assert ran == {"e1": 1}
     assert harness.row(E1)["outcome"] == "delivered"
@@ -161,7 +157,6 @@ def test_a_row_whose_rule_is_gone_is_made_and_dropped_with_its_reason(harness: H
     gone(harness, E1)
     harness.acme.subscriptions.remove("s")
     assert repaired(harness).proven
-    slots_free(harness)
     run_whole(harness.acme, runtime)
     assert harness.row(E1)["outcome"] == "subscription_not_found"
 
@@ -270,7 +265,7 @@ def test_an_audit_of_a_tenant_that_is_none_leaves_nothing(harness: Harness) -> N
 
 @pytest.mark.promise("O03")
 @pytest.mark.parametrize("when", When)
-@pytest.mark.parametrize("call", ["effects.restore", "transaction.commit", "slots.take"])
+@pytest.mark.parametrize("call", ["effects.restore", "transaction.commit"])
 def test_a_repair_that_dies_leaves_rows_and_their_audit_or_neither(harness: Harness, when: When, call: str) -> None:
     pending(harness, "e1", "e2")
     gone(harness, E1, E2)
@@ -280,7 +275,7 @@ def test_a_repair_that_dies_leaves_rows_and_their_audit_or_neither(harness: Harn
     assert dying.struck
     rows, audits = harness.raw("trigger_effects"), harness.acme.audit.rows(code=REPAIRED)
     assert len(rows) == len(audits)
-    committed = call == "slots.take" or (call, when) == ("transaction.commit", When.AFTER)
+    committed = (call, when) == ("transaction.commit", When.AFTER)
     assert len(rows) == (2 if committed else 0)
     again = repaired(harness, OperatorRequest(by="bob", why="it died", operation="op-2"))
     assert again.proven

@@ -11,7 +11,7 @@ from outbox_core.audit.tenant import audit_tenant
 from outbox_core.domain.event import Event
 from outbox_core.domain.identity import join_key
 from tests.harness.base import ACME
-from tests.simulation.audited import EVENTS, drained_again, lived, lived_before, runtime_of, slots_free
+from tests.simulation.audited import EVENTS, drained_again, lived, lived_before, runtime_of
 from tests.simulation.play import append, drain_whole
 
 if TYPE_CHECKING:
@@ -365,5 +365,4 @@ def _drained_from(harness: Harness, seq: int) -> None:
     """Set the cursor back, and have the rest drained again."""
     harness.change("trigger_cursors", ACME, seq=seq)
     harness.change("event_sequences", ACME, undrained=True)
-    slots_free(harness)
     drain_whole(harness.acme, runtime_of(harness, poison_ticks=1))

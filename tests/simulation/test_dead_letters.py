@@ -31,7 +31,7 @@ from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Fault, FaultyStore, When, transient_at, with_calls
 from tests.harness.twin import TwinHarness
-from tests.simulation.audited import OVERSIZED, slots_free
+from tests.simulation.audited import OVERSIZED
 from tests.simulation.observing import Cache, observer, poll_to_rest, watched
 from tests.simulation.play import append, drain_whole, rows_of, run_whole, until_all_settled
 
@@ -73,7 +73,6 @@ def failed(harness: Harness, count: int, **limits: Any) -> tuple[Runtime, Machin
     drain_whole(harness.acme, runtime)
     run_whole(harness.acme, runtime)
     assert harness.acme.effects.counts() == {"failed": count}
-    slots_free(harness)
     harness.hints.sent.clear()
     return runtime, machine
 
@@ -108,7 +107,6 @@ def gave_up(harness: Harness, runtime: Runtime, count: int) -> list[str]:
     """Have a consumer that gave up the deletions of so many cards; return the events' ids, in their order."""
     cards = watched(harness.acme, runtime, count)
     poll_to_rest(harness, harness.acme, runtime, observer(Cache(*cards)))
-    slots_free(harness)
     harness.hints.sent.clear()
     return [letter.event_id for letter in harness.acme.consumers.letters()]
 
@@ -124,7 +122,6 @@ def test_a_replay_runs_each_letter_again_with_a_fresh_budget_at_once(harness: Ha
     report = settle(harness, runtime)
     assert (report.settled, report.taken, report.failed, report.ended) == (3, 0, 0, True)
     assert [lane for lane, _tenant, _token in harness.hints.sent] == ["slice"], "it does not wait for a sweep"
-    slots_free(harness)
     run_whole(harness.acme, runtime)
     assert machine.ran == {"e1": 1, "e2": 1, "e3": 1}
     assert {row["attempts"] for row in harness.raw("trigger_effects")} == {0}
@@ -357,7 +354,6 @@ def unreadable(harness: Harness, *event_ids: str, **more: Any) -> Runtime:
 def test_a_dead_event_that_can_be_read_again_gets_the_rows_that_it_is_owed_now(harness: Harness) -> None:
     runtime = unreadable(harness, "broken")
     harness.change("board_events", join_key(ACME, "broken"), type="thing")
-    slots_free(harness)
     harness.hints.sent.clear()
     report = settle(harness, runtime)
     assert (report.settled, report.rows, report.failed) == (1, 2, 0)

@@ -37,7 +37,6 @@ def test_what_a_slices_end_gave_back_runs_at_the_worker_that_took_it_and_there_a
     add_subscription(store, subscription("s"))
     append(store, harness.runtime(), *(f"e{number}" for number in range(6)))
     drain_whole(store, harness.runtime())
-    harness.change("tenant_slots", ACME, slice=[])
     slow = threading.Thread(target=run_slice, args=(store, runtime))
     slow.start()
     try:

@@ -1,27 +1,20 @@
-"""Ticks, hints and slots on both stores: who is told that there is work, and what a drain leaves at its end."""
+"""Ticks and hints on both stores: who is told that there is work, and what a drain leaves at its end."""
 
 from __future__ import annotations
 
-from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core import dispatch as enough_module
-from outbox_core.dispatch import dispatch_slice
-from outbox_core.domain.identity import join_key
 from outbox_core.drain.tenant import Step, drain_tenant
-from outbox_core.execution.slice import run_slice
-from outbox_core.ports.hints import NoHints
-from outbox_core.ports.slots import Lane
 from outbox_core.subscriptions import add_subscription
 from outbox_core.worker import ticks as drains_module
 from outbox_core.worker import ticks as repair_module
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import event, materialize, subscription
-from tests.harness.faults import FaultyStore, transient_at, with_calls
+from tests.harness.faults import with_calls
 from tests.simulation.play import append, cursor_of, drain, drain_whole, rows_of
 
 if TYPE_CHECKING:
@@ -34,7 +27,7 @@ GRACE = timedelta(seconds=30)
 
 
 @pytest.mark.promise("E16")
-def test_a_hint_that_comes_as_the_flag_is_cleared_finds_the_drains_slot_free(harness: Harness) -> None:
+def test_an_event_that_is_appended_as_the_flag_is_cleared_is_drained_at_once(harness: Harness) -> None:
     """Else the append that follows the clearing would wait for a tick."""
     store, runtime = harness.acme, harness.runtime()
     add_subscription(store, subscription("s"))
@@ -106,16 +99,13 @@ def test_only_numbers_that_were_read_to_be_missing_are_filled(harness: Harness) 
     assert filled == [[2]]
 
 
-@pytest.mark.promise("E16", "E42")
-def test_a_drain_that_must_end_goes_on_at_the_tail_of_the_queue_with_its_slot(harness: Harness) -> None:
+@pytest.mark.promise("E16")
+def test_a_drain_that_must_end_sends_a_hint_for_the_rest(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime(event_batch=1, stopping=lambda: True)
     append(store, runtime, "a", "b", "c")
     assert drain(store, runtime).step is Step.ADVANCED
-    kind, tenant, token = harness.hints.sent[-1]
-    assert (kind, tenant) == ("turn", ACME)
-    assert token is not None
-    assert drain_tenant(store, runtime) is None
-    next_one = drain_tenant(store, runtime, token)
+    assert harness.hints.sent[-1] == ("turn", ACME, None)
+    next_one = drain_tenant(store, runtime)
     assert next_one is not None
     assert next_one.reached_seq == 2
 
@@ -129,22 +119,6 @@ def test_a_drain_that_got_no_further_than_a_hole_leaves_it_to_the_tick(harness: 
     harness.hints.sent.clear()
     assert drain(store, runtime).step is Step.WAITING
     assert harness.hints.sent == []
-
-
-@pytest.mark.promise("E10")
-def test_an_outage_as_a_slice_is_offered_costs_neither_a_drain_nor_a_slice_its_work(harness: Harness) -> None:
-    store, runtime = harness.acme, harness.runtime({"bot": lambda _run: None}, claim_batch=1)
-    add_subscription(store, subscription("s"))
-    append(store, runtime, "a", "b")
-    assert dispatch_drains(harness.store, runtime) == 1
-    out = FaultyStore(harness.store, transient_at("slots.take", times=2)).tenant(ACME)
-    drained = drain_tenant(out, runtime, harness.hints.sent[-1][2])
-    assert drained is not None
-    assert (drained.step, drained.rows) == (Step.CAUGHT_UP, 2)
-    token = store.slots.take(Lane.SLICE, harness.limits.slot_hold)
-    report = run_slice(out, runtime, token)
-    assert report is not None
-    assert report.settled == 2
 
 
 @pytest.mark.promise("E16")
@@ -175,52 +149,7 @@ def test_a_tick_that_another_beat_has_just_done_offers_nothing(harness: Harness)
     harness.change("event_sequences", "other", undrained=True)
     assert [dispatch_drains(harness.store, runtime), dispatch_slices(harness.store, runtime)] == [0, 0]
     harness.advance(max(limits.drain_tick, limits.sweep_tick))
-    assert [dispatch_drains(harness.store, runtime), dispatch_slices(harness.store, runtime)] == [1, 2]
-
-
-@pytest.mark.promise("E42")
-def test_a_tenant_whose_slots_are_all_taken_is_offered_no_further_slice(harness: Harness) -> None:
-    runtime, hold, cap = harness.runtime(), harness.limits.slot_hold, harness.limits.slice_slots
-    offered = [dispatch_slice(harness.acme, runtime) for _ in range(cap + 1)]
-    assert offered == [True] * cap + [False]
-    assert len(harness.hints.sent) == cap
-    assert harness.acme.slots.take(Lane.SLICE, hold) is None
-
-
-@pytest.mark.promise("C06")
-def test_while_more_waits_for_workers_than_the_due_could_have_made_ticks_offer_nothing_and_take_no_slot(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Else each SLOT_HOLD, as the slots of what waits end, each tenant would be offered once more."""
-    runtime, limits = harness.runtime(), harness.limits
-    append(harness.acme, runtime, "a")
-    materialize(harness.acme, 1, now=harness.now())
-    harness.hints.sent.clear()
-    harness.hints.waits = {Lane.SLICE: 1_000, Lane.DRAIN: 1_000}
-    assert [dispatch_drains(harness.store, runtime), dispatch_slices(harness.store, runtime)] == [0, 0]
-    assert harness.hints.sent == []
-    slots = [harness.acme.slots.take(Lane.SLICE, limits.slot_hold) for _ in range(limits.slice_slots)]
-    assert None not in slots
-    for token in slots:
-        harness.acme.slots.give_back(Lane.SLICE, str(token))
-    harness.hints.waits = {Lane.SLICE: 999, Lane.DRAIN: 999}
-    harness.advance(max(limits.drain_tick, limits.sweep_tick))
-    assert [dispatch_drains(harness.store, runtime), dispatch_slices(harness.store, runtime)] == [1, 1]
-    # As many as the due could have made are no surplus.
-    monkeypatch.setattr(enough_module, "ENOUGH", 1)
-    for waiting, offered in ((limits.slice_slots, 0), (limits.slice_slots - 1, 1)):
-        harness.hints.waits = {Lane.SLICE: waiting}
-        harness.advance(limits.sweep_tick)
-        assert dispatch_slices(harness.store, runtime) == offered
-
-
-@pytest.mark.promise("E42")
-def test_an_offer_that_no_broker_takes_leaves_every_slot_free(harness: Harness) -> None:
-    runtime, hold = replace(harness.runtime(), hints=NoHints()), harness.limits.slot_hold
-    materialize(harness.acme, 1, now=harness.now())
-    assert dispatch_slices(harness.store, runtime) == 0
-    assert dispatch_slice(harness.acme, runtime) is False
-    assert None not in [harness.acme.slots.take(Lane.SLICE, hold) for _ in range(harness.limits.slice_slots)]
+    assert [dispatch_drains(harness.store, runtime), dispatch_slices(harness.store, runtime)] == [2, 2]
 
 
 @pytest.mark.promise("E01", "E07")
@@ -239,28 +168,3 @@ def test_a_rule_that_was_answered_for_before_an_event_was_appended_sees_it(harne
     drain(with_calls(store, "log", read_after=rule_then_read), runtime)
     assert cursor_of(harness, ACME) == 2
     assert sorted(rows_of(harness, ACME)) == ["b|s"]
-
-
-@pytest.mark.promise("E42")
-def test_an_offer_among_many_holds_its_slot_until_one_process_has_got_through_all_before_it(harness: Harness) -> None:
-    """Else the messages at the end of a long queue are void each time, and their tenants starve."""
-    tenants = [f"t{number:02}" for number in range(20)]
-    for tenant in tenants:
-        materialize(harness.store.tenant(tenant), 1, now=harness.now())
-    runtime = harness.runtime()
-    limits = runtime.limits
-    assert dispatch_slices(harness.store, runtime) == 20
-    _, last, token = harness.hints.sent[-1]
-    ahead = (len(tenants) - 1) * limits.slice_slots
-    assert ahead * limits.slice_time > 2 * limits.slot_hold
-    harness.advance(ahead * limits.slice_time)
-    assert run_slice(harness.store.tenant(last), runtime, token) is not None
-    # Alone in the queue it is free again after SLOT_HOLD, as where its message is lost.
-    harness.advance(timedelta(minutes=10))
-    for tenant in tenants[1:]:
-        harness.change("trigger_effects", join_key(tenant, "e1", "sub"), state="failed")
-    harness.hints.sent.clear()
-    assert dispatch_slices(harness.store, runtime) == 1
-    ((_, alone, token),) = harness.hints.sent
-    harness.advance(limits.slot_hold + timedelta(seconds=1))
-    assert run_slice(harness.store.tenant(alone), runtime, token) is None

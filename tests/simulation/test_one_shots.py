@@ -55,7 +55,6 @@ def armed(harness: Harness, store: TenantStore, *labels: str, event_id: str = "a
     put_card(store, *labels)
     append(store, harness.runtime(), event_id, source="board", subject="c1", labels=labels, action="labeled")
     drain_whole(store, harness.runtime())
-    harness.change("tenant_slots", store.tenant_id, slice=[])
 
 
 def counting(runs: Counter[str], then: Callable[[Run], Any] = lambda _: None) -> Callable[[Run], Any]:

@@ -14,11 +14,10 @@ from outbox_core.execution.slice import run_slice
 from outbox_core.pausing.operations import pause_work, resume_work
 from outbox_core.subscriptions import add_subscription
 from outbox_core.worker.ticks import dispatch_slices, repair_undrained
-from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
 from tests.harness.examples import materialize, said, subscription
 from tests.harness.faults import with_calls
-from tests.simulation.play import append, drain_whole, run_whole
+from tests.simulation.play import append, drain_whole, run_turn, run_whole
 
 if TYPE_CHECKING:
     from outbox_core.domain.bot import Run
@@ -90,8 +89,6 @@ def test_of_a_batch_in_hand_what_has_not_been_read_waits_and_the_rest_ends(harne
     assert {row["attempts"] for row in harness.raw("trigger_effects", state="paused")} == {0}
     go_on(harness, runtime)
     for _ in range(6):
-        # Nobody takes the messages of the slices that are offered, so their slots must end.
-        harness.advance(runtime.limits.slot_hold * 2)
         run_slice(harness.acme, runtime)
     assert sorted(ran) == [f"acme|e{number}|s" for number in range(6)]
 
@@ -140,17 +137,16 @@ def test_a_row_that_a_slice_lays_down_after_the_pause_was_lifted_goes_on_with_th
     append(harness.acme, runtime, "e1")
     drain_whole(harness.acme, runtime)
     hold(harness, runtime)
-    settle = harness.acme.effects.settle
+    settle = harness.acme.effects.settle_claims
 
     def lifted_before(*args: object) -> object:
         go_on(harness, runtime)
         return settle(*args)
 
-    run_slice(with_calls(harness.acme, "effects", settle=lifted_before), runtime)
+    run_slice(with_calls(harness.acme, "effects", settle_claims=lifted_before), runtime)
     assert (harness.row("acme|e1|s")["state"], ran) == ("paused", [])
     harness.advance(runtime.limits.sweep_tick * 2)
     dispatch_slices(harness.store, runtime)
-    harness.advance(runtime.limits.slot_hold * 2)
     run_whole(harness.acme, runtime)
     assert ran == ["acme|e1|s"]
 
@@ -176,7 +172,6 @@ def all_ticks(harness: Harness, runtime: Runtime) -> None:
     harness.advance(runtime.limits.repair_tick)
     dispatch_slices(harness.store, runtime)
     repair_undrained(harness.store, runtime)
-    harness.advance(runtime.limits.slot_hold * 2)
     run_whole(harness.acme, runtime)
 
 
@@ -201,7 +196,6 @@ def test_a_paused_rule_may_be_replaced_and_what_it_owes_is_kept_meanwhile(harnes
     all_ticks(harness, runtime)
     assert (harness.acme.effects.counts(), ran) == ({"paused": 2}, [])
     assert resume_work(harness.store, runtime, scope, said()).rows == 2
-    harness.advance(runtime.limits.slot_hold * 2)
     run_whole(harness.acme, runtime)
     assert sorted(ran) == ["acme|e1|s", "acme|e2|s"]
 
@@ -217,7 +211,6 @@ def test_what_a_paused_rule_owes_is_dropped_where_the_rule_is_gone_when_the_paus
     all_ticks(harness, runtime)
     assert harness.row("acme|e1|s")["state"] == "paused"
     assert go_on(harness, runtime) == 1
-    harness.advance(runtime.limits.slot_hold * 2)
     run_whole(harness.acme, runtime)
     row = harness.row("acme|e1|s")
     assert (row["state"], row["outcome"], ran) == ("done", "subscription_not_found", [])
@@ -239,6 +232,5 @@ def test_what_is_due_of_a_paused_rule_does_not_stand_in_the_way_of_another(harne
         assert report is not None
         claims += report.claimed
     assert (claims <= 4, ran) == (True, ["acme|e1|t"])
-    harness.advance(runtime.limits.slot_hold * 2)
     run_whole(harness.acme, runtime)
     assert harness.acme.effects.counts() == {"done:delivered": 1, "paused": 1_001}

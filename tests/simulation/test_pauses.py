@@ -14,11 +14,10 @@ from outbox_core.pausing import release as release_paused
 from outbox_core.pausing.operations import pause_work, resume_work
 from outbox_core.subscriptions import add_subscription
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
-from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import said, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at, with_calls
-from tests.simulation.play import append, cursor_of, drain_whole, run_whole
+from tests.simulation.play import append, cursor_of, drain_whole, run_turn, run_whole
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

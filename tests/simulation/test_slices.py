@@ -6,13 +6,11 @@ import logging
 import threading
 from collections import Counter
 from contextlib import suppress
-from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.errors import (
     ClaimLostError,
@@ -26,16 +24,14 @@ from outbox_core.domain.identity import join_key
 from outbox_core.domain.limits import DONE_TTL
 from outbox_core.drain.tenant import Step
 from outbox_core.execution.slice import run_slice
-from outbox_core.ports.slots import Lane
 from outbox_core.subscriptions import add_subscription
 from outbox_core.worker.ticks import dispatch_slices
-from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import append as append_raw
 from tests.harness.examples import claim, done, ids_of, materialize, run_record, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at, with_calls
 from tests.harness.surroundings import SkewedClock
-from tests.simulation.play import append, drain, drain_whole, run_whole, until_all_settled
+from tests.simulation.play import append, drain, drain_whole, run_turn, run_whole, until_all_settled
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -44,7 +40,6 @@ if TYPE_CHECKING:
     from outbox_core.domain.bot import Run
     from outbox_core.domain.effect import Claim
     from tests.harness.base import Harness
-    from tests.harness.twin import TwinHarness
 
 LEASE = timedelta(seconds=60)
 
@@ -56,7 +51,6 @@ def owed(harness: Harness, *event_ids: str, **rule: Any) -> list[str]:
         add_subscription(store, subscription("s", **rule))
     append(store, runtime, *event_ids)
     drain_whole(store, runtime)
-    harness.change("tenant_slots", ACME, slice=[])
     return [join_key(ACME, event_id, "s") for event_id in event_ids]
 
 
@@ -289,7 +283,10 @@ def test_a_row_whose_lease_is_over_before_its_turn_is_not_run(harness: Harness) 
 
     owed(harness, "a", "b")
     faulty = FaultyStore(harness.store, transient_at("effects.renew", times=1_000))
-    run_slice(faulty.tenant(ACME), harness.runtime({"bot": counting(runs, then)}, slice_time=timedelta(seconds=19)))
+    run_slice(
+        faulty.tenant(ACME),
+        harness.runtime({"bot": counting(runs, then)}, effect_lease=LEASE, slice_time=timedelta(seconds=19)),
+    )
     assert runs == Counter({"a": 1})
     assert harness.row(join_key(ACME, "b", "s"))["claims"] == 1
 
@@ -319,7 +316,7 @@ def test_a_stale_workers_late_settle_changes_nothing_and_is_counted(harness: Har
 @pytest.mark.parametrize("times", [1, 3])
 def test_a_settle_whose_answer_was_lost_is_told_from_one_that_was_fenced_out(harness: Harness, times: int) -> None:
     (effect_id,) = owed(harness, "a")
-    faulty = FaultyStore(harness.store, transient_at("effects.settle", When.AFTER, times))
+    faulty = FaultyStore(harness.store, transient_at("effects.settle_claims", When.AFTER, times))
     report = run_slice(faulty.tenant(ACME), harness.runtime({"bot": counting(Counter())}))
     assert report is not None
     assert (report.settled, report.fenced_out) == (1, 0)
@@ -441,7 +438,6 @@ def test_a_finished_run_is_recognised_although_its_row_does_not_tell_of_it(harne
             run_turn(harness.acme, runtime)
         else:
             drain_whole(harness.acme, harness.runtime())
-    harness.change("tenant_slots", ACME, slice=[])
     run_whole(harness.acme, runtime)
     row = harness.acme.effects.get(effect_id)
     assert (row["state"], row["outcome"], runs["a"]) == ("done", "delivered", 1)
@@ -556,7 +552,7 @@ def test_a_full_batch_of_rows_that_always_fail_does_not_hide_a_fresh_one(harness
 
     owed(harness, *(f"bad{number:03d}" for number in range(200)))
     owed(harness, "good")
-    runtime = harness.runtime({"bot": counting(Counter(), then)}, slice_time=timedelta(seconds=10))
+    runtime = harness.runtime({"bot": counting(Counter(), then)}, effect_lease=LEASE, slice_time=timedelta(seconds=10))
     run_slice(harness.acme, runtime)
     assert states(harness)["good"] == "done"
     assert dispatch_slices(harness.store, runtime) == 0  # nothing is due: the workers idle until the backoff
@@ -581,7 +577,6 @@ def test_a_due_retry_is_not_hidden_by_a_steady_stream_of_fresh_rows(harness: Har
     # It became due after the rows of the first four rounds and before the others, and is taken in that order.
     for more, runs_of_retry in ((12, 1), (1, 2)):
         upto[0] += more
-        harness.change("tenant_slots", ACME, slice=[])
         run_slice(harness.acme, runtime)
         assert runs["retry"] == runs_of_retry
     assert Counter(states(harness).values()) == {"done": 13, "pending": 6}
@@ -629,23 +624,6 @@ def test_a_slices_end_gives_back_what_one_long_bot_would_hold(harness: Harness) 
     assert Counter(states(harness).values()) == {"done": 2, "pending": 8}
 
 
-@pytest.mark.promise("E41")
-def test_a_claim_takes_about_as_many_rows_of_slow_bots_as_its_slice_can_run(twin: TwinHarness) -> None:
-    """What is claimed and given back at each slice's end costs a claim each time: of 200 rows about 20 run."""
-    owed(twin, *(f"e{number:03d}" for number in range(300)))
-    slow = twin.runtime({"bot": lambda _: twin.advance(timedelta(milliseconds=50))})
-    claimed = []
-    while "pending" in states(twin).values():
-        twin.change("tenant_slots", ACME, slice=[])
-        report = run_slice(twin.acme, slow)
-        assert report is not None
-        claimed.append(report.claimed)
-    # The first claim of all cannot know, and takes a whole batch.
-    assert (claimed[0], sum(claimed)) == (200, 300)
-    assert max(claimed[1:]) <= 40
-    assert set(states(twin).values()) == {"done"}
-
-
 @pytest.mark.long
 @pytest.mark.promise("E41")
 @pytest.mark.parametrize("when", list(When))
@@ -674,8 +652,7 @@ def test_a_release_that_fails_is_sent_again_so_that_no_row_waits_for_its_lease(h
     going.clear()
     failing = FaultyStore(harness.store, transient_at("effects.release", when, times=2))
     stop.clear()
-    # Another process, for which these rows are not slow ones yet, of which it would claim one alone.
-    run_slice(failing.tenant(ACME), replace(runtime, pace=BatchSizer(unknown_s=0.0)))
+    run_slice(failing.tenant(ACME), runtime)
     assert failing.struck
     rows = harness.raw("trigger_effects", tenant_id=ACME)
     assert Counter((row["state"], row["attempts"]) for row in rows) == {("done", 0): 2, ("pending", 0): 3}
@@ -689,7 +666,7 @@ def test_a_heart_renews_what_a_long_bot_has_in_hand(harness: Harness) -> None:
         assert release.wait(20)
 
     (effect_id,) = owed(harness, "a")
-    runtime = harness.runtime({"bot": counting(Counter(), then)})
+    runtime = harness.runtime({"bot": counting(Counter(), then)}, effect_lease=LEASE)
     thread = threading.Thread(target=run_slice, args=(harness.acme, runtime))
     thread.start()
     assert going.wait(20)
@@ -705,17 +682,6 @@ def test_a_heart_renews_what_a_long_bot_has_in_hand(harness: Harness) -> None:
     thread.join()
     row = harness.row(effect_id)
     assert (row["state"], row["claims"], row["attempts"]) == ("done", 1, 0)
-
-
-@pytest.mark.promise("E25")
-def test_a_slice_whose_slot_is_used_or_forged_ends_at_once(harness: Harness) -> None:
-    owed(harness, "a")
-    runtime = harness.runtime({"bot": counting(Counter())})
-    dispatch_slices(harness.store, runtime)
-    token = harness.hints.sent[-1][2]
-    assert run_slice(harness.acme, runtime, token) is not None
-    assert run_slice(harness.acme, runtime, token) is None
-    assert run_slice(harness.acme, runtime, "forged") is None
 
 
 @pytest.mark.promise("E45")
@@ -735,23 +701,15 @@ def test_a_row_that_is_malformed_parks_with_its_error_and_its_batch_goes_on(
     assert all(harness.row(effect_id)["state"] == "done" for effect_id in good)
 
 
-def test_a_full_claim_offers_another_slice_so_that_other_workers_take_a_share(harness: Harness) -> None:
-    owed(harness, *(f"e{number}" for number in range(5)))
-    harness.hints.sent.clear()
-    run_slice(harness.acme, harness.runtime({"bot": counting(Counter())}, claim_batch=2))
-    assert ("slice", ACME) in {(kind, tenant) for kind, tenant, _ in harness.hints.sent}
-
-
-def test_a_slice_that_ends_with_rows_due_puts_itself_back_with_its_slot(harness: Harness) -> None:
+def test_a_slice_that_ends_with_rows_due_sends_a_hint(harness: Harness) -> None:
     owed(harness, *(f"e{number}" for number in range(5)))
     runs: Counter[str] = Counter()
     first = harness.runtime({"bot": counting(runs)}, stopping=lambda: sum(runs.values()) >= 2)
     report = run_slice(harness.acme, first)
     assert report is not None
     assert report.more
-    kind, tenant, token = harness.hints.sent[-1]
-    assert (kind, tenant) == ("slice", ACME)
-    again = run_slice(harness.acme, harness.runtime({"bot": counting(runs)}), token)
+    assert harness.hints.sent[-1] == ("slice", ACME, None)
+    again = run_slice(harness.acme, harness.runtime({"bot": counting(runs)}))
     assert again is not None
     assert (again.settled, again.more) == (3, False)
 
@@ -837,16 +795,6 @@ def test_a_number_that_an_undone_launch_had_taken_is_filled_at_once(harness: Har
     assert undone.struck
     report = drain(harness.acme, runtime)
     assert (report.step, report.reached_seq) == (Step.CAUGHT_UP, 2)
-
-
-@pytest.mark.promise("E42")
-def test_a_slice_that_fails_gives_its_slot_back(harness: Harness) -> None:
-    owed(harness, "a")
-    failing = FaultyStore(harness.store, transient_at("effects.claim_due"))
-    with pytest.raises(TransientError):
-        run_slice(failing.tenant(ACME), harness.runtime())
-    hold, cap = harness.limits.slot_hold, harness.limits.slice_slots
-    assert None not in [harness.acme.slots.take(Lane.SLICE, hold) for _ in range(cap)]
 
 
 @pytest.mark.promise("E45")

@@ -15,11 +15,10 @@ from outbox_core.domain.bot import Bot
 from outbox_core.domain.errors import BotOverstayedError
 from outbox_core.domain.identity import join_key, projection_key
 from outbox_core.execution.slice import run_slice
-from outbox_core.ports.slots import Lane
 from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
-from tests.harness.faults import FaultyStore, transient_at, with_calls
+from tests.harness.faults import FaultyStore, transient_at
 from tests.simulation.play import append, drain_whole, run_whole
 
 if TYPE_CHECKING:
@@ -49,7 +48,6 @@ def owed(harness: Harness, *event_ids: str) -> list[str]:
     add_subscription(harness.acme, subscription("s"))
     append(harness.acme, harness.runtime(), *event_ids)
     drain_whole(harness.acme, harness.runtime())
-    harness.change("tenant_slots", ACME, slice=[])
     return [join_key(ACME, event_id, "s") for event_id in event_ids]
 
 
@@ -140,7 +138,6 @@ def test_a_batch_that_takes_longer_than_its_lease_runs_nothing_twice_and_spends_
     for _ in range(20):
         run_slice(harness.acme, one)
         run_slice(harness.acme, two)
-        harness.change("tenant_slots", ACME, slice=[])
     assert runs == dict.fromkeys(rows, 1)
     assert {(row["state"], row["attempts"]) for row in harness.raw("trigger_effects", tenant_id=ACME)} == {("done", 0)}
 
@@ -187,33 +184,3 @@ def test_a_row_whose_worker_vanishes_in_its_last_try_parks_and_blocks_nothing_be
     row = harness.row(doomed)
     assert (row["state"], row["attempts"]) == ("failed", 5)
     assert "without finishing" in row["last_error"]
-
-
-@pytest.mark.promise("E42")
-def test_a_row_that_comes_as_every_slice_has_made_its_last_claim_waits_for_no_sweep(harness: Harness) -> None:
-    """All slots are held, by a slice that will claim no more and by others; so whoever makes the row is refused one."""
-    harness.cap_slots()
-    owed(harness, "a")
-    ran: list[str] = []
-    runtime = harness.runtime({"bot": lambda run: ran.append(run.event.event_id)})
-    tokens = [harness.acme.slots.take(Lane.SLICE, timedelta(seconds=30)) for _ in range(runtime.limits.slice_slots)]
-    assert None not in tokens
-
-    def give_back(lane: Lane, token: str) -> bool:
-        """Another event is drained as the slice is about to give its slot back."""
-        append(harness.acme, runtime, "b")
-        drain_whole(harness.acme, runtime)
-        return harness.acme.slots.give_back(lane, token)
-
-    harness.hints.sent.clear()
-    run_slice(with_calls(harness.acme, "slots", give_back=give_back), runtime, tokens[0])
-    assert ran == ["a"]
-    offered = [token for kind, _, token in harness.hints.sent if kind == "slice"]
-    assert len(offered) == 1
-    run_slice(harness.acme, runtime, offered[0])
-    assert ran == ["a", "b"]
-    # Where slots were free nobody was refused, and nothing is looked for.
-    calm = FaultyStore(harness.store)
-    harness.change("tenant_slots", ACME, slice=[])
-    run_slice(calm.tenant(ACME), runtime)
-    assert "effects.is_due" not in calm.calls

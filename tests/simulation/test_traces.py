@@ -28,11 +28,9 @@ from outbox_core.events.append import append_events, append_in_session
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.sources.cloudevents import read_json
 from outbox_core.subscriptions import add_subscription
-from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
-from tests.simulation.audited import slots_free
-from tests.simulation.play import drain_whole, rows_of, run_whole, until_all_settled
+from tests.simulation.play import drain_whole, rows_of, run_turn, run_whole, until_all_settled
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -326,7 +324,6 @@ def test_what_an_operator_replays_a_dead_event_too_runs_in_the_trace_of_its_even
     broken.clear()
     broken.append(False)
     harness.change("board_events", join_key(ACME, "dead"), type="thing")
-    slots_free(harness)
     said, all_of_them = OperatorRequest(by="ann", why="mended", operation="op"), DeadFilter(until=harness.now())
     report = settle_dead_letters(store, runtime, Settling.REPLAY, said, all_of_them, pace=RateLimiter(runtime, 1_000))
     assert report.settled == 2

@@ -119,7 +119,6 @@ def hidden(harness: MongoHarness, count: int) -> None:
     runtime = replace(harness.runtime({"x": bot}), said=LogThrottle())
     for _ in range(count // 200 + 10):
         report = run_slice(store, runtime)
-        harness.change("tenant_slots", ACME, slice=[])
         assert report is not None
         if ran:
             break
