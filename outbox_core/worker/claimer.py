@@ -58,7 +58,7 @@ class Claimer:
         self._poll_at = 0.0
         self._earliest_poll = 0.0
         self._crowded = False
-        self.loop = Loop("claiming effects", self._step)
+        self.loop = Loop("claiming effects", self.step)
 
     def announce(self, queue: str, tenant_id: str, delay_s: float = 0.0) -> None:
         """Note that a tenant has an effect that is due in a stored queue after a delay."""
@@ -89,7 +89,8 @@ class Claimer:
             return 0
         return min(share + ahead - unfinished, self._runtime.limits.claim_batch)
 
-    def _step(self) -> float:
+    def step(self) -> float:
+        """Poll if it is time, make at most one claim, and return the seconds until the next step."""
         if self._pool.is_stopping():
             return POLL_S
         if not self._wanted(self._pool.share()):

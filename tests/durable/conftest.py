@@ -1,6 +1,6 @@
 """A Celery app with the outbox, run in the test's own process."""
 
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 
 import pytest
@@ -9,6 +9,7 @@ from celery import Celery
 from outbox_core.integrations.celery import DurableTask, install
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
+from tests.durable.deployment import deployment
 
 
 def _named(function):
@@ -24,6 +25,13 @@ def app(mongo_server, mongo_harness):
     app.task = lambda **options: lambda function: register(**options)(_named(function))
     with closing(install(app, Settings(mongo_url=mongo_server.url, mongo_db=mongo_harness.database.name, hints=False))):
         yield app
+
+
+@pytest.fixture
+def deploy(tmp_path, mongo_server):
+    """Prepare a broker and an application for real workers."""
+    with ExitStack() as stack:
+        yield lambda server=mongo_server, **options: stack.enter_context(deployment(tmp_path, server, **options))
 
 
 @pytest.fixture

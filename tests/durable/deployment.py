@@ -62,6 +62,15 @@ class Deployment:
     def worker(self, *options, **variables):
         return self.celery("worker", "-lINFO", "-c2", "--without-mingle", *options, ready=" ready.", **variables)
 
+    def spawn_pool_processes(self):
+        with (self.folder / "tasks.py").open("a") as module:
+            module.write("import billiard\nbilliard.set_start_method('spawn', force=True)\n")
+            module.write("app.conf.worker_pool_start_method = 'spawn'\napp.conf.worker_proc_alive_timeout = 60\n")
+
+    def use_default_limits(self):
+        for name in SHORT:
+            del self.environment[name]
+
     def beat(self):
         return self.celery("beat", "-lINFO", ready="beat: Starting")
 
@@ -108,3 +117,8 @@ def free_ports(count):
 def deployment(folder, mongo_server, **options):
     with ExitStack() as stack:
         yield Deployment(folder, stack, mongo_server.url, **options)
+
+
+def pids(shop, result):
+    """Return the process of each start of a `sleep` task."""
+    return [note for note in shop.notes(result) if isinstance(note, int)]

@@ -1,6 +1,7 @@
 """An application's Celery app. Tests build it to send tasks, and their workers build it to run them."""
 
 import asyncio
+import ctypes
 import json
 import os
 import time
@@ -8,7 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from celery import Celery, Task, current_task, signals
-from celery.exceptions import Ignore, SoftTimeLimitExceeded
+from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from celery.worker.request import Request
 
 from outbox_core.integrations.celery import DurableTask, install
 
@@ -120,6 +122,39 @@ def sleep(self, seconds, catch=None):
                 if catch == "soft":
                     return "cleaned up"
     return "slept"
+
+
+class NotingRequest(Request):
+    def on_accepted(self, pid, time_accepted):
+        super().on_accepted(pid, time_accepted)
+        note(self.task, "request accepted", self)
+
+    def on_timeout(self, soft, timeout):
+        super().on_timeout(soft, timeout)
+        note(self.task, f"request timeout {soft}", self)
+
+    def on_failure(self, exc_info, **options):
+        super().on_failure(exc_info, **options)
+        note(self.task, "request failure", self)
+
+
+@task(Request=NotingRequest)
+def hold_gil(self, seconds):
+    note(self, os.getpid())
+    ctypes.PyDLL(None).sleep(seconds)
+    return "held"
+
+
+@task(transactional=True)
+def insert(self, seconds):
+    note(self, os.getpid())
+    self.transaction.database["inserted"].insert_one({"task": self.request.id}, session=self.transaction.session)
+    time.sleep(seconds)
+
+
+@task()
+def refuse(_self):
+    raise Reject("bad input", requeue=False)
 
 
 @task()

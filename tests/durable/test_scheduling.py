@@ -12,13 +12,14 @@ from outbox_core.domain.flow import NO_FLOW
 from outbox_core.domain.pause import Paused, Scope
 from outbox_core.domain.task import NewTask
 from outbox_core.events.enqueue import enqueue_tasks
-from outbox_core.execution.slice import run_slice
-from outbox_core.ports.slots import Lane
-from outbox_core.worker.shared_slice import run_shared_slice
-from outbox_core.worker.ticks import dispatch_slices
+from outbox_core.execution.effect import run_effect
+from outbox_core.execution.held import HeldJobs
+from outbox_core.worker.claimer import Claimer
+from outbox_core.worker.pool import Duties
 from tests.integration.test_query_plans import profiled
 
 LEASE = timedelta(minutes=1)
+TASK = SimpleNamespace(flow=NO_FLOW, transactional=False, run=lambda _: Delivered())
 
 
 def call(tenant, task_id="t", **options):
@@ -26,43 +27,79 @@ def call(tenant, task_id="t", **options):
 
 
 def runtime_of(harness):
-    return replace(harness.runtime(), tasks={"task": SimpleNamespace(flow=NO_FLOW, run=lambda _: Delivered())})
+    return replace(harness.runtime(), tasks={"task": TASK})
 
 
-@pytest.mark.promise("L21", "O09", "E42")
-def test_a_shared_slice_skips_paused_backlogged_and_unnamed_tenants(harness):
-    tenants, runtime = ["a", "b", "bot-paused", "full", "paused", "unnamed"], runtime_of(harness)
-    enqueue_tasks(harness.store, runtime, [call(tenant) for tenant in tenants])
+class Worker:
+    """The dispatcher's claims, made one at a time for a pool that finishes each job at once."""
+
+    def __init__(self, harness, size, queues=("",), *, in_order=False):
+        self.store, self.runtime = harness.store, replace(runtime_of(harness), limits=harness.limits)
+        self.held = HeldJobs(self.store.tenant, self.runtime, lambda tenants: self.store.group(tenants).effects)
+        self.jobs = []
+        duties = Duties(queues, in_order)
+        pool = SimpleNamespace(
+            duties=lambda: duties, share=lambda: size, is_stopping=lambda: False, submit=self.jobs.extend
+        )
+        finder = SimpleNamespace(queues=list, due_within=lambda *_: {})
+        self.claimer = Claimer(self.store, finder, self.runtime, self.held, pool, lambda: None)
+
+    def work(self):
+        """Run everything that was announced, and return the effects in the order of their starts."""
+        started = []
+        while self.claimer.due:
+            self.claimer.step()
+            for job in self.jobs:
+                assert self.held.start(job)
+                self.held.finish(job, run_effect(self.store.tenant, self.runtime, job))
+                started.append(job.effect)
+            self.jobs.clear()
+            self.held.write_outcomes()
+        return started
+
+
+@pytest.mark.promise("L21", "O09")
+def test_a_shared_claim_skips_paused_and_unnamed_tenants(harness):
+    tenants, worker = ["a", "b", "bot-paused", "paused", "unnamed"], Worker(harness, 8)
+    enqueue_tasks(harness.store, worker.runtime, [call(tenant) for tenant in tenants])
     for scope in (Scope(Paused.TENANT, "paused"), Scope(Paused.BOT, "bot-paused", "task")):
         harness.store.pauses.pause(scope, OperatorRequest(by="me", why="test", operation="o"))
-    while harness.store.tenant("full").slots.take(Lane.SLICE, LEASE):
-        pass
-    run_shared_slice(harness.store, runtime, tenants[:-1])
-    for _, tenant, token in list(harness.hints.sent):
-        run_slice(harness.store.tenant(tenant), runtime, token)
+    worker.claimer.due.add("", tenants[:-1])
+    worker.work()
     states = [harness.row(f"{tenant}|#task|t")["state"] for tenant in tenants]
-    assert states == ["done", "done", "paused", "pending", "pending", "pending"]
+    assert states == ["done", "done", "paused", "pending", "pending"]
 
 
-def test_a_queue_without_workers_uses_only_its_own_slots(harness):
-    runtime, sent = runtime_of(harness), []
-    harness.acme.effects.enqueue([call("acme", queue="$no.workers"), call("acme", "later", queue="q", due=99 * LEASE)])
-    harness.hints.tasks = lambda _tenant, queue, *_: sent.append(queue) or True
-    for _ in range(5):
-        harness.advance(runtime.limits.sweep_tick * 0.81)
-        dispatch_slices(harness.store, runtime)
-        assert run_slice(harness.acme, runtime, harness.hints.sent.pop()[2]).claimed == 0
-    assert sent == ["$no.workers"] * 4
+@pytest.mark.promise("E42")
+def test_an_older_backlog_delays_another_tenant_by_one_claim(harness):
+    worker = Worker(harness, 4)
+    enqueue_tasks(harness.store, worker.runtime, [call("busy", f"t{number}") for number in range(40)])
+    harness.advance(timedelta(seconds=1))
+    enqueue_tasks(harness.store, worker.runtime, [call("quiet")])
+    worker.claimer.due.add("", ["busy", "quiet"])
+    tenants = [effect.tenant_id for effect in worker.work()]
+    assert (tenants.index("quiet"), len(tenants)) == (4, 41)
 
 
-def test_a_call_is_one_command_and_many_tenants_share_six(counting_harness):
+@pytest.mark.parametrize(("in_order", "expected"), [(True, "hhhlll"), (False, "lhlhlh")])
+def test_only_consumed_queues_are_claimed_in_the_workers_order(harness, in_order, expected):
+    worker = Worker(harness, 1, queues=("high", "low"), in_order=in_order)
+    for queue in ("other", "low", "high"):
+        enqueue_tasks(harness.store, worker.runtime, [call("acme", f"{queue}{n}", queue=queue) for n in range(3)])
+        worker.claimer.announce(queue, "acme")
+    assert "".join(effect.queue[0] for effect in worker.work()) == expected
+
+
+def test_a_call_is_one_command_and_many_tenants_share_five(counting_harness):
     harness, runtime = counting_harness, runtime_of(counting_harness)
     tenants = [f"t{number}" for number in range(32)]
     for tenant in tenants:
         enqueue_tasks(harness.store, runtime, [call(tenant)])
     assert harness.sent() == 32 + 1  # And one reading of the server's clock.
-    run_shared_slice(harness.store, runtime, tenants)
-    assert harness.sent() == 33 + 6
+    worker = Worker(harness, 32)
+    worker.claimer.due.add("", tenants)
+    worker.work()
+    assert harness.sent() == 33 + 5
     assert len(harness.raw("trigger_effects", state="done")) == 32
 
 

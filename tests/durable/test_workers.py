@@ -6,7 +6,6 @@ import re
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
 
@@ -16,27 +15,16 @@ import redis
 from celery import Celery
 from celery.exceptions import TimeLimitExceeded
 
-from outbox_core import InvalidInputError
 from tests.acceptance.stack import ROOT
 from tests.acceptance.test_scaling import extract_release
-from tests.durable.deployment import deployment, free_ports
+from tests.durable.deployment import free_ports, pids
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(240)
 
 
-@pytest.fixture
-def deploy(tmp_path, mongo_server):
-    with ExitStack() as stack:
-        yield lambda **options: stack.enter_context(deployment(tmp_path, mongo_server, **options))
-
-
-def pids(shop, result):
-    return [note for note in shop.notes(result) if isinstance(note, int)]
-
-
 @pytest.mark.promise("T01", "T06")
-def test_hints_alone_start_work_after_a_callers_commit_and_after_a_countdown(deploy):
+def test_without_beat_work_starts_after_a_callers_commit_and_after_a_countdown(deploy):
     shop = deploy(task_serializer="pickle", accept_content=["pickle"], result_accept_content=["json"])
     shop.worker(C_FORCE_ROOT="1", OUTBOX_BOTS="tests.acceptance.bots", OUTBOX_TEST_FOLDER=str(shop.folder))
     shop.app.outbox.subscribe("acme", "s", "note-it")
@@ -52,11 +40,10 @@ def test_hints_alone_start_work_after_a_callers_commit_and_after_a_countdown(dep
 
 
 @pytest.mark.promise("T02")
-def test_calls_succeed_without_a_broker_and_ticks_run_them_later(deploy):
+def test_calls_succeed_without_a_broker_and_run_later(deploy):
     shop = deploy(backend=None)
     shop.redis.stop()
     results = [shop.now.delay(), shop.routed.delay(), shop.now.apply_async(tenant="acme")]
-    shop.app.outbox.runtime.hints.flush(10)
     shop.redis.start()
     shop.worker("-Q", "celery,mail.eu")
     shop.beat()
@@ -65,17 +52,16 @@ def test_calls_succeed_without_a_broker_and_ticks_run_them_later(deploy):
 
 @pytest.mark.long
 @pytest.mark.promise("T02")
-def test_a_task_runs_again_after_its_process_is_killed_or_ignores_its_limit(deploy):
+def test_a_task_runs_again_after_its_process_is_killed_and_fails_if_it_ignores_its_limit(deploy):
     shop = deploy()
-    shop.worker(OUTBOX_KILL_GRACE="3s", OUTBOX_MAX_EFFECT_ATTEMPTS="2")
-    shop.beat()
+    shop.worker(OUTBOX_MAX_EFFECT_ATTEMPTS="2")
     killed, stuck = shop.sleep.delay(3), shop.sleep.apply_async((600, "all"), time_limit=0.5)
     wait_until(lambda: pids(shop, killed))
     os.kill(pids(shop, killed)[0], signal.SIGKILL)
     assert killed.get(60) == "slept"
-    assert type(stuck.get(90, propagate=False)).__name__ == "WorkerLostError"
+    assert type(stuck.get(90, propagate=False)).__name__ == "TimeLimitExceeded"
     wait_until(lambda: shop.row(stuck)["state"] == "failed")
-    assert [len(set(pids(shop, result))) for result in (killed, stuck)] == [2, 2]
+    assert [len(set(pids(shop, result))) for result in (killed, stuck)] == [2, 1]
 
 
 @pytest.mark.long
@@ -93,19 +79,14 @@ def test_a_task_outlasts_the_lease_and_the_limits_of_bots_and_of_the_worker(depl
 
 @pytest.mark.long
 @pytest.mark.promise("T06")
-def test_work_without_a_hint_passes_a_backlog_of_long_ordinary_tasks(deploy):
-    """Each message waits in the prefetch buffer for longer than its slot is held."""
+def test_a_durable_task_passes_a_backlog_of_long_ordinary_tasks(deploy):
     shop = deploy()
-    result = shop.add.delay(1, 2)
-    assert shop.app.outbox.runtime.hints.flush(10)
-    with redis.Redis.from_url(shop.redis.url) as broker:
-        broker.flushall()
     for _ in range(200):
         shop.ordinary.apply_async((1.5,), ignore_result=True)
     shop.worker("-c1")
-    shop.beat()
-    assert result.get(90) == 3
-    assert shop.notes().count("ordinary") < 60
+    wait_until(shop.notes)
+    assert shop.add.delay(1, 2).get(90) == 3
+    assert shop.notes().count("ordinary") < 10
 
 
 @pytest.mark.long
@@ -120,16 +101,16 @@ def test_ticks_do_not_pile_up_without_workers(deploy):
 
 @pytest.mark.long
 @pytest.mark.promise("T05")
-def test_a_client_without_the_outbox_can_revoke_but_nobody_can_terminate(deploy):
+def test_a_client_without_the_outbox_can_revoke_and_terminate(deploy):
     shop = deploy()
     shop.worker()
     shop.beat()
     waiting, running = shop.now.apply_async(countdown=30 * 86_400, tenant="acme"), shop.sleep.delay(60)
     with Celery(broker=shop.redis.url, set_as_current=False) as other:
         other.control.revoke(waiting.id)
-    wait_until(lambda: shop.row(waiting).get("outcome") == "revoked" and pids(shop, running))
-    with pytest.raises(InvalidInputError, match="cannot be terminated"):
-        running.revoke(terminate=True)
+        wait_until(lambda: shop.row(waiting).get("outcome") == "revoked" and pids(shop, running))
+        other.control.terminate(running.id)
+    wait_until(lambda: shop.row(running).get("outcome") == "revoked")
 
 
 @pytest.mark.long
@@ -138,9 +119,7 @@ def test_a_client_without_the_outbox_can_revoke_but_nobody_can_terminate(deploy)
 def test_async_tasks_share_a_loop_and_have_time_limits(deploy, pool):
     shop = deploy()
     if pool == "spawn":
-        with (shop.folder / "tasks.py").open("a") as module:
-            module.write("import billiard\nbilliard.set_start_method('spawn', force=True)\n")
-            module.write("app.conf.worker_pool_start_method = 'spawn'\napp.conf.worker_proc_alive_timeout = 60\n")
+        shop.spawn_pool_processes()
     shop.worker(*(["-c1"] if pool in {"prefork", "spawn"} else ["-P", pool, "-c4"]))
     with pytest.raises(TimeLimitExceeded):
         shop.awaiting.apply_async((60,), time_limit=0.2).get(60)
