@@ -2,13 +2,14 @@
 
 `python -m benchmarks.everyday_app outbox|celery|durable` reads a mode and batches of `Job` from each JSON line, sends
 them, and prints the time at which it began. In the mode `session`, that is the start of the commit. With an
-interval, it sends one batch per interval and records the time of each call.
+interval, calls arrive at random with that mean spacing, the same for each system, and their times are recorded.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import random
 import sys
 import time
 from contextlib import nullcontext
@@ -17,13 +18,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from celery import Celery
-from pymongo import MongoClient
 
 from benchmarks.ledger import FOLDER
-from outbox_core import bot
-from outbox_core.integrations.celery import DurableTask, install
 
 if TYPE_CHECKING:
+    from pymongo import MongoClient
+
     from outbox_core import Run
 
 BOT = "sleep"
@@ -31,8 +31,13 @@ BOT = "sleep"
 app = Celery("everyday", broker=os.environ.get("BENCH_BROKER_URL", "memory://"), set_as_current=False)
 app.conf.update(task_acks_late=True, task_ignore_result=True)
 DURABLE = "BENCH_DURABLE" in os.environ
+base = None
+# Plain Celery imports neither the outbox nor pymongo, which would count towards its memory.
 if DURABLE:
+    from outbox_core.integrations.celery import DurableTask, install
+
     install(app)
+    base = DurableTask
 
 
 class Job(NamedTuple):
@@ -57,12 +62,17 @@ def work(number: int, seconds: float) -> None:
     _record("finished", number)
 
 
-task = app.task(name="everyday.work", shared=False, base=DurableTask if DURABLE else None)(work)
+task = app.task(name="everyday.work", shared=False, base=base)(work)
 
 
-@bot(BOT)
 def sleep(run: Run, offset: int) -> None:
     work(run.event.data["number"] + offset, run.event.data["seconds"])
+
+
+if "OUTBOX_BOTS" in os.environ:
+    from outbox_core import bot
+
+    bot(BOT)(sleep)
 
 
 def _send(system: str, mode: str, jobs: list[Job]) -> None:
@@ -81,6 +91,8 @@ def _send(system: str, mode: str, jobs: list[Job]) -> None:
 
 @cache
 def _client() -> MongoClient[Any]:
+    from pymongo import MongoClient  # noqa: PLC0415 - plain Celery does not need it
+
     return MongoClient(os.environ["OUTBOX_MONGO_URL"])
 
 
@@ -94,12 +106,15 @@ def main() -> None:
     for line in sys.stdin:
         began = time.time()
         mode, interval, batches = json.loads(line)
-        for index, batch in enumerate(batches):
+        arrivals = random.Random(0)  # noqa: S311 - a repeatable workload
+        due = began
+        for batch in batches:
             jobs = [Job(*fields) for fields in batch]
             if DURABLE and mode == "session":
                 began = _send_in_session(jobs[0])
             elif interval:
-                time.sleep(max(0, began + index * interval - time.time()))
+                due += arrivals.expovariate(1 / interval)
+                time.sleep(max(0, due - time.time()))
                 called = time.time()
                 _send(sys.argv[1], mode, jobs)
                 _record("called", jobs[0].number, called)

@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
 import psutil
@@ -29,6 +30,10 @@ if TYPE_CHECKING:
 FAN_OUT = 8
 _APP = "benchmarks.everyday_app"
 _TIMEOUT = timedelta(minutes=3)
+
+
+def _is_ready(log: Path) -> bool:
+    return b" ready." in log.read_bytes()
 
 
 class Pool:
@@ -54,14 +59,18 @@ class Pool:
         argv = [sys.executable, "-m", "celery", "-A", self._app, command, *options]
         self._supervisor.spawn(command, argv, log=self._folder / f"{command}.log", env=self._environment)
 
-    def add_worker(self, processes: int, kind: str = "prefork") -> None:
-        """Start a worker and wait until it is ready."""
-        name = f"worker-{len(self.workers)}"
-        log = self._folder / f"{name}.log"
-        argv = [sys.executable, "-m", "celery", "-A", self._app, "worker", "-lINFO", f"-c{processes}", "-n", name]
-        argv.append(f"--pool={kind}")
-        self.workers.append(self._supervisor.spawn(name, argv, log=log, env=self._environment))
-        self.workers[-1].await_ready(lambda: b" ready." in log.read_bytes(), _TIMEOUT)
+    def add_workers(self, *sizes: int, kind: str = "prefork") -> None:
+        """Start one worker for each process count, and wait until all are ready."""
+        started = []
+        for processes in sizes:
+            name = f"worker-{len(self.workers)}"
+            log = self._folder / f"{name}.log"
+            options = ["-lINFO", f"-c{processes}", f"--pool={kind}", "-n", name]
+            argv = [sys.executable, "-m", "celery", "-A", self._app, "worker", *options]
+            self.workers.append(self._supervisor.spawn(name, argv, log=log, env=self._environment))
+            started.append((self.workers[-1], log))
+        for worker, log in started:
+            worker.await_ready(partial(_is_ready, log), _TIMEOUT)
 
     def send(
         self,
@@ -76,7 +85,7 @@ class Pool:
     ) -> float:
         """Send `count` events one by one or in `bulk`, rotating over the tenants. Return the time of the first call.
 
-        With an `interval`, the calls are that many seconds apart and each has a `called` record.
+        With an `interval`, the calls are that many seconds apart on average, and each has a `called` record.
         """
         names = tenant_names(tenants)
         jobs = [Job(self.sent + index * copies, seconds, names[index % tenants], copies) for index in range(count)]
@@ -142,6 +151,5 @@ def pool(
         if stage is not None:
             started.mongo = stage.observer
             started.add_program("beat", "-s", str(folder / "schedule"))
-        for processes in workers:
-            started.add_worker(processes, kind)
+        started.add_workers(*workers, kind=kind)
         yield started

@@ -36,7 +36,7 @@ _TABLE = "Beside plain Celery"
 
 
 def _call_to_start_ms(system: Pool, workload: Workload) -> float:
-    """Send jobs at a fixed interval, and return their median delay."""
+    """Send jobs at random intervals, and return their median delay."""
     first = system.sent
     system.send(workload.jobs, workload.seconds, interval=workload.interval)
     system.wait()

@@ -96,7 +96,7 @@ def losses(bench: Bench) -> Outcome:
                 broker.flushall()
             if len(system.records("finished")) == CRASH_TASKS:
                 raise RuntimeError("all tasks finished before the faults")
-            system.add_worker(4)
+            system.add_workers(4)
             recovered = time.time() + 40  # Longer than a lease plus a sweep.
             while time.time() < max(recovered, system.wait(count=1) + 6):
                 time.sleep(0.5)

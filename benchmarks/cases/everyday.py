@@ -139,7 +139,7 @@ def repeats(bench: Bench) -> Outcome:
             expired = time.time() + LEASE_S
             if len(outbox.records("finished")) == outbox.sent:
                 raise RuntimeError("all jobs finished before the kill")
-            outbox.add_worker(2)
+            outbox.add_workers(2)
             # Repeats start when the leases expire. Wait for three sweep ticks without any.
             while time.time() < max(expired, outbox.wait()) + 3:
                 time.sleep(0.5)
