@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from outbox_core.ports.finding import Watched
 
 _PENDING = State.PENDING.value
+_SAMPLE = 100
 _STREAM_BATCH = 500
 _STREAM_FIELDS = ("tenant_id", "queue", "state", "not_before", "created_at")
 
@@ -41,18 +42,28 @@ class MongoWorkFinder:
         return distinct_values(self._database, "queue", {"queue": {"$gt": ""}, "state": _PENDING}, "queued")
 
     def due_within(self, queue: str, horizon: timedelta) -> Mapping[str, float]:
-        """See the port. Reads one index key for each tenant and priority."""
-        soon = {"$gte": FIRST_DATE, "$lte": estimated_now(self._database) + horizon}
+        """See the port. Reads a bounded sample and, if there is more, one index key for each tenant with due effects.
+
+        A tenant beyond the sample is reported only once it is due, as 0 seconds.
+        """
+        now = estimated_now(self._database)
+        # A comparison with null would make the server fetch every document.
+        pending = {"queue": queue or {"$not": {"$gt": ""}}, "tenant_id": {"$gt": ""}, "state": _PENDING}
         pipeline: list[dict[str, Any]] = [
-            {"$match": {"queue": queue or None, "tenant_id": {"$gt": ""}, "state": _PENDING, "not_before": soon}},
-            {"$sort": dict.fromkeys(("queue", "tenant_id", "state", "rank", "not_before"), 1)},
-            {"$group": {"_id": "$tenant_id", "due": {"$first": "$not_before"}}},
-            {"$project": {"ms": {"$subtract": ["$due", NOW]}}},
+            {"$match": {**pending, "not_before": {"$gte": FIRST_DATE, "$lte": now + horizon}}},
+            {"$limit": _SAMPLE},
+            {"$group": {"_id": "$tenant_id", "due": {"$min": "$not_before"}, "rows": {"$sum": 1}}},
+            {"$project": {"ms": {"$subtract": ["$due", NOW]}, "rows": 1}},
             {"$sort": {"ms": 1}},
         ]
         with translated():
-            found = self._effects.aggregate(pipeline, hint="queued")
-            return {one["_id"]: one["ms"] / 1000 for one in found if is_id(one["_id"])}
+            sample = list(self._effects.aggregate(pipeline, hint="queued"))
+            delays = {one["_id"]: one["ms"] / 1000 for one in sample if is_id(one["_id"])}
+            if sum(one["rows"] for one in sample) == _SAMPLE:
+                # For the default queue, only `distinct` skips over a tenant's keys; a $group reads them all.
+                due = self._effects.distinct("tenant_id", {**pending, "not_before": {"$gte": FIRST_DATE, "$lte": now}})
+                delays |= {tenant_id: min(delays.get(tenant_id, 0.0), 0.0) for tenant_id in filter(is_id, due)}
+        return delays
 
     def expired_tenants(self) -> Sequence[str]:
         """See the port."""
