@@ -37,8 +37,8 @@ class MemoryLimiters:
         """See the port."""
         permitted = {permit.effect_id for permit in limiter.permits}
         with self._database.lock:
-            rows = [row for row in self._database.documents("trigger_effects").values() if row.get("queue") == queue]
-        rows = [row for row in rows if row.get("state") == State.PENDING]
+            rows = list(self._database.documents("trigger_effects").values())
+        rows = [row for row in rows if row.get("queue") == (queue or None) and row.get("state") == State.PENDING]
         due = [row for row in rows if (at := due_time(row)) and at <= limiter.now and row["_id"] not in permitted]
         tenants = {row["tenant_id"] for row in due}.difference(paused)
         chosen = tenant_id or min(tenants, key=lambda one: (one <= limiter.last_tenant, one), default=None)

@@ -52,7 +52,7 @@ class MongoLimiters:
     ) -> Sequence[Mapping[str, Any]]:
         """See the port."""
         query = {
-            "queue": queue,
+            "queue": queue or None,
             "state": State.PENDING.value,
             "not_before": {"$lte": limiter.now},
             "_id": {"$nin": [permit.effect_id for permit in limiter.permits]},
