@@ -98,7 +98,7 @@ def _run_claim(
     if not claim.effects:
         return
     try:
-        with _Upkeep(held):
+        with _Upkeep(held, runtime):
             _run_jobs(stores, runtime, held, accept_claim(stores, runtime, held, claim, pauses))
     finally:
         held.give_up_waiting()
@@ -131,15 +131,17 @@ def _patiently(runtime: Runtime, write: Callable[[], None]) -> None:
 class _Upkeep(Heartbeat):
     """While a job runs, renews its lease, releases the jobs that wait too long, and stores earlier outcomes."""
 
-    def __init__(self, held: HeldJobs) -> None:
+    def __init__(self, held: HeldJobs, runtime: Runtime) -> None:
         self._held = held
+        self._clock = runtime.clock
+        self._late_at = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
         super().__init__("outbox-heart")
 
     def _beat(self) -> None:
         while not self._stopped_within(MAX_WAIT_S):
             try:
                 self._held.renew()
-                if self._held.give_up_waiting(only_late=True):
+                if self._held.give_up_waiting(only_late=True) or self._clock.monotonic() >= self._late_at:
                     self._held.write_outcomes()
                 self._held.release()
             except Exception:  # noqa: BLE001 - the next beat tries again
