@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from bson.raw_bson import RawBSONDocument
 from pymongo import UpdateOne
+from pymongo.errors import BulkWriteError
 
 from outbox_core.adapters.mongo.documents import decode, raw
 from outbox_core.adapters.mongo.drain_progress import CURSOR_FIELDS, MongoDrainProgress
@@ -105,7 +106,12 @@ class MongoGroup:
         ]
         writes = [write for write in prepared if write is not None]
         with translated():
-            moved = self._cursors.bulk_write(writes, ordered=False).modified_count if writes else 0
+            try:
+                moved = self._cursors.bulk_write(writes, ordered=False).modified_count if writes else 0
+            except BulkWriteError as error:
+                moved = error.details["nModified"]  # A damaged cursor must not hold back the others.
+                if not moved or error.details.get("writeConcernErrors"):
+                    raise
             if moved in {0, len(batches)}:
                 return frozenset(batches if moved else ())
             entry_ids = [entry.entry_id for _, entry in batches.values()]
