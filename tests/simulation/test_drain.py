@@ -423,11 +423,11 @@ def test_disabling_the_last_rule_strands_neither_events_nor_rows(harness: Harnes
     harness.hints.sent.clear()
     assert dispatch_drains(harness.store, runtime) == 1
     assert dispatch_slices(harness.store, runtime) == 1
-    (_, _, drain_token), (_, _, slice_token) = harness.hints.sent
-    report = drain_tenant(store, runtime, drain_token)
+    assert harness.hints.sent == [("drain", ACME, None), ("slice", ACME, None)]
+    report = drain_tenant(store, runtime)
     assert report is not None
     assert report.step is Step.CAUGHT_UP
-    assert run_slice(store, runtime, slice_token) is not None
+    assert run_slice(store, runtime) is not None
     assert rows_of(harness, ACME)["a|s"]["outcome"] == "subscription_disabled"
 
 
@@ -511,7 +511,7 @@ def test_a_batch_with_many_rules_is_cut_and_completes_also_after_it_was_lost_at_
 
 @pytest.mark.promise("E47")
 def test_no_more_of_a_batch_is_matched_than_it_takes(harness: Harness) -> None:
-    """Matching all 200 events against 4,000 rules for each 5,000 rows took 44 s a batch, beyond its drain's slot."""
+    """Matching all 200 events against 4,000 rules for each 5,000 rows took 44 s a batch."""
     store = FaultyStore(harness.store)
     runtime = harness.runtime(batch_rows=30, slice_time=timedelta(seconds=10))
     for number in range(10):
@@ -531,18 +531,8 @@ def test_an_append_hints_only_where_it_turned_the_tenant_undrained(harness: Harn
     assert harness.hints.sent == [("turn", ACME, None)] * 2
 
 
-def test_a_hint_that_is_not_taken_leaves_no_slot_held(harness: Harness) -> None:
+def test_a_hint_that_is_not_taken_does_not_prevent_a_drain(harness: Harness) -> None:
     store, runtime = harness.acme, replace(harness.runtime(), hints=NoHints())
     append(store, runtime, "a")
     assert dispatch_drains(harness.store, runtime) == 0
     assert drain(store, runtime).step is Step.CAUGHT_UP
-
-
-def test_a_doubled_drain_message_runs_once(harness: Harness) -> None:
-    store, runtime = harness.acme, harness.runtime()
-    append(store, runtime, "a")
-    dispatch_drains(harness.store, runtime)
-    token = harness.hints.sent[-1][2]
-    assert drain_tenant(store, runtime, token) is not None
-    assert drain_tenant(store, runtime, token) is None
-    assert drain_tenant(store, runtime, "forged") is None

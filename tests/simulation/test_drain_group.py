@@ -71,7 +71,7 @@ def three(harness):
 
 def test_each_tenant_runs_its_own_event_and_subscription(three):
     assert three.drain() == dict.fromkeys(TENANTS, Step.CAUGHT_UP)
-    assert [call for call in three.faulty.calls if call != "subscriptions.remember"] == CALLS
+    assert [call for call in three.faulty.calls if call not in {"subscriptions.remember", "effects.check"}] == CALLS
     assert three.hinted() == [("slice", tenant) for tenant in TENANTS]
     three.run()
     assert three.ran == TENANTS
@@ -109,7 +109,7 @@ def test_a_tenant_with_an_obstacle_is_drained_by_itself(three, obstacle):
     assert three.ran == ["a", "c"]
     undrained = three.harness.store.maintenance.undrained_tenants("", 10)
     assert undrained == ([] if steps["b"] is Step.CAUGHT_UP else ["b"])
-    assert (steps["b"] is Step.CAUGHT_UP) == (obstacle in {"no cursor", "backlog", "many subscriptions"})
+    assert (steps["b"] is Step.CAUGHT_UP) == (obstacle != "gap")
 
 
 @pytest.mark.parametrize("value", ["INVALID", None, -1.5, [{"a": []}], bson.DatetimeMS(2**60)], ids=str)

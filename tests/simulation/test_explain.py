@@ -464,6 +464,7 @@ class TestRows:
         assert (tried.worker, tried.ended, tried.text) == ("lost", "in hand", "holds the lease")
         harness.advance(LEASE + timedelta(seconds=1))
         assert "the lease of worker lost expired" in of_event(harness, "e1").verdict
+        harness.acme.effects.reclaim()
         claim(harness.acme, 1, LEASE, worker="next")
         first, second = of_event(harness, "e1").rows[0].tries
         assert (first.worker, first.ended) == ("lost", "reclaim")

@@ -66,17 +66,18 @@ def states(harness: Harness) -> dict[str, int]:
     return {state: count for state, count in harness.acme.effects.counts().items() if count}
 
 
-def test_a_paused_tenant_is_neither_drained_nor_worked_and_gets_no_message(harness: Harness, runs: Runs) -> None:
+def test_a_paused_tenant_is_neither_drained_nor_claimed_from(harness: Harness, runs: Runs) -> None:
     append(harness.acme, runs.runtime, "a", "b")
     drain_whole(harness.acme, runs.runtime)
     assert pause_work(harness.store, runs.runtime, TENANT, said()) is True
     append(harness.acme, runs.runtime, "c")
-    harness.hints.sent.clear()
     for _ in range(3):
         ticks(harness, runs.runtime)
-    assert harness.hints.sent == []
-    assert run_turn(harness.acme, runs.runtime) is None
-    assert run_slice(harness.acme, runs.runtime) is None
+    watched = FaultyStore(harness.store)
+    assert run_turn(watched.tenant(ACME), runs.runtime) is None
+    assert run_slice(watched.tenant(ACME), runs.runtime) is None
+    assert watched.calls == ["progress.load", "subscriptions.pauses"]
+    harness.hints.sent.clear()
     assert (cursor_of(harness, ACME), runs.effects) == (2, [])
     assert resume_work(harness.store, runs.runtime, TENANT, said()).changed is True
     assert {kind for kind, tenant, _ in harness.hints.sent if tenant == ACME} == {"turn", "slice"}

@@ -324,6 +324,7 @@ def test_what_an_operator_replays_a_dead_event_too_runs_in_the_trace_of_its_even
     broken.clear()
     broken.append(False)
     harness.change("board_events", join_key(ACME, "dead"), type="thing")
+    harness.advance(timedelta(seconds=1))
     said, all_of_them = OperatorRequest(by="ann", why="mended", operation="op"), DeadFilter(until=harness.now())
     report = settle_dead_letters(store, runtime, Settling.REPLAY, said, all_of_them, pace=RateLimiter(runtime, 1_000))
     assert report.settled == 2
