@@ -12,14 +12,11 @@ import pytest
 from outbox_core.domain.limits import MAX_EVENT_BATCH
 from outbox_core.domain.poison import Poison
 from outbox_core.domain.sequence import Mark
-from outbox_core.ports.drain_progress import JOURNAL_ITEMS, JournalEntry, Kept
+from outbox_core.ports.drain_progress import JOURNAL_ITEMS, JournalEntry
 
 if TYPE_CHECKING:
     from outbox_core.ports.drain_progress import Cursor, DrainProgress
     from tests.harness.base import Harness
-
-
-HOLD = timedelta(seconds=30)
 
 
 def _entry(number: int, follows: str = "") -> JournalEntry:
@@ -123,49 +120,6 @@ def test_a_losing_drain_takes_no_entry_off_the_cursor(harness: Harness) -> None:
     assert [entry["entry_id"] for entry in harness.journal()] == ["entry1"]
     assert _move(progress, progress.load(), 2, _entry(3))
     assert {entry["entry_id"] for entry in harness.journal()} == {"entry1", "entry3"}
-
-
-def test_entering_takes_the_one_slot_and_reads_the_cursor(harness: Harness) -> None:
-    progress = harness.acme.progress
-    before = harness.now()
-    entered = progress.enter(None, HOLD)
-    assert entered is not None
-    cursor, token = entered
-    assert (cursor.seq, cursor.rev) == (0, 0)
-    assert before <= cursor.now <= harness.now()
-    assert progress.enter(None, HOLD) is None
-    assert _move(progress, cursor, 3, _entry(1))
-    again = progress.enter(token, HOLD)
-    assert again is not None
-    assert (again[0].seq, again[0].entry_id) == (3, "entry1")
-    assert again[1] != token
-    assert progress.enter(token, HOLD) is None
-    assert progress.enter("forged", HOLD) is None
-    harness.advance(HOLD + timedelta(seconds=1))
-    assert progress.enter(None, HOLD) is not None
-
-
-@pytest.mark.long_on_mongo
-def test_moving_the_cursor_gives_the_slot_back_or_lets_it_go_on(harness: Harness) -> None:
-    store = harness.acme
-    entered = store.progress.enter(None, HOLD)
-    assert entered is not None
-    cursor, token = entered
-    harness.advance(HOLD * 0.9)
-    later = store.progress.load()
-    assert _commit_with(store.progress, later, 1, Kept(token, HOLD))
-    harness.advance(HOLD * 0.9)
-    assert store.progress.enter(None, HOLD) is None
-    assert not _commit_with(store.progress, cursor, 2, Kept(token))
-    assert store.progress.enter(None, HOLD) is None
-    assert _commit_with(store.progress, store.progress.load(), 2, Kept("anothers"))
-    assert store.progress.enter(None, HOLD) is None
-    assert _commit_with(store.progress, store.progress.load(), 3, Kept(token))
-    assert store.progress.enter(None, HOLD) is not None
-
-
-def _commit_with(progress: DrainProgress, read: Cursor, seq: int, slot: Kept) -> bool:
-    return progress.commit(read, seq=seq, marks=(), poison=read.poison, entry=None, slot=slot)
 
 
 def test_a_commit_without_an_entry_keeps_the_last_one(harness: Harness) -> None:

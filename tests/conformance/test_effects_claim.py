@@ -19,6 +19,18 @@ LEASE = timedelta(seconds=60)
 OVER = timedelta(seconds=61)
 
 
+def take(store, limit, lease):
+    """Reclaim and then claim, as a slice does."""
+    store.effects.reclaim()
+    return claim(store, limit, lease)
+
+
+def expire(harness):
+    """Let every lease expire, and reclaim its row."""
+    harness.advance(OVER)
+    assert harness.acme.effects.reclaim()
+
+
 @pytest.mark.promise("E25", "E26")
 def test_of_eight_claimers_and_a_thousand_rows_no_row_is_claimed_twice(harness: Harness) -> None:
     written = materialize(harness.acme, 1_000, now=harness.now())
@@ -53,7 +65,7 @@ def test_a_live_lease_excludes(harness: Harness) -> None:
         claims = list(pool.map(lambda _: claim(harness.acme, 10, LEASE), range(8)))
     assert sorted(len(one.effects) for one in claims) == [0] * 7 + [1]
     harness.advance(LEASE - timedelta(seconds=10))
-    assert ids_of(claim(harness.acme, 10, LEASE)) == []
+    assert ids_of(take(harness.acme, 10, LEASE)) == []
 
 
 def test_a_claim_says_what_it_took_until_when_and_at_what_time(harness: Harness) -> None:
@@ -77,7 +89,7 @@ def test_a_lease_that_ran_out_is_reclaimed_with_one_attempt_more_whoever_asks(ha
     """Scenario 29: a worker is replaced by one of the same name; the old one's rows do not look alive."""
     materialize(harness.acme, 1, now=harness.now())
     first = claim(harness.acme, 10, LEASE, "worker-1")
-    harness.advance(OVER)
+    expire(harness)
     second = claim(harness.acme, 10, LEASE, "worker-1")
     (effect,) = second.effects
     assert second.claim_id != first.claim_id
@@ -89,7 +101,7 @@ def test_a_lease_that_ran_out_is_reclaimed_with_one_attempt_more_whoever_asks(ha
 def test_rows_whose_lease_ran_out_are_claimed_one_by_one(harness: Harness) -> None:
     written = materialize(harness.acme, 3, now=harness.now())
     claim(harness.acme, 10, LEASE)
-    harness.advance(OVER)
+    expire(harness)
     claims = [claim(harness.acme, 10, LEASE) for _ in range(4)]
     assert [len(one.effects) for one in claims] == [1, 1, 1, 0]
     assert sorted(effect_id for one in claims for effect_id in ids_of(one)) == sorted(written)
@@ -101,7 +113,7 @@ def test_rows_whose_lease_ran_out_are_claimed_one_by_one(harness: Harness) -> No
 def test_a_row_that_runs_alone_does_so_after_its_release_and_shares_again_after_a_retry(harness: Harness) -> None:
     written = materialize(harness.acme, 3, now=harness.now())
     claim(harness.acme, 1, LEASE)
-    harness.advance(OVER)
+    expire(harness)
     materialize(harness.acme, 2, now=harness.now() - timedelta(hours=1), first=10)
     shared = claim(harness.acme, 10, LEASE)
     assert written[0] not in ids_of(shared)
@@ -133,27 +145,27 @@ def test_a_workers_name_is_kept_as_it_is(harness: Harness, name: str) -> None:
 
 
 @pytest.mark.promise("E30")
-def test_pending_and_lease_over_rows_are_taken_in_one_due_order(harness: Harness) -> None:
+def test_reclaimed_rows_keep_their_place_in_the_due_order(harness: Harness) -> None:
     start = harness.now()
     for number in range(1, 7):
         materialize(harness.acme, 1, now=start - timedelta(minutes=10 - number), first=number)
     stuck = claim(harness.acme, 2, LEASE)
     harness.acme.effects.release(claim(harness.acme, 1, LEASE), ["acme|e3|sub"])
     assert ids_of(stuck) == ["acme|e1|sub", "acme|e2|sub"]
-    harness.advance(OVER)
+    expire(harness)
     fresh = harness.now() + timedelta(seconds=30)
     materialize(harness.acme, 1, now=fresh, first=9)
     harness.advance(timedelta(seconds=31))
     order = [ids_of(claim(harness.acme, 10, LEASE)) for _ in range(4)]
     numbers = [[effect_id.split("|")[1] for effect_id in ids] for ids in order]
-    assert numbers == [["e3", "e4", "e5", "e6", "e9"], ["e1"], ["e2"], []]
+    assert numbers == [["e1"], ["e2"], ["e3", "e4", "e5", "e6", "e9"], []]
 
 
 @pytest.mark.promise("E30")
 def test_neither_kind_starves_under_a_steady_stream_of_the_other(harness: Harness) -> None:
     (stuck,) = materialize(harness.acme, 1, now=harness.now())
     claim(harness.acme, 1, LEASE)
-    harness.advance(OVER)
+    expire(harness)
     taken = []
     for round_number in range(1, 4):
         materialize(harness.acme, 5, now=harness.now(), first=100 * round_number)
@@ -204,7 +216,7 @@ def test_neither_a_retry_nor_a_lease_that_is_over_waits_for_ever_in_a_crowd(harn
     """A steady stream keeps the line as long as it is; each claim takes its head, so every row comes to stand there."""
     (stuck,) = materialize(harness.acme, 1, now=harness.now())
     claim(harness.acme, 1, LEASE)
-    harness.advance(OVER)
+    expire(harness)
     (retry,) = materialize(harness.acme, 1, now=harness.now(), first=2)
     held = claim(harness.acme, 1, LEASE)
     while ids_of(held) != [retry]:
@@ -227,7 +239,7 @@ def test_neither_a_retry_nor_a_lease_that_is_over_waits_for_ever_in_a_crowd(harn
 def test_in_a_crowd_too_a_row_whose_lease_is_over_is_claimed_by_itself_and_shares_no_batch(harness: Harness) -> None:
     written = materialize(harness.acme, 3, now=harness.now())
     claim(harness.acme, 3, LEASE)
-    harness.advance(OVER)
+    expire(harness)
     fresh = materialize(harness.acme, 60, now=harness.now(), first=10)
     harness.change("trigger_effects", fresh[0], not_before=harness.now() - timedelta(hours=1))
     assert not set(ids_of(claim(harness.acme, 8, LEASE, crowded=True))) & set(written)
@@ -260,36 +272,36 @@ def test_a_worker_whose_clock_is_an_hour_off_neither_steals_nor_keeps_a_lease(
     """Scenario 7: worker B's clock is ahead of A's lease."""
     materialize(harness.acme, 2, now=harness.now())
     skewed = harness.other_process(skew).tenant("acme")
-    mine = claim(harness.acme, 1, LEASE)
-    theirs = claim(skewed, 10, LEASE)
+    mine = take(harness.acme, 1, LEASE)
+    theirs = take(skewed, 10, LEASE)
     assert len(theirs.effects) == 1
     assert not set(ids_of(mine)) & set(ids_of(theirs))
-    assert ids_of(claim(skewed, 10, LEASE)) == []
+    assert ids_of(take(skewed, 10, LEASE)) == []
     harness.advance(LEASE - timedelta(seconds=10))
-    assert ids_of(claim(skewed, 10, LEASE)) == []
-    assert ids_of(claim(harness.acme, 10, LEASE)) == []
+    assert ids_of(take(skewed, 10, LEASE)) == []
+    assert ids_of(take(harness.acme, 10, LEASE)) == []
     harness.advance(timedelta(seconds=11))
-    assert len(claim(harness.acme, 1, LEASE).effects) == 1
-    assert len(claim(skewed, 1, LEASE).effects) == 1
+    assert len(take(harness.acme, 1, LEASE).effects) == 1
+    assert len(take(skewed, 1, LEASE).effects) == 1
 
 
 @pytest.mark.promise("E31")
 def test_a_worker_with_a_longer_lease_is_honoured(harness: Harness) -> None:
     materialize(harness.acme, 1, now=harness.now())
-    long = claim(harness.acme, 1, timedelta(minutes=10))
+    long = take(harness.acme, 1, timedelta(minutes=10))
     harness.advance(timedelta(minutes=5))
-    assert ids_of(claim(harness.acme, 10, LEASE)) == []
+    assert ids_of(take(harness.acme, 10, LEASE)) == []
     assert harness.acme.effects.settle(long, {ids_of(long)[0]: done()}).owned == set(ids_of(long))
 
 
 @pytest.mark.promise("E32")
 def test_a_renewed_lease_holds_and_is_never_shortened(harness: Harness) -> None:
     written = materialize(harness.acme, 2, now=harness.now())
-    held = claim(harness.acme, 10, LEASE)
+    held = take(harness.acme, 10, LEASE)
     for _ in range(3):
         harness.advance(timedelta(seconds=40))
         assert harness.acme.effects.renew(held, written[:1], LEASE) == 1
-    assert ids_of(claim(harness.acme, 10, LEASE)) == written[1:]
+    assert ids_of(take(harness.acme, 10, LEASE)) == written[1:]
     ends = harness.row(written[0])["not_before"]
     assert harness.acme.effects.renew(held, written[:1], timedelta(seconds=1)) == 1
     assert harness.row(written[0])["not_before"] == ends
@@ -300,7 +312,7 @@ def test_a_renewed_lease_holds_and_is_never_shortened(harness: Harness) -> None:
 def test_only_the_claim_that_holds_a_row_renews_and_releases_it(harness: Harness) -> None:
     written = materialize(harness.acme, 1, now=harness.now())
     stale = claim(harness.acme, 10, LEASE)
-    harness.advance(OVER)
+    expire(harness)
     holder = claim(harness.acme, 10, LEASE)
     before = harness.row(written[0])
     assert harness.acme.effects.renew(stale, written, timedelta(hours=1)) == 0
@@ -335,7 +347,7 @@ def test_a_row_reclaimed_past_its_budget_parks_and_blocks_nothing(harness: Harne
     written = materialize(harness.acme, 1, now=harness.now())
     for _ in range(harness.limits.max_effect_attempts):
         claim(harness.acme, 10, LEASE)
-        harness.advance(OVER)
+        expire(harness)
     materialize(harness.acme, 1, now=harness.now(), first=9)
     last = claim(harness.acme, 10, LEASE)
     (effect,) = last.effects
@@ -486,9 +498,9 @@ def test_a_row_that_an_older_version_claimed_is_reclaimed_and_released_without_l
     row = harness.row("acme|e1|sub")
     del row["due_at"]
     harness.put_raw("trigger_effects", {**row, "state": "claimed", "claim_id": "old"})
-    held = claim(harness.acme, 10, LEASE)
+    held = take(harness.acme, 10, LEASE)
     assert ids_of(held) == ["acme|e1|sub"]
     assert harness.acme.effects.release(held, ids_of(held)) == 1
     assert claim(harness.acme, 10, LEASE).parked == 0
-    harness.advance(OVER)
+    expire(harness)
     assert ids_of(claim(harness.acme, 10, LEASE)) == ["acme|e1|sub"]

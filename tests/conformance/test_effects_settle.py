@@ -31,6 +31,7 @@ def test_each_edge_writes_what_the_table_says(harness: Harness, edge: Edge) -> N
     (effect_id,) = materialize(harness.acme, 1, now=harness.now())
     claim(harness.acme, 1, LEASE)
     harness.advance(OVER)
+    harness.acme.effects.reclaim()
     held = claim(harness.acme, 1, LEASE)
     before, earliest = harness.row(effect_id), harness.now()
     settlement = by_edge(edge, DELAY)
@@ -110,6 +111,7 @@ def test_a_stale_workers_late_settle_changes_nothing_and_is_counted(harness: Har
     running, finished = materialize(harness.acme, 2, now=harness.now())
     stale = claim(harness.acme, 10, LEASE)
     harness.advance(OVER)
+    harness.acme.effects.reclaim()
     claim(harness.acme, 1, LEASE)
     second = claim(harness.acme, 1, LEASE)
     (last,) = ids_of(second)
@@ -262,6 +264,7 @@ def test_a_transaction_of_a_claim_that_lost_its_row_is_refused(harness: Harness,
     (effect_id,) = materialize(harness.acme, 1, now=harness.now())
     stale = claim(harness.acme, 1, LEASE)
     harness.advance(OVER)
+    harness.acme.effects.reclaim()
     holder = claim(harness.acme, 1, LEASE)
     if newer_run:
         harness.acme.effects.settle(holder, {effect_id: done(run_record(harness.now(), result="new"))})

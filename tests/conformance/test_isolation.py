@@ -32,7 +32,6 @@ from outbox_core.domain.task import NewTask
 from outbox_core.ports.drain_progress import JournalEntry
 from outbox_core.ports.effect_outbox import Settled
 from outbox_core.ports.lifecycle_stream import Page
-from outbox_core.ports.slots import Lane
 from tests.flow.world import use_limiter
 from tests.harness.examples import (
     append,
@@ -113,12 +112,13 @@ class Victim:
         finished = claim(store, 1, LEASE)
         store.effects.settle(finished, {"other|e1|sub": done(run_record(harness.now()))})
         self.claim = claim(store, 1, LEASE)
+        harness.change("trigger_effects", _HELD, not_before=harness.now() - LEASE)
         failed = claim(store, 1, LEASE)
         store.effects.settle(failed, {_FAILED: by_edge(lifecycle.FAIL)})
         store.effects.materialize([dead_event("other|e9", tenant="other")], harness.now())
         store.effects.materialize([new_effect(8, tenant="other", paused=True)], harness.now())
         assert harness.store.pauses.pause(Scope(Paused.BOT, "other", "resting"), SAID)
-        self.token = str(store.slots.take(Lane.DRAIN, HOLD))
+        store.effects.mark_shutdown("stopped")
         self.event, self.parked = tell_many(store, 2)
         with store.transactions.begin() as transaction:
             store.audit.record(self.event, "ann", "why", transaction)
@@ -190,7 +190,6 @@ ATTACKS: dict[str, Attack] = {
     "log.clear_undrained": (lambda acme, _: acme.log.clear_undrained(2), True),
     "log.flag_undrained": (lambda acme, _: acme.log.flag_undrained(), False),
     "progress.load": (lambda acme, _: acme.progress.load().seq, 0),
-    "progress.enter": (lambda acme, v: acme.progress.enter(v.token, HOLD), None),
     "progress.commit": (_commit_others, False),
     "progress.journal": (lambda acme, _: list(acme.progress.journal(0, 9, 9)), []),
     "progress.entries": (lambda acme, _: dict(acme.progress.entries(["j", "other|j"])), {}),
@@ -207,6 +206,12 @@ ATTACKS: dict[str, Attack] = {
     "effects.claim_due": (lambda acme, _: claim(acme, 10, LEASE).effects, ()),
     "effects.renew": (lambda acme, v: acme.effects.renew(v.claim, [_HELD], LEASE), 0),
     "effects.release": (lambda acme, v: acme.effects.release(v.claim, [_HELD]), 0),
+    "effects.reclaim": (lambda acme, _: acme.effects.reclaim(), 0),
+    "effects.mark_shutdown": (lambda acme, v: acme.effects.mark_shutdown(v.claim.worker), None),
+    "effects.settle_claims": (
+        lambda acme, v: acme.effects.settle_claims([(v.claim, {_HELD: by_edge(lifecycle.DROP)})]),
+        Settled(frozenset(), frozenset({_HELD})),
+    ),
     "effects.finished_runs": (lambda acme, _: acme.effects.finished_runs(["other|e1|sub"]), frozenset()),
     "effects.settle": (
         lambda acme, v: acme.effects.settle(v.claim, {_HELD: by_edge(lifecycle.DROP)}),
@@ -231,7 +236,6 @@ ATTACKS: dict[str, Attack] = {
     "effects.unblock": (lambda acme, _: acme.effects.unblock().queues, frozenset()),
     "effects.key_holder": (lambda acme, _: acme.effects.key_holder("held"), None),
     "effects.limiter": (lambda acme, _: acme.effects.limiter("bot"), None),
-    "effects.is_due": (lambda acme, _: acme.effects.is_due(), False),
     "effects.next_due": (lambda acme, _: acme.effects.next_due(), None),
     "effects.get": (lambda acme, _: _raises(EffectNotFoundError, lambda: acme.effects.get(_HELD)), True),
     "effects.list": (lambda acme, _: [*acme.effects.list(), *acme.effects.list(after="other|")], []),
@@ -335,10 +339,6 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, v: _raises(InvariantError, lambda: _in_transaction(acme, lambda t: acme.cards.put(v.card, t))),
         True,
     ),
-    "slots.take": (lambda acme, _: acme.slots.take(Lane.DRAIN, HOLD) is not None, True),
-    "slots.rotate": (lambda acme, v: acme.slots.rotate(Lane.DRAIN, v.token, HOLD), None),
-    "slots.extend": (lambda acme, v: acme.slots.extend(Lane.DRAIN, v.token, HOLD), False),
-    "slots.give_back": (lambda acme, v: acme.slots.give_back(Lane.DRAIN, v.token), False),
     "cards.deletions": (lambda acme, _: dict(acme.cards.deletions(["gone"])), {}),
     "cards.live": (lambda acme, _: list(acme.cards.live()), []),
     "stream.append": (lambda acme, _: tell(acme, deletion(1))[0].sequence, 1),

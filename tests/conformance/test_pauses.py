@@ -12,7 +12,6 @@ from outbox_core.domain.consumer import Start
 from outbox_core.domain.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.domain.pause import AUDIT_PAUSED, AUDIT_RESUMED, NOT_TOLD, Paused, Scope
 from outbox_core.domain.subscription import Subscription
-from outbox_core.ports.slots import Lane
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import by_edge, claim, ids_of, materialize, new_effect, said, subscription
 from tests.harness.lifecycle import register
@@ -24,7 +23,6 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.promise("O09")
 
-HOLD = timedelta(seconds=30)
 LEASE = timedelta(seconds=60)
 TENANT = Scope(Paused.TENANT, ACME)
 RULE = Scope(Paused.SUBSCRIPTION, ACME, "sub")
@@ -89,44 +87,41 @@ def test_an_operation_that_is_made_again_says_what_it_did_and_does_it_once(harne
     assert len(audited(harness)) == 3
 
 
-def test_a_paused_tenants_slots_are_given_to_nobody(harness: Harness) -> None:
-    slots, pauses = harness.acme.slots, harness.store.pauses
-    held = {lane: slots.take(lane, HOLD) for lane in Lane}
-    assert pauses.pause(TENANT, said()) is True
-    for lane, token in held.items():
-        assert token is not None
-        assert slots.take(lane, HOLD) is None
-        assert slots.rotate(lane, token, HOLD) is None
-        assert slots.extend(lane, token, HOLD) is False
-        assert harness.other.slots.take(lane, HOLD) is not None
-    assert harness.acme.progress.enter(None, HOLD) is None
-    assert not any(harness.store.maintenance.take_slots(lane, [ACME], HOLD) for lane in Lane)
-    pauses.resume(TENANT, said())
-    assert None not in [slots.take(Lane.SLICE, HOLD) for _ in range(harness.limits.slice_slots)]
-    assert slots.take(Lane.DRAIN, HOLD) is not None
+def test_a_tenants_pause_is_seen_by_its_drains_and_claims_only(harness):
+    def seen():
+        shared = harness.store.group([ACME, OTHER]).pauses()
+        return [
+            (store.progress.load().paused, set(store.subscriptions.pauses()), set(shared.get(store.tenant_id, ())))
+            for store in (harness.acme, harness.other)
+        ]
 
-
-def test_a_slot_of_a_paused_tenant_is_freed_when_it_is_to_go_on(harness: Harness) -> None:
-    slots = harness.acme.slots
-    rotated, extended = slots.take(Lane.DRAIN, HOLD), slots.take(Lane.SLICE, HOLD)
-    assert rotated is not None
-    assert extended is not None
-    harness.store.pauses.pause(TENANT, said())
-    assert slots.rotate(Lane.DRAIN, rotated, HOLD) is None
-    assert slots.extend(Lane.SLICE, extended, HOLD) is False
+    free = (False, set(), set())
+    assert seen() == [free, free]
+    assert harness.store.pauses.pause(TENANT, said()) is True
+    assert seen() == [(True, {TENANT}, {TENANT}), free]
+    assert ACME not in harness.store.group([ACME, OTHER]).read(10)
     harness.store.pauses.resume(TENANT, said())
-    assert slots.rotate(Lane.DRAIN, rotated, HOLD) is None
-    assert slots.extend(Lane.SLICE, extended, HOLD) is False
-    assert slots.take(Lane.DRAIN, HOLD) is not None
+    assert seen() == [free, free]
+
+
+def test_a_shutdown_mark_and_a_tenants_pause_do_not_overwrite_each_other(harness):
+    materialize(harness.acme, 1, now=harness.now())
+    (effect_id,) = ids_of(claim(harness.acme, 1, LEASE, "stopped"))
+    harness.store.pauses.pause(TENANT, said())
+    harness.acme.effects.mark_shutdown("stopped")
+    assert harness.acme.subscriptions.pauses() == {TENANT}
+    harness.store.pauses.resume(TENANT, said())
+    harness.advance(2 * LEASE)
+    assert harness.acme.effects.reclaim() == 1
+    assert harness.row(effect_id)["attempts"] == 0
 
 
 def test_a_tenant_of_which_nothing_is_known_may_be_paused(harness: Harness) -> None:
-    harness.store.pauses.pause(Scope(Paused.TENANT, "newcomer"), said())
-    store = harness.store.tenant("newcomer")
-    assert store.slots.take(Lane.DRAIN, HOLD) is None
-    assert store.progress.enter(None, HOLD) is None
-    harness.store.pauses.resume(Scope(Paused.TENANT, "newcomer"), said())
-    assert store.progress.enter(None, HOLD) is not None
+    scope, store = Scope(Paused.TENANT, "newcomer"), harness.store.tenant("newcomer")
+    harness.store.pauses.pause(scope, said())
+    assert (store.progress.load().paused, store.subscriptions.pauses()) == (True, {scope})
+    harness.store.pauses.resume(scope, said())
+    assert (store.progress.load().paused, store.subscriptions.pauses()) == (False, frozenset())
 
 
 def test_a_subscriptions_pause_marks_its_rule_and_no_other(harness: Harness) -> None:

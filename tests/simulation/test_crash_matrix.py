@@ -60,7 +60,6 @@ NOT_STRUCK = {
     "consumers.lags": FOR_PEOPLE,
     "consumers.oldest_unacknowledged": FOR_PEOPLE,
     "audit.rows": FOR_PEOPLE,
-    "maintenance.identity": FOR_PEOPLE,
     "maintenance.pending_schema": FOR_PEOPLE,
 }
 """The reading calls that no play makes, and why that is right."""
@@ -69,14 +68,8 @@ REPEAT_POINTS = {
     f"{When.BEFORE.value} {RUN}",  # That of a neighbour in its batch, or of one who is about to begin.
     f"{When.AFTER.value} {RUN}",
     f"{When.BEFORE.value} {SETTLE}",
-    # A shared turn advances its cursors between its quick bots and their settlement (E50).
-    *(f"{when.value} group.{call}" for when in When for call in ("commit", "clear_undrained")),
-    # While a neighbour still runs, its heart renews and ends the slice.
-    *(
-        f"{when.value} {call}"
-        for when in When
-        for call in ("effects.renew", "effects.release", "slots.extend", "slots.take")
-    ),
+    # While a neighbour still runs, its lease is renewed and the waiting rows are released.
+    *(f"{when.value} effects.{call}" for when in When for call in ("renew", "release")),
 }
 """Where a plain bot may be repeated: after it ended and before its settle landed, or while a stalled one was at it."""
 
@@ -178,7 +171,7 @@ def test_every_call_of_every_port_is_struck_or_says_why_not(
     assert calls - struck == NOT_STRUCK.keys()
 
 
-@pytest.mark.parametrize("call", sorted({"effects.settle", "progress.commit", "log.insert"}))
+@pytest.mark.parametrize("call", sorted({SETTLE, "progress.commit", "log.insert"}))
 def test_a_play_that_is_not_the_same_each_time_is_told_and_not_passed_over(twin_stage: TwinStage, call: str) -> None:
     with pytest.raises(AssertionError, match="not the same each time"):
         strike(twin_stage, PLAYS[0], Point(1_000, call, When.AFTER, Mode.ALONE))

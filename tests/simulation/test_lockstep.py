@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -12,15 +10,16 @@ from hypothesis.stateful import precondition, rule
 
 from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.dead_letter import DeadFilter, LetterKind, OperatorRequest, Place
-from outbox_core.domain.effect import Claim, InitialLease, Settlement
+from outbox_core.domain.effect import Claim, Settlement
 from outbox_core.domain.poison import Poison
 from outbox_core.domain.sequence import Mark
-from outbox_core.ports.drain_progress import JournalEntry, Kept
-from outbox_core.ports.slots import Lane
+from outbox_core.ports.drain_progress import JournalEntry
 from tests.harness.examples import SETTLING, by_edge, dead_event, event, new_effect, run_record
 from tests.simulation.two_stores import UNIT, TwoStores, run_in_lockstep
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from tests.harness.base import Harness
     from tests.harness.on_mongo import MongoDatabases
 
@@ -45,6 +44,7 @@ FORGED: tuple[dict[str, Any], ...] = (
     {"event_id": "another"},
     {"claim_id": "stolen"},
     {"runs_alone": True},
+    {"runs_alone": True, "attempts": 2},
     {"due_at": None},
     {"claims": "many"},
     {"claims": -3},
@@ -62,6 +62,7 @@ FORGED: tuple[dict[str, Any], ...] = (
     {"of_a_later_version": {"x": 1}},
 )
 TENANTS = ("acme", "other")
+WORKERS = st.sampled_from(["v", "w"])
 DURATIONS = st.sampled_from([UNIT * count for count in (1, 3, 6, 12, 60)])
 
 
@@ -73,7 +74,6 @@ class Lockstep(TwoStores):
         self.claims: list[tuple[str, Claim, Claim]] = []
         self.given: list[tuple[str, int]] = []
         self.rows = 0
-        self.tokens: list[tuple[str, Lane, str]] = []
 
     # --- the log ---
 
@@ -132,32 +132,15 @@ class Lockstep(TwoStores):
 
         self.both(commit)
 
-    @rule(tenant=st.sampled_from(TENANTS), hold=DURATIONS, further=st.integers(0, 2), keeps=st.booleans())
-    def enter_and_leave_the_drain(self, tenant: str, hold: timedelta, further: int, *, keeps: bool) -> None:
-        entered, on_mongo = self.both(lambda one: one.store.tenant(tenant).progress.enter(None, hold))
-        if entered is None:
-            return
-        reads = {"memory": entered[0], "mongo": on_mongo[0]}
-        slot = Kept(entered[1], UNIT if keeps else timedelta(0))
-
-        def commit(one: Harness) -> bool:
-            read = reads[one.name]
-            seq, progress = read.seq + further, one.store.tenant(tenant).progress
-            return progress.commit(read, seq=seq, marks=(), poison=read.poison, entry=None, slot=slot)
-
-        self.both(commit)
-
     # --- rows ---
 
     @rule(
         tenant=st.sampled_from(TENANTS),
         count=st.integers(1, 4),
         late=st.sampled_from([0, 1, 6]),
-        lease=st.sampled_from([None, UNIT, 6 * UNIT]),
     )
-    def materialize(self, tenant: str, count: int, late: int, lease: timedelta | None) -> None:
-        hold = None if lease is None else InitialLease(claim_id=f"turn{self.rows}", worker="w", lease=lease)
-        effects = [replace(new_effect(self.rows + number, tenant=tenant), hold=hold) for number in range(count)]
+    def materialize(self, tenant: str, count: int, late: int) -> None:
+        effects = [new_effect(self.rows + number, tenant=tenant) for number in range(count)]
         # The next step writes the last one again.
         self.rows += count - 1
         self.both(lambda one: one.store.tenant(tenant).effects.materialize(effects, one.now() - UNIT * late))
@@ -166,10 +149,16 @@ class Lockstep(TwoStores):
     def park_an_event(self, tenant: str) -> None:
         self.both(lambda one: one.store.tenant(tenant).effects.materialize([dead_event(tenant=tenant)], one.now()))
 
-    @rule(tenant=st.sampled_from(TENANTS), limit=st.integers(1, 5), lease=DURATIONS)
-    def claim(self, tenant: str, limit: int, lease: timedelta) -> None:
+    @rule(
+        tenant=st.sampled_from(TENANTS),
+        limit=st.integers(1, 5),
+        lease=DURATIONS,
+        worker=WORKERS,
+        suspects=st.booleans(),
+    )
+    def claim(self, tenant: str, limit: int, lease: timedelta, worker: str, *, suspects: bool) -> None:
         on_twin, on_mongo = self.both(
-            lambda one: one.store.tenant(tenant).effects.claim_due(limit, worker="w", lease=lease)
+            lambda one: one.store.tenant(tenant).effects.claim_due(limit, worker=worker, lease=lease, suspects=suspects)
         )
         if on_twin.effects:
             self.claims.append((tenant, on_twin, on_mongo))
@@ -184,6 +173,30 @@ class Lockstep(TwoStores):
             return one.store.tenant(tenant).effects.settle(claims[one.name], dict.fromkeys(ids, settlement))
 
         self.both(settle)
+
+    @precondition(lambda self: self.claims)
+    @rule(data=st.data(), edge=st.sampled_from(SETTLING))
+    def settle_two_claims(self, data: st.DataObject, edge: lifecycle.Edge) -> None:
+        (tenant, first, ids), (_, second, more) = self.drawn(data), self.drawn(data)
+        more = [effect_id for effect_id in more if effect_id not in ids]
+
+        def settle(one: Harness) -> object:
+            settlement = self.settlement(one, edge, UNIT, None)
+            claims = [
+                (first[one.name], dict.fromkeys(ids, settlement)),
+                (second[one.name], dict.fromkeys(more, settlement)),
+            ]
+            return one.store.tenant(tenant).effects.settle_claims(claims)
+
+        self.both(settle)
+
+    @rule(tenant=st.sampled_from(TENANTS), own=st.sampled_from(["", "w"]))
+    def reclaim(self, tenant: str, own: str) -> None:
+        self.both(lambda one: one.store.tenant(tenant).effects.reclaim(except_worker=own))
+
+    @rule(tenant=st.sampled_from(TENANTS), worker=WORKERS)
+    def mark_shutdown(self, tenant: str, worker: str) -> None:
+        self.both(lambda one: one.store.tenant(tenant).effects.mark_shutdown(worker))
 
     @precondition(lambda self: self.claims)
     @rule(data=st.data(), commits=st.booleans())
@@ -291,22 +304,7 @@ class Lockstep(TwoStores):
 
         self.both(page_through)
 
-    # --- pace and time ---
-
-    @rule(tenant=st.sampled_from(TENANTS), lane=st.sampled_from(Lane), hold=DURATIONS)
-    def take_a_slot(self, tenant: str, lane: Lane, hold: timedelta) -> None:
-        token, _ = self.both(lambda one: one.store.tenant(tenant).slots.take(lane, hold))
-        if token is not None:
-            self.tokens.append((tenant, lane, token))
-
-    @precondition(lambda self: self.tokens)
-    @rule(data=st.data(), hold=DURATIONS, what=st.sampled_from(["rotate", "extend", "give_back"]))
-    def use_a_slot(self, data: st.DataObject, hold: timedelta, what: str) -> None:
-        tenant, lane, token = data.draw(st.sampled_from(self.tokens))
-        arguments = (lane, token) if what == "give_back" else (lane, token, hold)
-        answer, _ = self.both(lambda one: getattr(one.store.tenant(tenant).slots, what)(*arguments))
-        if isinstance(answer, str):
-            self.tokens.append((tenant, lane, answer))
+    # --- time ---
 
     @rule(interval=DURATIONS)
     def tick(self, interval: timedelta) -> None:

@@ -5,9 +5,9 @@ from datetime import UTC, datetime
 from outbox_core.domain.flow import Flow
 from outbox_core.schedules.cron import Schedule
 from outbox_core.schedules.firing import fire_schedules
-from outbox_core.worker.turn import run_turn
 from tests.flow.world import first_letter, run_queues
 from tests.simulation.crash.plays import THING, Play, logged, nothing, rules, says
+from tests.simulation.play import run_turn
 
 _ORDER = ("a3", "a2", "a1")
 

@@ -40,7 +40,6 @@ READS = frozenset(
         "schedules.find",
         "schedules.due",
         "group.pauses",
-        "group.with_free_slot",
         "maintenance.due_queues",
         "maintenance.unfinished_tenants",
         "log.find",
@@ -50,7 +49,6 @@ READS = frozenset(
         "log.horizon",
         "effects.check",
         "effects.finished_runs",
-        "effects.is_due",
         "effects.next_due",
         "effects.get",
         "effects.list",
@@ -108,7 +106,6 @@ READS = frozenset(
         "maintenance.due_tenants",
         "maintenance.lagging_tenants",
         "maintenance.pending_schema",
-        "maintenance.identity",
     }
 )
 """The calls that write nothing. Any other call of a port writes, a new one included, until it is named here."""
@@ -129,8 +126,6 @@ _TELLING = ((When.AFTER, Mode.ALONE), _WAKING, (When.AFTER, Mode.BESIDE), _STALE
 _TELLING_OF_SLICES = (*_TELLING, (When.BEFORE, Mode.FENCED))
 _PATIENCE = 60.0
 _OF_EVERY_USE = {
-    "slots.take",
-    "slots.give_back",
     "subscriptions.get",
     "log.get",
     "consumers.look",
@@ -140,7 +135,7 @@ _OF_EVERY_USE = {
     "stream.read_after",
 }
 _FOREIGN = {RUN, OBSERVE, REBUILD}
-_STRUCK_BY_EFFECTS = {"log", "progress", "slots", "effects", "subscriptions", "boards"}
+_STRUCK_BY_EFFECTS = {"log", "progress", "effects", "subscriptions", "boards"}
 """The ports that the plays of effects are about."""
 
 

@@ -9,6 +9,7 @@ from datetime import timedelta
 from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 import pytest
 from pymongo.errors import PyMongoError
@@ -28,21 +29,24 @@ from outbox_core.domain.errors import (
 )
 from outbox_core.domain.forge_delivery import Delivery
 from outbox_core.domain.identity import join_key
+from outbox_core.drain.group import drain_group
 from outbox_core.drain.tenant import drain_tenant
 from outbox_core.events.append import append_events, append_in_session
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.execution import slice as slices
+from outbox_core.execution.admission import Admission
+from outbox_core.execution.claiming import accept_claim
+from outbox_core.execution.effect import run_effect
+from outbox_core.execution.held import HeldJobs
 from outbox_core.execution.slice import run_slice
-from outbox_core.ports.slots import Lane
 from outbox_core.sources.ingest import ingest_delivery
 from outbox_core.subscriptions import add_subscription, enable_subscription
-from outbox_core.worker.shared_turn import run_shared_turn
 from outbox_core.worker.ticks import repair_undrained
-from outbox_core.worker.turn import run_turn
 from tests.harness.examples import new_event, subscription
-from tests.harness.faults import Death, with_calls
+from tests.harness.faults import Death
 from tests.harness.on_mongo import MongoHarness
 from tests.oracle import PROJECTION, Promise, Rest, Rule
-from tests.simulation.play import append, drain_whole
+from tests.simulation.play import append, drain_whole, run_turn
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
@@ -152,7 +156,7 @@ def bind(store: TenantStore) -> None:
 
 
 def drained(scene: Scene) -> None:
-    """Leave the rows of what was appended pending, and every slot free."""
+    """Leave the rows of what was appended pending."""
     drain_whole(scene.store, scene.harness.runtime())
     scene.lapse()
 
@@ -204,6 +208,25 @@ def rules(*given: Rule) -> Callable[[Scene], tuple[Rule, ...]]:
 
 def one_slice(_scene: Scene, actor: Actor) -> None:
     run_slice(actor.store, actor.runtime)
+
+
+def shared_claims(scene, actor, *, stopping=False):
+    """Make a worker's calls to the store, in one thread: claim for several tenants, run, and settle together."""
+    store, runtime = actor.faulty, actor.runtime
+    group = store.group([scene.tenant, "idle"])
+    held = HeldJobs(store.tenant, runtime, lambda tenant_ids: store.group(tenant_ids).effects)
+    actor.store.effects.reclaim()
+    pauses = group.pauses()
+    claim = group.effects.claim_due(
+        runtime.limits.claim_batch, worker=runtime.worker, lease=runtime.limits.effect_lease
+    )
+    for job in accept_claim(store.tenant, runtime, held, claim, pauses):
+        if held.start(job):
+            if stopping:
+                held.mark_shutdown()
+            held.finish(job, run_effect(store.tenant, runtime, job))
+    held.write_outcomes()
+    held.release()
 
 
 def one_turn(_scene: Scene, actor: Actor) -> None:
@@ -631,39 +654,38 @@ def _told_to_stop(_scene: Scene, actor: Actor) -> dict[str, Any]:
     return {"bot": bot}
 
 
-BEAT = timedelta(milliseconds=10)
-HOLD = timedelta(seconds=30)
+def _shut_down(scene, actor):
+    shared_claims(scene, actor, stopping=actor.name == "first")
 
 
-def _slice_with_a_fast_heart(_scene: Scene, actor: Actor) -> None:
-    """The heart's period hangs on the hold of a slot; the slot itself is held for as long as ever."""
-    slots = actor.store.slots
-    store = with_calls(
-        actor.store,
-        "slots",
-        take=lambda lane, _hold: slots.take(lane, HOLD),
-        extend=lambda lane, token, _hold: slots.extend(lane, token, HOLD),
-    )
-    run_slice(store, actor.runtime)
+def _free_after_a_shutdown(scene):
+    yield from _paid_once(scene)
+    marked = any(tenant.get("stopped_workers") for tenant in scene.raw("tenant_slots"))
+    if marked and not scene.woke and any(row["attempts"] for row in scene.raw("trigger_effects")):
+        yield "a requested shutdown used an attempt"
+
+
+def _slice_with_fast_renewal(scene: Scene, actor: Actor) -> None:
+    if actor.name != "first":
+        one_slice(scene, actor)
+        return
+    with patch.object(slices, "MAX_WAIT_S", 0.002):
+        one_slice(scene, actor)
 
 
 def _long(_scene: Scene, actor: Actor) -> dict[str, Any]:
-    """Let the heart beat once while the first row runs: it renews, releases the rest and dispatches it."""
+    """Keep the first row running until the other has been released and its own lease renewed."""
+
+    def wait_for(call: str, after: timedelta) -> None:
+        actor.clock.advance(after)
+        wait_until(lambda: actor.faulty.dead or call in actor.faulty.answered, timeout=20, what=call)
+        if actor.faulty.dead:
+            raise Death  # The renewing thread was struck, which ends the whole process.
 
     def bot(run: Run) -> None:
         if actor.name == "first" and run.event.event_id == "a":
-            extended = actor.faulty.answered.count("slots.extend")
-            actor.clock.advance(BEAT)
-
-            def beaten() -> bool:
-                answered = actor.faulty.answered
-                return actor.faulty.dead or (
-                    answered.count("slots.extend") > extended and answered.count("slots.take") > 1
-                )
-
-            wait_until(beaten, timeout=20, what="a beat of the heart")
-            if actor.faulty.dead:
-                raise Death  # Its heart was struck: the process is gone, the bot with it.
+            wait_for("effects.release", actor.runtime.limits.slice_time)
+            wait_for("effects.renew", actor.runtime.limits.renew_interval)
 
     return {"bot": bot}
 
@@ -841,11 +863,20 @@ SLICES = (
         name="renew",
         promises=("E32", "E41"),
         prepare=owed("a", "b"),
-        act=_slice_with_a_fast_heart,
+        act=_slice_with_fast_renewal,
         claims=CLAIM,
         rules=rules(THING),
         bots=_long,
-        limits={"tenant_slots": 4, "slot_hold": 3 * BEAT, "slice_time": timedelta(milliseconds=1)},
+    ),
+    Play(
+        name="shutdown",
+        promises=("E28",),
+        prepare=owed("a", "b"),
+        act=_shut_down,
+        claims=CLAIM,
+        rules=rules(THING),
+        bots=says(nothing),
+        check=_free_after_a_shutdown,
     ),
 )
 
@@ -854,13 +885,12 @@ SLICES = (
 
 
 def _in_a_turn(name: str, log: Callable[[Scene], None]) -> Play:
-    """Return a slice's play in which the rows are born of a turn."""
+    """Return a slice's play in which the rows are created by the same process."""
     (play,) = (play for play in SLICES if play.name == name)
-    return replace(play, name=f"{name} in a turn", prepare=log, act=one_turn, claims="effects.materialize")
+    return replace(play, name=f"{name} in a turn", prepare=log, act=one_turn)
 
 
 TURNS = (
-    *(replace(play, name=f"{play.name} in a turn", act=one_turn) for play in DRAINS),
     _in_a_turn("plain launch", logged("a", "b", "c")),
     _in_a_turn("transactional launch", logged("a", "b")),
     _in_a_turn("promotion", labelled(mode="board", vars={"a": 1})),
@@ -870,33 +900,34 @@ TURNS = (
 
 
 def _shared(play):
-    """Return a turn's play as a shared turn, which needs an existing cursor."""
+    """Return the play with the commands that tenants share in a worker. Those of a drain need an existing cursor."""
 
     def prepare(scene):
         play.prepare(scene)
         scene.store.progress.load()
 
     def act(scene, actor):
-        run_shared_turn(actor.faulty, actor.runtime, [scene.tenant])
-        if actor.name == "second":  # Only a slice takes over an expired claim.
-            one_slice(scene, actor)
+        drain_group(actor.faulty, actor.runtime, [scene.tenant])
+        if play.claims:
+            shared_claims(scene, actor)
 
-    return replace(
-        play, name=play.name.replace("a turn", "a shared turn"), prepare=prepare, act=act, claims=play.claims and CLAIM
-    )
+    return replace(play, name=f"{play.name.removesuffix(' in a turn')} with shared commands", prepare=prepare, act=act)
 
 
-def _with_one_free_slot(scene):
-    owed("a")(scene)
-    for _ in range(3):
-        scene.store.slots.take(Lane.SLICE, timedelta(minutes=5))
+def _limited_slice(_scene, actor):
+    run_slice(actor.store, actor.runtime, "", Admission.of(actor.faulty, actor.runtime, ""))
 
 
 TURNS += (
-    *(_shared(play) for play in TURNS if play.claims or play.meanwhile),
-    replace(SLICES[0], name="launches of an unknown bot", limits={"adaptive": True}),
-    replace(SLICES[0], name="launch in the last slot", prepare=_with_one_free_slot, limits={"tenant_slots": 4}),
-    replace(TURNS[len(DRAINS)], name="launch in a turn with a slot", limits={"tenant_slots": 4}),
+    *(_shared(play) for play in (*DRAINS, *TURNS) if play.bots is not _told_to_stop),
+    replace(
+        SLICES[0],
+        name="launch under a tenant's limit",
+        promises=("E42",),
+        act=_limited_slice,
+        claims="",
+        limits={"tenant_slots": 1},
+    ),
 )
 
 

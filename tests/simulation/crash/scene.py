@@ -34,9 +34,9 @@ if TYPE_CHECKING:
 
 RUN = "bot.run"
 """The call of a bot or a projector, which is struck as the store's calls are."""
-SETTLE = "effects.settle"
+SETTLE = "effects.settle_claims"
 PASSED = timedelta(minutes=11)
-"""Longer than any lease, hold, backoff or grace."""
+"""Longer than any lease, backoff or grace."""
 LIVE = ("pending", "claimed")
 _ROUNDS = 16
 
@@ -106,18 +106,15 @@ class Scene:
         self.acknowledged |= ids
 
     def lapse(self) -> None:
-        """Let all that this tenant waits for be over: leases, backoffs, holds, the grace of a missing number."""
+        """Let all that this tenant waits for be over: leases, backoffs, the grace of a missing number."""
         over = self.harness.now() - timedelta(seconds=1)
         for row in self.raw("trigger_effects"):
             if row.get("state") in LIVE and row.get("not_before") is not None and row["not_before"] > over:
                 self.harness.change("trigger_effects", row["_id"], not_before=over)
-        for slots in self.raw("tenant_slots"):
-            if slots.get("slice"):
-                self.harness.change("tenant_slots", slots["_id"], slice=[])
         for cursor in self.raw("trigger_cursors"):
-            if cursor.get("marks") or cursor.get("poison") or cursor.get("drain"):
+            if cursor.get("marks") or cursor.get("poison"):
                 marks = [{**mark, "at": over - PASSED} for mark in cursor.get("marks") or ()]
-                self.harness.change("trigger_cursors", cursor["_id"], marks=marks, poison_at=over - PASSED, drain=[])
+                self.harness.change("trigger_cursors", cursor["_id"], marks=marks, poison_at=over - PASSED)
         for row in self.raw(CURSORS) if self.play.watchers is not None else ():
             waits: dict[str, Any] = {
                 name: over for name in ("lease_until", "next_poll_at") if row.get(name) is not None
@@ -310,14 +307,14 @@ class Actor:
     def take_messages(self) -> None:
         """Work off what was hinted for this tenant, and what that hints."""
         while self.hints.sent:
-            lane, tenant, token = self.hints.sent.pop(0)
+            kind, tenant, argument = self.hints.sent.pop(0)
             if tenant == self.scene.tenant:
-                if lane in WORK:
-                    WORK[lane](self.store, self.runtime, token)
-                elif lane == "wake":
+                if kind in WORK:
+                    WORK[kind](self.store, self.runtime)
+                elif kind == "wake":
                     wake_consumers(self.store, self.runtime)
-                elif lane == "poll":
-                    self.poll_one(token or "")
+                elif kind == "poll":
+                    self.poll_one(argument or "")
 
     def _bot(self, bot_id: str, bot: Bot | Callable[..., Any]) -> Bot:
         known = bot if isinstance(bot, Bot) else Bot(bot_id=bot_id, function=bot)

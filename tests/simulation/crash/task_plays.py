@@ -17,9 +17,8 @@ from outbox_core.integrations.celery import DurableTask
 from outbox_core.integrations.celery.calls import build_call
 from outbox_core.integrations.celery.running import AppTasks
 from outbox_core.integrations.celery.sending import send_task
-from outbox_core.worker.shared_slice import run_shared_slice
 from tests.harness.examples import said
-from tests.simulation.crash.plays import CLAIM, Play
+from tests.simulation.crash.plays import CLAIM, Play, shared_claims
 
 _actor = ContextVar("actor")
 app = Celery("crash", broker="memory://", task_cls=DurableTask, set_as_current=False)
@@ -60,7 +59,8 @@ def _tasks(actor):
         with assigned(_actor, actor):
             return _TASKS.get(claimed.effect.bot_id).run(claimed)
 
-    return dict.fromkeys(("step", "atomic", "errback"), SimpleNamespace(flow=NO_FLOW, run=run))
+    names = ("step", "atomic", "errback")
+    return {name: SimpleNamespace(flow=NO_FLOW, run=run, transactional=name == "atomic") for name in names}
 
 
 def _call(scene, task=step, kwargs=None, **options):
@@ -101,7 +101,7 @@ def _both_or_neither(scene):
 
 
 def _run(scene, actor):
-    run_shared_slice(actor.faulty, actor.runtime, [scene.tenant, "idle"])
+    shared_claims(scene, actor)
 
 
 def _enqueue_and_run(scene, actor):

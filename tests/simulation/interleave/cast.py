@@ -20,9 +20,11 @@ if TYPE_CHECKING:
     Play = Callable[[TenantStore, Runtime], object]
 
 AN_HOUR = 3600.0
-LEASE, GRACE, HOLD = timedelta(seconds=61), timedelta(seconds=31), timedelta(seconds=31)
+LEASE, GRACE = timedelta(seconds=61), timedelta(seconds=31)
 BEAT = timedelta(seconds=21)
 CONSUMER_LEASE, CONSUMER_BEAT = timedelta(seconds=16), timedelta(seconds=6)
+_LIMITS = {"slice_time": timedelta(milliseconds=12), "effect_lease": timedelta(seconds=60)}
+"""The lease is longer than GRACE, so that a cast can let either one pass."""
 _WIDE = Budget(waits=4, times=(BEAT, GRACE, LEASE), deaths=1, faults=1)
 
 
@@ -40,7 +42,7 @@ class Cast:
     wide: Budget = _WIDE
     most: int = 400
     seeds: int = 25
-    limits: Limits = field(default_factory=lambda: Limits(slice_time=timedelta(milliseconds=12)))
+    limits: Limits = field(default_factory=lambda: Limits(**_LIMITS))
 
 
 CASTS: dict[str, Cast] = {}
@@ -55,7 +57,7 @@ def cast(
     """Register the function under its name as a cast."""
 
     def register(prepare: Callable[[Stage], Judge]) -> None:
-        chosen = Limits(**{"slice_time": timedelta(milliseconds=12), **limits})
+        chosen = Limits(**{**_LIMITS, **limits})
         CASTS[prepare.__name__] = Cast(prepare=prepare, budget=budget, transient=transient, limits=chosen)
 
     return register
@@ -67,7 +69,7 @@ def consumer_cast(
     """Register a cast of lifecycle observation, with the lengths of time that its leases and retries have."""
 
     def register(prepare: Callable[[Stage], Judge]) -> None:
-        limits = Limits(slice_time=timedelta(milliseconds=12))
+        limits = Limits(**_LIMITS)
         CASTS[prepare.__name__] = Cast(
             prepare=prepare,
             budget=budget,

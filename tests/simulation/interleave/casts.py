@@ -9,21 +9,21 @@ from outbox_core.boards.cards import label_card
 from outbox_core.boards.validation import Cause
 from outbox_core.domain.board import Card
 from outbox_core.domain.bot import Bot
-from outbox_core.drain.tenant import drain_tenant
+from outbox_core.drain.group import drain_group
+from outbox_core.drain.tenant import Step, drain_tenant
 from outbox_core.events.append import append_events
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.execution.admission import Admission
 from outbox_core.execution.slice import run_slice
 from outbox_core.subscriptions import add_subscription, enable_subscription
-from outbox_core.worker.shared_turn import run_shared_turn
 from outbox_core.worker.ticks import repair_undrained
-from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
 from tests.harness.faults import with_calls
 from tests.oracle import DELIVERED, Evidence, Promise, Rest, Rule, judge_progress
 from tests.simulation.interleave.cast import AN_HOUR, BEAT, GRACE, LEASE, cast
 from tests.simulation.interleave.scheduler import Budget
-from tests.simulation.play import append, drain_whole
+from tests.simulation.play import append, drain_whole, run_turn
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -34,19 +34,6 @@ if TYPE_CHECKING:
     from outbox_core.ports.store import TenantStore
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage
-
-
-def unslotted(store: TenantStore) -> TenantStore:
-    """Return the handle with slots that are always free: nothing may hang on them, and races then meet more often."""
-    entered = with_calls(store, "progress", enter=lambda *_: (store.progress.load(), "slot"))
-    return with_calls(
-        entered,
-        "slots",
-        take=lambda *_: "slot",
-        rotate=lambda *_: "slot",
-        extend=lambda *_: True,
-        give_back=lambda *_: False,
-    )
 
 
 def appends(stage: Stage, *event_ids: str, **more: Any) -> Play:
@@ -81,7 +68,6 @@ def materialized(stage: Stage, *event_ids: str, **more: Any) -> None:
     """Bring events to their rows before anybody plays."""
     appended(stage, *event_ids, **more)
     stage.at_first(lambda first: drain_whole(first.store, first.runtime()))
-    stage.at_first(lambda first: first.harness.change("tenant_slots", ACME, slice=[]))
 
 
 def rule(stage: Stage, sub_id: str = "s", *, promised: Rule | None = None, **more: Any) -> None:
@@ -104,8 +90,8 @@ def two_drains_and_a_late_writer(stage: Stage) -> Judge:
     rule(stage)
     appended(stage, "early")
     stage.actor("writer", appends(stage, "late"), skew=AN_HOUR)
-    stage.actor("drain-1", drain_tenant, change=unslotted)
-    stage.actor("drain-2", drain_tenant, skew=-AN_HOUR, change=unslotted)
+    stage.actor("drain-1", drain_tenant)
+    stage.actor("drain-2", drain_tenant, skew=-AN_HOUR)
     return at_rest(stage)
 
 
@@ -115,29 +101,29 @@ def two_drains_and_a_worker(stage: Stage) -> Judge:
     rule(stage)
     appended(stage, "a", "b")
     for number in (1, 2):
-        stage.actor(f"drain-{number}", drain_tenant, change=unslotted)
-    stage.actor("worker", run_slice, change=unslotted)
+        stage.actor(f"drain-{number}", drain_tenant)
+    stage.actor("worker", run_slice)
     return at_rest(stage)
 
 
 @cast(Budget(waits=0))
 def two_turns_and_a_worker(stage: Stage) -> Judge:
-    """Of two turns that materialize the same events each runs what it made itself, and no other (E12, E13, E25)."""
+    """Two turns materialize the same events, and each effect runs once (E12, E13, E25)."""
     rule(stage)
     appended(stage, "a", "b")
     for number in (1, 2):
-        stage.actor(f"turn-{number}", run_turn, change=unslotted)
-    stage.actor("worker", run_slice, change=unslotted)
+        stage.actor(f"turn-{number}", run_turn)
+    stage.actor("worker", run_slice)
     return at_rest(stage)
 
 
 @cast(Budget(waits=0, times=(LEASE,)), transient=True)
 def a_turn_that_stalls_and_a_reclaimer(stage: Stage) -> Judge:
-    """What a turn let be born is another's once its lease is over, and the turn writes nothing then (E26, E28)."""
+    """What a turn has claimed is another's once its lease is over, and the turn writes nothing then (E26, E28)."""
     rule(stage)
     appended(stage, "a")
-    stage.actor("turn", run_turn, skew=AN_HOUR, change=unslotted)
-    stage.actor("reclaimer", run_slice, skew=-AN_HOUR, change=unslotted)
+    stage.actor("turn", run_turn, skew=AN_HOUR)
+    stage.actor("reclaimer", run_slice, skew=-AN_HOUR)
     return at_rest(stage)
 
 
@@ -146,8 +132,8 @@ def a_turn_and_a_drain_and_a_late_append(stage: Stage) -> Judge:
     """A turn that loses its cursor to a drain still runs the rows that it made (E13, E16)."""
     rule(stage)
     appended(stage, "a")
-    stage.actor("turn", run_turn, change=unslotted)
-    stage.actor("drain", drain_tenant, change=unslotted)
+    stage.actor("turn", run_turn)
+    stage.actor("drain", drain_tenant)
     stage.actor("writer", appends(stage, "b"))
     return at_rest(stage)
 
@@ -172,7 +158,7 @@ def repair_races_an_append_and_a_drain(stage: Stage) -> Judge:
     stage.at_first(lambda first: first.harness.change("event_sequences", ACME, undrained=False))
     stage.actor("writer", appends(stage, "a"))
     stage.actor("repair", lambda _, runtime: repair_undrained(stage.stores["repair"], runtime))
-    stage.actor("drain", drain_tenant, change=unslotted)
+    stage.actor("drain", drain_tenant)
     stage.flag_was_wrong = True
 
     def judge() -> None:
@@ -197,7 +183,7 @@ def two_drains_before_an_event_that_fails(stage: Stage) -> Judge:
             if effect.event_id == "bad" and effect.kind == "launch":
                 raise RuntimeError("fails every time")
 
-        return with_calls(unslotted(store), "effects", check=check)
+        return with_calls(store, "effects", check=check)
 
     for number in (1, 2):
         stage.actor(f"drain-{number}", drain_tenant, change=failing)
@@ -219,7 +205,7 @@ def three_claimers_of_three_rows(stage: Stage) -> Judge:
     rule(stage)
     materialized(stage, "a", "b", "c")
     for number, skew in ((1, AN_HOUR), (2, 0.0), (3, -AN_HOUR)):
-        stage.actor(f"worker-{number}", run_slice, skew=skew, change=unslotted)
+        stage.actor(f"worker-{number}", run_slice, skew=skew)
     return at_rest(stage)
 
 
@@ -228,8 +214,8 @@ def a_stale_claimer_settles_late(stage: Stage) -> Judge:
     """One stalls beyond its lease, another reclaims; the late one is fenced out (E26, E27, E28)."""
     rule(stage)
     materialized(stage, "a", "b")
-    stage.actor("worker-1", run_slice, skew=AN_HOUR, rate=1.001, change=unslotted)
-    stage.actor("worker-2", run_slice, skew=-AN_HOUR, rate=0.999, change=unslotted)
+    stage.actor("worker-1", run_slice, skew=AN_HOUR, rate=1.001)
+    stage.actor("worker-2", run_slice, skew=-AN_HOUR, rate=0.999)
     return at_rest(stage)
 
 
@@ -238,8 +224,8 @@ def a_stale_claimer_of_a_transactional_launch(stage: Stage) -> Judge:
     """It happens exactly once, whoever stalls where (E37)."""
     _transactional(stage)
     materialized(stage, "a")
-    stage.actor("worker-1", run_slice, skew=AN_HOUR, change=unslotted)
-    stage.actor("worker-2", run_slice, skew=-AN_HOUR, change=unslotted)
+    stage.actor("worker-1", run_slice, skew=AN_HOUR)
+    stage.actor("worker-2", run_slice, skew=-AN_HOUR)
     return at_rest(stage, bots_append=frozenset({"filed"}))
 
 
@@ -248,9 +234,9 @@ def a_transactional_launch_and_two_drains(stage: Stage) -> Judge:
     """The launch's own number is a hole until it commits; the drains wait, or fill it (E02, E04, E37)."""
     _transactional(stage)
     materialized(stage, "a")
-    stage.actor("worker", run_slice, change=unslotted)
-    stage.actor("drain-1", drain_tenant, change=unslotted)
-    stage.actor("drain-2", drain_tenant, change=unslotted)
+    stage.actor("worker", run_slice)
+    stage.actor("drain-1", drain_tenant)
+    stage.actor("drain-2", drain_tenant)
     return at_rest(stage, bots_append=frozenset({"filed"}))
 
 
@@ -259,8 +245,8 @@ def a_long_bot_its_heart_and_a_reclaimer(stage: Stage) -> Judge:
     """The heart renews while the bot runs; stalled beyond the lease, the row is another's (E31, E32)."""
     rule(stage)
     materialized(stage, "a")
-    stage.actor("worker-1", run_slice, skew=AN_HOUR, change=unslotted)
-    stage.actor("worker-2", run_slice, skew=-AN_HOUR, change=unslotted)
+    stage.actor("worker-1", run_slice, skew=AN_HOUR)
+    stage.actor("worker-2", run_slice, skew=-AN_HOUR)
     return at_rest(stage)
 
 
@@ -277,10 +263,10 @@ def a_one_shot_whose_label_comes_back(stage: Stage) -> Judge:
     def label(store: TenantStore, runtime: Runtime) -> None:
         stage.unclear.add("again")
         label_card(store, runtime, "c1", Cause(event_id="again"), add=["go"])
-        drain_tenant(unslotted(store), runtime)
+        drain_tenant(store, runtime)
 
-    stage.actor("worker-1", run_slice, skew=AN_HOUR, change=unslotted)
-    stage.actor("worker-2", run_slice, skew=-AN_HOUR, change=unslotted)
+    stage.actor("worker-1", run_slice, skew=AN_HOUR)
+    stage.actor("worker-2", run_slice, skew=-AN_HOUR)
     stage.actor("person", label)
 
     def judge() -> None:
@@ -305,7 +291,7 @@ def two_one_shots_of_one_label(stage: Stage) -> Judge:
     carded(stage, "go")
     materialized(stage, "a", source="board", subject="c1", labels=("go",), action="labeled")
     for number in (1, 2):
-        stage.actor(f"worker-{number}", run_slice, change=unslotted)
+        stage.actor(f"worker-{number}", run_slice)
 
     def judge() -> None:
         stage.come_to_rest()
@@ -337,7 +323,7 @@ def _a_rule_that_begins(stage: Stage, begin: Callable[[TenantStore, str], object
     for kind in kinds:
         stage.actor(f"writer of the {kind}", writes(kind))
     stage.actor("person", start)
-    stage.actor("drain", drain_tenant, change=unslotted)
+    stage.actor("drain", drain_tenant)
 
     def judge() -> None:
         stage.come_to_rest()
@@ -372,64 +358,51 @@ def a_rule_is_enabled_while_appends_and_a_drain_go_on(stage: Stage) -> Judge:
 
 
 @cast(Budget(waits=0), tenant_slots=1)
-def offers_and_slices_race_for_one_slot(stage: Stage) -> Judge:
-    """The cap holds, and what comes as the last slot falls free is seen without a tick (E42)."""
+def two_workers_race_for_a_tenants_only_permit(stage):
+    """A tenant never has more effects claimed than its limit (E42)."""
     rule(stage)
-    materialized(stage, "a")
-    appended(stage, "b")
-    stage.at_first(lambda first: first.offer())
-    entered = []
+    materialized(stage, "a", "b")
 
-    def work(store: TenantStore, runtime: Runtime) -> None:
-        if run_slice(store, runtime, stage.tokens[0]) is not None:
-            entered.append(runtime.worker)
+    def work(store, runtime):
+        run_slice(store, runtime, "", Admission.of(stage.stores[runtime.worker], runtime, ""))
 
-    stage.actor("drain", drain_tenant)
+    def within_the_limit():
+        claimed = [row["_id"] for row in stage.read("trigger_effects") if row["state"] == "claimed"]
+        if len(claimed) > 1:
+            stage.scheduler.violate(f"{claimed} are claimed at once")
+
+    stage.watches.append(within_the_limit)
     stage.actor("worker-1", work)
     stage.actor("worker-2", work)
-    rest = woken(stage)
-
-    def judge() -> None:
-        assert not stage.scheduler.undisturbed or len(entered) == 1, "a message is good once"
-        rest()
-
-    return judge
+    return at_rest(stage)
 
 
-@cast(Budget(waits=0), tenant_slots=2, claim_batch=1)
-def slices_of_two_slots_and_a_drain(stage: Stage) -> Judge:
-    """As with one slot, where both slices may end at once (E42)."""
+@cast(Budget(waits=0), claim_batch=1)
+def a_drain_races_two_slices(stage):
+    """An effect that arrives as the slices end is found without a tick."""
     rule(stage)
     materialized(stage, "a")
     appended(stage, "b")
-    for _ in range(2):
-        stage.at_first(lambda first: first.offer())
     stage.actor("drain", drain_tenant)
-    stage.actor("worker-1", lambda store, runtime: run_slice(store, runtime, stage.tokens[0]))
-    stage.actor("worker-2", lambda store, runtime: run_slice(store, runtime, stage.tokens[1]))
-    return woken(stage)
-
-
-@cast(Budget(waits=0))
-def a_drain_races_slices_that_hold_no_slot(stage):
-    """An effect that arrives while all four messages are queued is still found without a tick (E42)."""
-    rule(stage)
-    materialized(stage, "a")
-    appended(stage, "b")
-    for _ in range(4):
-        stage.at_first(lambda first: first.offer())
-    stage.actor("drain", drain_tenant)
-    stage.actor("worker", lambda store, runtime: [run_slice(store, runtime, token) for token in stage.tokens[:4]])
+    stage.actor("worker-1", run_slice)
+    stage.actor("worker-2", run_slice)
     return woken(stage)
 
 
 def shared_turn(stage, name):
-    stage.actor(name, lambda _, runtime: run_shared_turn(stage.stores[name], runtime, [ACME]))
+    """Add a process that drains with shared commands, until its tenant has caught up, and then runs a slice."""
+
+    def turn(store, runtime):
+        if drain_group(stage.stores[name], runtime, [ACME])[ACME] is not Step.CAUGHT_UP:
+            drain_tenant(store, runtime)
+        run_slice(store, runtime)
+
+    stage.actor(name, turn)
 
 
 @cast(Budget(waits=0))
 def two_shared_turns_and_a_drain(stage):
-    """Shared turns take no slot, so they race each other and a drain (E12, E13, E25)."""
+    """Shared drains race each other and a separate one (E12, E13, E25)."""
     rule(stage)
     appended(stage, "a", "b")
     stage.at_first(lambda first: first.store.progress.load())
@@ -475,8 +448,8 @@ def a_stop_gives_back_while_another_claims(stage: Stage) -> Judge:
     """What was not started is given back, unspent, and runs once (E41)."""
     rule(stage)
     materialized(stage, "a", "b", "c")
-    stage.actor("worker-1", run_slice, change=unslotted)
-    stage.actor("worker-2", run_slice, change=unslotted)
+    stage.actor("worker-1", run_slice)
+    stage.actor("worker-2", run_slice)
 
     def stop(_: TenantStore, runtime: Runtime) -> None:
         del runtime
@@ -500,7 +473,7 @@ def one_event_is_appended_twice_and_drained(stage: Stage) -> Judge:
     rule(stage)
     stage.actor("writer-1", appends(stage, "a", "b"))
     stage.actor("writer-2", appends(stage, "b", "a"))
-    stage.actor("drain", drain_tenant, change=unslotted)
+    stage.actor("drain", drain_tenant)
     return at_rest(stage)
 
 
@@ -519,8 +492,8 @@ def a_transaction_that_stalls_and_two_drains(stage: Stage) -> Judge:
         stage.acknowledged.add("inside")
 
     stage.actor("writer", write, skew=AN_HOUR)
-    stage.actor("drain-1", drain_tenant, change=unslotted)
-    stage.actor("drain-2", drain_tenant, change=unslotted)
+    stage.actor("drain-1", drain_tenant)
+    stage.actor("drain-2", drain_tenant)
     return at_rest(stage)
 
 
@@ -530,7 +503,7 @@ def two_workers_and_an_unclear_answer(stage: Stage) -> Judge:
     rule(stage)
     materialized(stage, "a", "b")
     for number in (1, 2):
-        stage.actor(f"worker-{number}", run_slice, change=unslotted)
+        stage.actor(f"worker-{number}", run_slice)
     return at_rest(stage)
 
 
@@ -539,8 +512,8 @@ def a_worker_dies_while_another_goes_on(stage: Stage) -> Judge:
     """Any of the two, before any call, with its heart (E28, E37)."""
     _transactional(stage)
     materialized(stage, "a", "b")
-    stage.actor("worker-1", run_slice, change=unslotted)
-    stage.actor("worker-2", run_slice, change=unslotted)
+    stage.actor("worker-1", run_slice)
+    stage.actor("worker-2", run_slice)
     return at_rest(stage, bots_append=frozenset({"filed"}))
 
 
@@ -555,8 +528,8 @@ def a_bot_that_fails_and_a_reclaimer(stage: Stage) -> Judge:
             raise ValueError("the first try")
 
     stage.bots["bot"] = stage.bot(then)
-    stage.actor("worker-1", run_slice, skew=AN_HOUR, change=unslotted)
-    stage.actor("worker-2", run_slice, skew=-AN_HOUR, change=unslotted)
+    stage.actor("worker-1", run_slice, skew=AN_HOUR)
+    stage.actor("worker-2", run_slice, skew=-AN_HOUR)
     return at_rest(stage)
 
 
@@ -568,8 +541,8 @@ def a_promotion_and_a_reclaimer(stage: Stage) -> Judge:
     rule(stage, promised=promised, mode="board", sources=("board",))
     carded(stage)
     materialized(stage, "a", "b", source="board", subject="c1", action="labeled")
-    stage.actor("worker-1", run_slice, change=unslotted)
-    stage.actor("worker-2", run_slice, change=unslotted)
+    stage.actor("worker-1", run_slice)
+    stage.actor("worker-2", run_slice)
 
     def judge() -> None:
         stage.come_to_rest()
@@ -593,9 +566,9 @@ def a_rule_is_disabled_while_its_rows_run(stage: Stage) -> Judge:
         stage.unclear.add("after")
         append_events(store, runtime, [new_event("after")])
 
-    stage.actor("worker", run_slice, change=unslotted)
+    stage.actor("worker", run_slice)
     stage.actor("person", switch)
-    stage.actor("drain", drain_tenant, change=unslotted)
+    stage.actor("drain", drain_tenant)
 
     def judge() -> None:
         if not stage.scheduler.undisturbed:

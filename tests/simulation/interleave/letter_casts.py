@@ -13,7 +13,7 @@ from outbox_core.domain.settling import Settling
 from outbox_core.execution.slice import run_slice
 from tests.oracle import DELIVERED, Rest, Rule
 from tests.simulation.interleave.cast import LEASE, cast
-from tests.simulation.interleave.casts import materialized, rule, unslotted
+from tests.simulation.interleave.casts import materialized, rule
 from tests.simulation.interleave.scheduler import Budget
 from tests.simulation.play import run_whole
 
@@ -38,7 +38,6 @@ def _given_up(stage: Stage, *rests: Rest) -> datetime:
     rule(stage, promised=Rule(sub_id="s", rests=frozenset(rests)))
     materialized(stage, *LETTERS)
     stage.at_first(lambda first: run_whole(first.store, first.harness.runtime({"bot": _fail})))
-    stage.at_first(lambda first: first.harness.change("tenant_slots", "acme", slice=[]))
     return stage.harness.now() + LEASE / 2
 
 
@@ -76,7 +75,7 @@ def two_operators_replay_and_a_worker_runs(stage: Stage) -> Judge:
     until = _given_up(stage, DELIVERED)
     for name in ("ann", "bob"):
         stage.actor(name, _settles(name, Settling.REPLAY, until))
-    stage.actor("worker", run_slice, change=unslotted)
+    stage.actor("worker", run_slice)
     return _settled(stage, until)
 
 
@@ -86,5 +85,5 @@ def one_operator_replays_what_another_discards(stage: Stage) -> Judge:
     until = _given_up(stage, DELIVERED, Rest("done", "discarded"))
     stage.actor("ann", _settles("ann", Settling.REPLAY, until))
     stage.actor("bob", _settles("bob", Settling.DISCARD, until))
-    stage.actor("worker", run_slice, change=unslotted)
+    stage.actor("worker", run_slice)
     return _settled(stage, until)

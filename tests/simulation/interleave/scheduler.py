@@ -29,7 +29,7 @@ READS = frozenset(
         "log.head",
         "log.horizon",
         "effects.finished_runs",
-        "effects.is_due",
+        "subscriptions.pauses",
         "subscriptions.enabled",
         "subscriptions.get",
         "boards.bindings",

@@ -8,18 +8,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.adapters.memory.group import MemoryGroup
-from outbox_core.adapters.memory.slots import COLLECTIONS
 from outbox_core.adapters.memory.store import MemoryStore
-from outbox_core.dispatch import dispatch_slice
-from outbox_core.domain.batch_size import BatchSizer
 from outbox_core.domain.errors import EventConflictError, TransientError, UnclearCommitError
 from outbox_core.drain.tenant import drain_tenant
 from outbox_core.execution.slice import run_slice
-from outbox_core.ports.drain_progress import Kept
 from outbox_core.ports.effect_outbox import Settled
 from outbox_core.ports.lifecycle_stream import Page
 from outbox_core.ports.runtime import Runtime
-from outbox_core.ports.slots import Lane
 from tests.harness.base import ACME
 from tests.harness.faults import FaultyStore, When
 from tests.harness.surroundings import CountingEntropy, KnownBots
@@ -67,11 +62,6 @@ class ActorClock:
         return self._server.monotonic() + seconds / self._rate
 
 
-def _without_slots(cursor: Document) -> Document:
-    """Return a cursor without what its drain's slot is: that is written without moving it."""
-    return {name: value for name, value in cursor.items() if name != Lane.DRAIN.value}
-
-
 class Messages:
     """The hints of one process; the stage keeps them in the order in which they were sent."""
 
@@ -86,7 +76,7 @@ class Messages:
         self._stage.messages.append(("turn", tenant_id, token))
         return True
 
-    def slice(self, tenant_id: str, token: str) -> bool:
+    def slice(self, tenant_id: str, token: str | None) -> bool:
         self._stage.messages.append(("slice", tenant_id, token))
         return True
 
@@ -95,9 +85,6 @@ class Messages:
 
     def wake(self, tenant_id: str) -> bool:  # noqa: ARG002 - the port's name
         return False
-
-    def waiting(self, lane: Lane) -> int:
-        return sum(kind == lane for kind, _, _ in self._stage.messages)
 
 
 class SteppedStore(FaultyStore):
@@ -123,6 +110,8 @@ class SteppedStore(FaultyStore):
     def _stepped(self, name: str, method: str, port: object) -> Callable[..., Any]:
         if (name, method) == ("transactions", "begin"):
             return self._begin(port)
+        if (name, method) == ("effects", "settle_claims"):
+            return partial(_settle_claims, self._stepped(name, "settle", port))
         call = self._call(f"{name}.{method}", getattr(port, method))
         if (name, method) == ("effects", "settle"):
             return partial(_settle_each, self._call("effects.record_run", partial(_record_run, port)), call)
@@ -141,10 +130,10 @@ class SteppedStore(FaultyStore):
                 answer = stepped(*args, **kwargs)
             except Exception as error:
                 self._scheduler.note(name, type(error).__name__)
-                self._stage.look(*args, *kwargs.values())
+                self._stage.look()
                 raise
             self._scheduler.note(name, repr(answer))
-            self._stage.look(*args, *kwargs.values())
+            self._stage.look()
             return answer
 
         return call
@@ -206,7 +195,14 @@ def _settle_each(
     for effect_id, one in settlements.items():
         if one.run is not None:
             record(claim, effect_id, one)
-    settled = [call(claim, {effect_id: one}) for effect_id, one in settlements.items()]
+    return _merged([call(claim, {effect_id: one}) for effect_id, one in settlements.items()])
+
+
+def _settle_claims(settle: Callable[..., Settled], claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
+    return _merged([settle(claim, settlements) for claim, settlements in claims])
+
+
+def _merged(settled: Sequence[Settled]) -> Settled:
     owned, fenced_out = [one.owned for one in settled], [one.fenced_out for one in settled]
     return Settled(frozenset().union(*owned), frozenset().union(*fenced_out))
 
@@ -339,11 +335,10 @@ class HeartThread:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """What stands before anybody plays: documents, which are never changed in place, the time, and tokens given out."""
+    """What stands before anybody plays: documents, which are never changed in place, and the time."""
 
     tables: Mapping[str, dict[Hashable, Any]]
     moved: float
-    tokens: list[str]
     hashes: dict[int, tuple[object, int]]
 
 
@@ -367,13 +362,11 @@ class Stage:
         self.stopping: set[str] = set()
         self.bots: dict[str, Bot | Callable[..., object]] = {"bot": self.bot()}
         self.scheduler: Scheduler
-        self.tokens: list[str] = []
         self.watches: list[Callable[[], None]] = []
         self._at_first: list[Callable[[Stage], object]] = []
         self._seen: dict[Hashable, Document] = {}
         self._cursor: Document = {}
         self._counter: Document = {}
-        self._slots: dict[Lane, Document] = {}
         self._numbered_at: dict[int, datetime] = {}
         self._tombstones: set[Hashable] = set()
         self._run_claims: dict[Hashable, int] = {}
@@ -405,14 +398,13 @@ class Stage:
             for step in self._at_first:
                 step(scratch)
             moved = scratch.harness.server_clock.monotonic()
-            snapshots[cast] = Snapshot(scratch.database._tables, moved, scratch.tokens, scratch._hashes)
+            snapshots[cast] = Snapshot(scratch.database._tables, moved, scratch._hashes)
             scratch.digest()
         found = snapshots[cast]
         self.database._tables.update({name: dict(table) for name, table in found.tables.items()})
         self.harness.advance(timedelta(seconds=found.moved))
-        self.tokens, self._hashes = list(found.tokens), dict(found.hashes)
+        self._hashes = dict(found.hashes)
         self._seen = dict(self.database.documents("trigger_effects"))
-        self._slots = {lane: self._slots_of(lane) for lane in Lane}
 
     def actor(
         self,
@@ -448,7 +440,6 @@ class Stage:
             bots=KnownBots(self.bots),
             # Full batches, and no thread that the scheduler does not control.
             limits=self.harness.runtime().limits,
-            pace=BatchSizer(unknown_s=0.0),
             worker=name,
             stopping=stopping,
         )
@@ -461,9 +452,9 @@ class Stage:
             for _ in range(messages):
                 self.scheduler.pause("message", ready=lambda: bool(self.messages) or self.scheduler.all_over_but(name))
                 if self.messages:
-                    kind, _, token = self.messages.pop(0)
-                    self.scheduler.note(kind, token)
-                    WORK[kind](store, runtime, token)
+                    kind, _, _ = self.messages.pop(0)
+                    self.scheduler.note(kind)
+                    WORK[kind](store, runtime)
 
         self.actor(name, listen)
 
@@ -510,11 +501,10 @@ class Stage:
             known = self._hashes[id(document)] = (document, hash(repr(document)))
         return known[1]
 
-    def look(self, *arguments: object) -> None:
-        """Check what must hold after every single call, of which these are the arguments."""
+    def look(self) -> None:
+        """Check what must hold after every single call."""
         self._look_at_rows()
         self._look_at_progress()
-        self._look_at_slots(arguments)
         self._look_at_tombstones()
         for watch in self.watches:
             watch()
@@ -534,31 +524,15 @@ class Stage:
                 self.scheduler.violate(f"{key}: its counts go back")
             if row["claims"] > before["claims"] and before["not_before"] > self.harness.now():
                 self.scheduler.violate(f"{key} is claimed by {row['claimed_by']} before it is due")
+            reclaimed = before["state"] == "claimed" and row["claim_id"] != before["claim_id"]
+            if reclaimed and before["not_before"] > self.harness.now():
+                self.scheduler.violate(f"{key} is reclaimed before its lease has expired")
         if len(rows) < len(self._seen):
             self.scheduler.violate("a row is gone")
         for key, run in self.database.documents("runs").items():
             if run["claims"] < self._run_claims.get(key, 0):
                 self.scheduler.violate(f"the run of {key} is written over by an older claim")
             self._run_claims[key] = run["claims"]
-
-    def _slots_of(self, lane: Lane) -> Document:
-        """Return the document on which the slots of a lane stand."""
-        return self.database.get(COLLECTIONS[lane], ACME) or {}
-
-    def _look_at_slots(self, arguments: tuple[object, ...]) -> None:
-        given = {one.token if isinstance(one, Kept) else one for one in arguments if isinstance(one, str | Kept)}
-        for lane, cap in ((Lane.SLICE, self.limits.slice_slots), (Lane.DRAIN, 1)):
-            slots, before = self._slots_of(lane), self._slots.get(lane, {})
-            if slots is before:
-                continue
-            self._slots[lane] = slots
-            held = {slot["token"] for slot in slots.get(lane, ())}
-            if len(held) > cap:
-                self.scheduler.violate(f"more slots than there are: {slots}")
-            now = self.harness.now()
-            live = {slot["token"] for slot in before.get(lane, ()) if slot["until"] > now}
-            if taken := live - held - given:
-                self.scheduler.violate(f"the slots {taken} are taken from who holds them")
 
     def _look_at_tombstones(self) -> None:
         """Check that a drain fills no number that is missing for less than a grace (E03)."""
@@ -585,7 +559,7 @@ class Stage:
             return
         old = self._cursor
         self._cursor, self._counter = cursor, counter
-        if _without_slots(cursor) != _without_slots(old):
+        if cursor != old:
             begun = old.get("rev", 0) == 0 and not old.get("seq", 0)
             if cursor.get("seq", 0) < old.get("seq", 0) or (cursor.get("rev", 0) <= old.get("rev", 0) and not begun):
                 self.scheduler.violate(f"the cursor goes back: {old}, {cursor}")
@@ -598,21 +572,14 @@ class Stage:
         """Return the documents of a collection, for the oracle."""
         return list(self.database.documents(collection).values())
 
-    def offer(self) -> None:
-        """Offer a slice as a sweep does; the token of its message, which is on its way, is among the `tokens`."""
-        assert dispatch_slice(self.store, self.runtime())
-        _, _, token = self.messages.pop()
-        assert token is not None
-        self.tokens.append(token)
-
     def deliver(self) -> None:
         """Let an idle worker take the messages one by one, at no time passing, until none is left."""
         runtime = self.runtime()
         for _ in range(100):
             if not self.messages:
                 return
-            kind, tenant, token = self.messages.pop(0)
-            WORK[kind](self.harness.store.tenant(tenant), runtime, token)
+            kind, tenant, _ = self.messages.pop(0)
+            WORK[kind](self.harness.store.tenant(tenant), runtime)
         self.scheduler.violate("messages multiply")
 
     def come_to_rest(self) -> None:
