@@ -77,8 +77,15 @@ class Dispatcher:
             is_wanted=lambda: watch and pool.duties().drains and not pool.is_stopping(),
             is_busy=lambda: bool(self.drainer.tenants),
         )
-        self.drainer = Drainer(store, runtime, pool, in_pool=drain_in_pool, is_watching=events_watcher.is_watching)
-        self.recovery = Recovery(store, finder, runtime, lambda: self.claimer.poll_within(0))
+        self.drainer = Drainer(
+            store,
+            runtime,
+            pool,
+            in_pool=drain_in_pool,
+            is_watching=events_watcher.is_watching,
+            find_effects=self._poll_now,
+        )
+        self.recovery = Recovery(store, finder, runtime, self._poll_now)
         self._find_blocked = True
         self.loops = [
             self.claimer.loop,
@@ -148,8 +155,11 @@ class Dispatcher:
         else:
             self.claimer.announce(inserted.queue, inserted.tenant_id, inserted.delay_s)
 
-    def _note_missed(self) -> None:
+    def _poll_now(self) -> None:
         self.claimer.poll_within(0)
+
+    def _note_missed(self) -> None:
+        self._poll_now()
         self._find_blocked = True
         self._unblocker.wake()
 

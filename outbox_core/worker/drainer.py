@@ -27,13 +27,21 @@ class Drainer:
     """Drains in the main process or, if ordering-key functions may be called, `in_pool`."""
 
     def __init__(
-        self, store: Store, runtime: Runtime, pool: Pool, *, in_pool: bool, is_watching: Callable[[], bool]
+        self,
+        store: Store,
+        runtime: Runtime,
+        pool: Pool,
+        *,
+        in_pool: bool,
+        is_watching: Callable[[], bool],
+        find_effects: Callable[[], None],
     ) -> None:
         self._store = store
         self._runtime = runtime
         self._pool = pool
         self._in_pool = in_pool
         self._is_watching = is_watching
+        self._find_effects = find_effects
         self.tenants = TenantQueue()
         self._yielded: dict[str, float] = {}
         self._spacing = Spacing()
@@ -90,6 +98,7 @@ class Drainer:
     def _finish_in_pool(self, steps: Mapping[str, Step] | None) -> None:
         self._pool_steps = steps
         self._running_in_pool = False
+        self._find_effects()  # The hints of that process do not reach this one.
         self.loop.wake()
 
     def _continue(self, steps: Mapping[str, Step]) -> None:

@@ -31,6 +31,11 @@ _RECHECK_S = 0.05
 _IDLE_CHECK_S = 0.25
 
 
+def is_requested(shutdown: object) -> bool:
+    """Read one of Celery's shutdown flags, which holds an exit code, possibly 0, once it is set."""
+    return shutdown is not None and shutdown is not False
+
+
 class PoolFeeder:
     """Implements worker.pool.Pool.
 
@@ -85,7 +90,7 @@ class PoolFeeder:
 
     def is_stopping(self) -> bool:
         """See the port."""
-        return self.closing or state.should_stop is not None or state.should_terminate is not None
+        return self.closing or is_requested(state.should_stop) or is_requested(state.should_terminate)
 
     def share(self) -> int:
         """Return the processes that ordinary tasks leave free or, while those keep arriving, at least half of them."""
@@ -228,7 +233,7 @@ class PoolFeeder:
 
         Celery calls it when the broker's connection is lost, and at shutdown.
         """
-        unaccepted = [one.pool_result for one in self._requests if one.submitted and not one.time_start]
+        unaccepted = [one.pool_result for one in list(self._requests) if one.submitted and not one.time_start]
         written = [result for result in unaccepted if getattr(result, "_write_to", None) is not None]
         for result in written:
             result._accepted = True  # noqa: SLF001 - its process has it, and is about to say so
@@ -241,6 +246,8 @@ class PoolFeeder:
                 request.submitted = False
                 self._resubmit.append(request)
             state.task_reserved(request)
+            if request.ended:  # In another thread, meanwhile.
+                state.task_ready(request)
         self._wake()
 
     @property

@@ -44,6 +44,8 @@ class MessageTask(Task):
         name = self.name.removeprefix("outbox.")
 
         def handle(message: Any, _body: Any, acknowledge: Callable[..., None], *_: Any) -> None:
+            # First, because Celery acknowledges a message that cannot be decoded.
+            tenant_id = _tenant(message) if name in {"poll_consumer", "wake_consumers"} else None
             acknowledge(_logger, consumer.connection_errors)
             service = getattr(consumer, "outbox_service", None)
             if service is None:
@@ -51,7 +53,7 @@ class MessageTask(Task):
             service.ticker.receive(name)
             if name == "sweep_tick" and service.dispatcher is not None:
                 service.dispatcher.recovery.loop.wake()
-            if name in {"poll_consumer", "wake_consumers"} and (tenant_id := _tenant(message)):
+            if tenant_id:
                 service.wake(tenant_id)
 
         return handle

@@ -13,7 +13,7 @@ from outbox_core.api import Outbox
 from outbox_core.bots import registry
 from outbox_core.integrations.celery.broker import trim_queue
 from outbox_core.integrations.celery.control import extend_panel
-from outbox_core.integrations.celery.feeder import PoolFeeder
+from outbox_core.integrations.celery.feeder import PoolFeeder, is_requested
 from outbox_core.integrations.celery.outage import connect_while_serving
 from outbox_core.integrations.celery.task import is_durable
 from outbox_core.worker.loop import Loop
@@ -85,7 +85,7 @@ class DispatcherStep(bootsteps.StartStopStep):
     def close(self, _consumer: Any) -> None:
         """Stop claiming, and end the runs if the shutdown is cold."""
         self._feeder.closing = True
-        if state.should_terminate is not None:
+        if is_requested(state.should_terminate):
             self._feeder.cancel_all()
 
     def shutdown(self, _consumer: Any) -> None:
