@@ -53,6 +53,7 @@ class OutcomeWriter:
         self._effects_of = effects_of
         self.settled = 0
         self.fenced_out = 0
+        self.unblocked_queues: set[str] = set()
 
     def effects_of(self, jobs: Iterable[Job]) -> EffectWriter:
         """Return a handle for the effects of these jobs' tenants."""
@@ -173,7 +174,7 @@ class OutcomeWriter:
             if one.follow_ons:
                 hint_tasks(runtime, one.follow_ons, one.job.now())
         for tenant_id, effect_ids in with_keys.items():
-            unblock(self._stores(tenant_id), runtime, effect_ids)
+            self.unblocked_queues |= unblock(self._stores(tenant_id), runtime, effect_ids)
 
 
 def by_claim(jobs: Iterable[Job]) -> list[tuple[Claim, list[Job]]]:

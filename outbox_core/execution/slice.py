@@ -63,9 +63,11 @@ def run_slice(
                 break
             crowded = claim.lost > 0
             released = held.released
+            held.writer.unblocked_queues.clear()
             report.claimed += len(claim.effects)
             _run_claim(stores, runtime, held, claim, {store.tenant_id: pauses})
             report.more = claim.more or claim.parked > 0 or admission is not None or held.released > released
+            report.more |= queue in held.writer.unblocked_queues
             if runtime.clock.monotonic() >= deadline:
                 break
             if report.more:
