@@ -29,7 +29,7 @@ def test_concurrent_claims_never_exceed_the_concurrency(world, per_tenant, lease
 
 
 @pytest.mark.promise("F01")
-def test_a_share_returns_with_its_lease_which_cannot_then_be_renewed(world):
+def test_a_permit_lasts_until_its_effect_is_reclaimed_and_the_lease_cannot_then_be_renewed(world):
     world.define(concurrency=1)
     world.append("a")
     stalled = world.claim()
@@ -39,8 +39,10 @@ def test_a_share_returns_with_its_lease_which_cannot_then_be_renewed(world):
     assert world.work() == []
     assert "limited to concurrency=1 across all tenants" in world.why("b")
     world.harness.advance(HOUR)
+    assert world.claim() is None
+    assert world.harness.acme.effects.reclaim() == 1
     assert world.harness.acme.effects.renew(stalled, ["acme|a|s"], HOUR) == 0
-    assert world.work() == ["b", "a"]
+    assert world.work() == ["a", "b"]
 
 
 @pytest.mark.promise("F01")

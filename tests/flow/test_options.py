@@ -9,6 +9,7 @@ import pytest
 
 from outbox_core import ConfigurationError, InvalidInputError, Outbox, bot, bots
 from outbox_core.domain.subscription import Subscription
+from outbox_core.execution.slice import run_slice
 from outbox_core.testing import OutboxTest
 from outbox_core.webhook import STANDARD_BACKOFF
 from outbox_core.worker.ticks import dispatch_slices
@@ -91,7 +92,7 @@ def test_local_mode_runs_urgent_bots_first_and_serves_every_queue():
 def test_only_its_queue_runs_a_bot_and_no_worker_raises_an_alarm(world, caplog):
     world.define(queue="reports")
     world.append("a")
-    assert not world.harness.acme.effects.is_due()
+    assert run_slice(world.harness.acme, world.runtime).claimed == 0
     world.harness.hints.unconsumed = lambda queues: queues
     runtime = replace(world.runtime, meters=mock.Mock())
     dispatch_slices(world.store, runtime)

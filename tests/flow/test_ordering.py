@@ -131,7 +131,7 @@ def test_tasks_share_a_key_in_call_order_across_batches_transactions_and_retries
     app.outbox.run_in_transaction("default", lambda _: charge.delay(17, 6))
     mongo_harness.database["ordering_keys"].delete_many({})  # As when the counter has expired.
     ship.apply_async((7,), ordering_key=17)
-    app.outbox.run_shared_slice(["default"], "#ordering")
+    app.outbox.sweep_tick()
     while app.outbox.run_slice("default").claimed:
         pass
     assert ran == list(range(8))

@@ -1,8 +1,5 @@
 """One bot with flow options on either store, and workers that are driven step by step."""
 
-from dataclasses import replace
-
-from outbox_core.dispatch import unblock
 from outbox_core.domain.bot import Bot
 from outbox_core.domain.dead_letter import operator_request
 from outbox_core.domain.flow import Flow
@@ -13,6 +10,7 @@ from outbox_core.events.append import append_events, new_event
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.execution.admission import Admission
 from outbox_core.execution.slice import run_slice
+from outbox_core.hinting import unblock
 from outbox_core.inspection.explain import explain_effect
 from outbox_core.subscriptions import add_subscription
 
@@ -28,8 +26,7 @@ def run_queues(store, runtime, tenant):
     if tenant in store.maintenance.tenants_to_unblock():
         unblock(store.tenant(tenant), runtime)
     for queue in ("", *(queue for queue, tenants in store.maintenance.due_queues().items() if tenant in tenants)):
-        queued = replace(runtime, queue=queue)
-        run_slice(store.tenant(tenant), queued, None, Admission.of(store, queued, tenant))
+        run_slice(store.tenant(tenant), runtime, queue, Admission.of(store, runtime, queue))
 
 
 class World:
@@ -60,7 +57,7 @@ class World:
 
     def claim(self, tenant="acme", store=None):
         """Claim under the limit, and leave the effect running."""
-        return Admission(store or self.store, replace(self.runtime, queue=LIMITED), tenant).claim()
+        return Admission(store or self.store, self.runtime, LIMITED).claim(tenant, 1)
 
     def operate(self, action, event_id):
         store, request = self.harness.acme, operator_request("me", "test", self.harness.entropy.token())

@@ -1,4 +1,4 @@
-"""Celery messages of any content, through our consumer and Celery's own tracer, in this process.
+"""Celery messages of any content, through our consumer and the tasks' own message handlers, in this process.
 
 tests/acceptance/test_hostile_messages.py sends some hundred of the same to a real worker.
 """
@@ -13,11 +13,10 @@ from unittest.mock import MagicMock, patch
 
 import pytest
 from celery import signals
-from celery.app.trace import build_tracer, trace_task_ret
-from celery.worker.strategy import default
 from hypothesis import given
 from hypothesis import strategies as st
 
+from outbox_core.domain.identity import is_id
 from tasks.transport import Channel
 from tests.fuzz.door import Door
 from tests.fuzz.forged import TASKS, Forged, forgeries, honest
@@ -39,7 +38,7 @@ pytestmark = [
 
 
 class InProcess:
-    """What stands between a broker and a pool's child, without either: a worker's consumer, and a child's tracer."""
+    """A worker's consumer, without a broker, a pool or a dispatcher."""
 
     def __init__(self, door: Door) -> None:
         from tasks import app  # noqa: PLC0415 - it reads the environment
@@ -71,14 +70,13 @@ class InProcess:
             _limit_task=MagicMock(),
             _limit_post_eta=MagicMock(),
             task_buckets={},
+            outbox_service=MagicMock(),
         )
-        self.consumer.strategies = {name: default(task, app, self.consumer) for name, task in app.tasks.items()}
+        self.consumer.strategies = {name: task.start_strategy(app, self.consumer) for name, task in app.tasks.items()}
         self.handle = self.consumer.create_task_handler()
-        for name, task in app.tasks.items():
-            task.__trace__ = build_tracer(name, task, app.loader, "here", app=app)
 
     def deliver(self, forged: Forged) -> bool:
-        """Hand a message over as the transport does, and run what the worker makes of it; say whether it ran."""
+        """Hand a message over as the transport does, and return whether it reached the dispatcher."""
         channel = MagicMock()
         channel.decode_body = lambda body, _encoding=None: base64.b64decode(body)
         try:
@@ -87,26 +85,14 @@ class InProcess:
             # What tasks.transport drops before there is a message; anything else would end the worker.
             return False
         message.accept = {"application/json"}
-        self.requests.clear()
+        service = self.consumer.outbox_service
+        service.reset_mock()
         self.handle(message)
-        if not self.requests:
-            # A message with an eta waits in the timer, where it would stay: ours have none.
-            assert message.acknowledged, "it was neither run nor refused, so the next worker meets it again"
-            assert not self.consumer.qos.increment_eventually.called
-            return False
-        (request,) = self.requests
-        assert request.time_limits in ((None, None), [None, None]), "a message set a time limit"
-        assert request.eta is None
-        trace_task_ret(
-            request._type,
-            request.id,
-            request._request_dict,
-            request._body,
-            request._content_type,
-            request._content_encoding,
-            app=self.app,
-        )
-        return True
+        assert message.acknowledged, "it was neither accepted nor refused, so the next worker receives it again"
+        assert self.requests == [], "a message reached the pool"
+        assert not self.consumer.qos.increment_eventually.called, "a message waits for its eta"
+        assert all(is_id(call.args[0]) for call in service.wake.call_args_list)
+        return bool(service.ticker.receive.called)
 
 
 @contextmanager
@@ -138,19 +124,14 @@ def test_no_message_runs_twice_what_was_settled_publishes_anything_or_reaches_an
         before = {tenant: here.door.harness.raw("trigger_effects", tenant_id=tenant) for tenant in (ACME, OTHER)}
         for one in forged:
             ran = here.deliver(one)
-            tried[f"message: {'run' if ran else 'refused'}"] += 1
+            tried[f"message: {'accepted' if ran else 'refused'}"] += 1
         assert here.published == []
         after = {tenant: here.door.harness.raw("trigger_effects", tenant_id=tenant) for tenant in (ACME, OTHER)}
         assert after == before, "a settled row was touched"
-        here.door.harness.advance(2 * here.door.runtime.limits.slot_hold)  # Hints sent meanwhile are not delivered.
-        append(here.door.harness.acme, here.door.runtime, "after")
-        assert here.deliver(honest("outbox.drain_tenant", tenant=ACME))
-        assert here.deliver(honest("outbox.run_slice", tenant=ACME))
-        assert [seen[1] for seen in here.door.seen if seen[0] == ACME] == ["before", "after"]
-        assert {row["tenant_id"] for row in here.door.harness.raw("tenant_slots")} <= {ACME, OTHER, *STRANGERS}
-
-
-STRANGERS = {"nobody", "x", "later", "board", "deleted", "null", "true", "NaN", "-1", "1e999", ".", "..", "a.b"}
+        assert here.deliver(honest("outbox.drain_tick"))
+        assert here.deliver(honest("outbox.wake_consumers", tenant=ACME))
+        here.consumer.outbox_service.wake.assert_called_once_with(ACME)
+        assert [seen[1] for seen in here.door.seen if seen[0] == ACME] == ["before"]
 
 
 def test_every_task_of_ours_is_among_those_that_are_forged() -> None:

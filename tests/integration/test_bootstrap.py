@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from outbox_core.embedded import EmbeddedMongo
-    from outbox_core.ports.slots import Lane
 
 
 class Heard:
@@ -28,7 +27,7 @@ class Heard:
     def __init__(self) -> None:
         self.drains: list[tuple[str, str | None]] = []
         self.turns: list[tuple[str, str | None]] = []
-        self.slices: list[tuple[str, str]] = []
+        self.slices: list[tuple[str, str | None]] = []
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:
         self.drains.append((tenant_id, token))
@@ -38,7 +37,7 @@ class Heard:
         self.turns.append((tenant_id, token))
         return True
 
-    def slice(self, tenant_id: str, token: str) -> bool:
+    def slice(self, tenant_id: str, token: str | None) -> bool:
         self.slices.append((tenant_id, token))
         return True
 
@@ -47,9 +46,6 @@ class Heard:
 
     def wake(self, tenant_id: str) -> bool:  # noqa: ARG002 - the port's name
         return False
-
-    def waiting(self, lane: Lane) -> int:  # noqa: ARG002 - the port's name
-        return 0
 
 
 @pytest.fixture
@@ -194,11 +190,10 @@ def test_a_message_that_lies_about_its_tenant_is_one_logged_refusal(
 
 @pytest.mark.promise("C02")
 @pytest.mark.parametrize("token", ["never-given", "x" * 64])
-def test_a_forged_token_ends_the_slice_at_once(token: str, outbox: Outbox) -> None:
+def test_a_token_is_accepted_and_ignored(token: str, outbox: Outbox) -> None:
     outbox.append("acme", type="order")
-    assert outbox.drain_tenant("acme", token) is None
-    assert outbox.run_slice("acme", token) is None
-    assert outbox.tenant("acme").progress.load().seq == 0
+    assert outbox.drain_tenant("acme", token).reached_seq == 1
+    assert outbox.run_slice("acme", token).claimed == 0
 
 
 @pytest.mark.promise("O07")

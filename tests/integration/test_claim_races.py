@@ -25,8 +25,8 @@ def claim_that_a_rival_forestalls(
     look = effects._candidates
     rivals: list[Claim] = []
 
-    def look_and_stall(limit: int, queue: str) -> Any:
-        found = look(limit, queue)
+    def look_and_stall(limit: int, queue: str, **options: Any) -> Any:
+        found = look(limit, queue, **options)
         rivals.append(claim(quick, size, LEASE, "rival"))
         return found
 
@@ -49,15 +49,25 @@ def test_of_two_claims_that_read_one_due_row_the_first_to_write_has_it(
 
 
 @pytest.mark.promise("E25", "E28")
-def test_of_two_claims_that_read_one_row_whose_lease_is_over_the_first_to_write_has_it(
+def test_a_late_reclaim_leaves_a_row_that_a_rival_has_reclaimed_and_claimed(
     mongo_harness: MongoHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its state is the same before and after: only the lease, asked again at the write, tells that it is taken."""
     (effect_id,) = materialize(mongo_harness.acme, 1, now=mongo_harness.now())
     claim(mongo_harness.acme, 1, LEASE, "dead")
     mongo_harness.advance(LEASE + timedelta(seconds=1))
-    mine, rivals = claim_that_a_rival_forestalls(mongo_harness, monkeypatch)
-    assert (ids_of(mine), ids_of(rivals)) == ([], [effect_id])
+    slow: Any = mongo_harness.acme.effects
+    quick, write, claims = mongo_harness.other_process().tenant("acme"), slow._reclaim, []
+
+    def stall_and_write(*arguments: Any) -> Any:
+        assert quick.effects.reclaim() == 1
+        claims.append(claim(quick, 10, LEASE, "rival"))
+        return write(*arguments)
+
+    monkeypatch.setattr(slow, "_reclaim", stall_and_write)
+    assert slow.reclaim() == 0
+    (rivals,) = claims
+    assert ids_of(rivals) == [effect_id]
     row = mongo_harness.row(effect_id)
     assert (row["claim_id"], row["claimed_by"], row["claims"], row["attempts"]) == (rivals.claim_id, "rival", 2, 1)
 

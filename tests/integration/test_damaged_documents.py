@@ -18,7 +18,6 @@ from outbox_core.dead_letters.api import whole_letter
 from outbox_core.domain.errors import InvariantError, TransientError
 from outbox_core.drain.tenant import drain_tenant
 from outbox_core.execution.slice import run_slice
-from outbox_core.ports.slots import Lane
 from outbox_core.subscriptions import add_subscription
 from outbox_core.worker.ticks import repair_undrained
 from tests.harness.base import ACME, OTHER
@@ -223,18 +222,21 @@ def test_a_tick_of_bytes_that_are_no_text_is_due_and_mended(mongo_harness: Mongo
     assert [tick.tick_due("drain", timedelta(seconds=3)) for _ in range(2)] == [True, False]
 
 
-@pytest.mark.promise("E42")
-@pytest.mark.parametrize("damage", [{}, {"token": None}, {"token": ["t"]}])
-def test_a_slot_without_its_token_is_held_by_nobody_and_the_others_are_free(
-    mongo_harness: MongoHarness, damage: Mapping[str, object]
+@pytest.mark.promise("E28")
+@pytest.mark.parametrize("damage", [None, "worker", {"a": 1}, [None, 7, ["worker"]]])
+def test_damaged_shutdown_marks_prevent_neither_a_reclaim_nor_a_new_mark(
+    mongo_harness: MongoHarness, damage: object
 ) -> None:
-    slot = {"until": mongo_harness.now() + timedelta(seconds=20), **damage}
-    mongo_harness.put_raw("tenant_slots", {"_id": ACME, "tenant_id": ACME, "slice": [slot]})
-    slots = mongo_harness.acme.slots
-    token = slots.take(Lane.SLICE, timedelta(seconds=20))
-    assert token is not None
-    assert not slots.extend(Lane.SLICE, "another", timedelta(seconds=20))
-    assert slots.extend(Lane.SLICE, token, timedelta(seconds=20))
+    mongo_harness.put_raw("tenant_slots", {"_id": ACME, "tenant_id": ACME, "stopped_workers": damage})
+    effects = mongo_harness.acme.effects
+    (effect_id,) = materialize(mongo_harness.acme, 1, now=mongo_harness.now())
+    for marked in (False, True):
+        effects.claim_due(1, worker="worker", lease=timedelta(seconds=30))
+        if marked:
+            effects.mark_shutdown("worker")
+        mongo_harness.advance(timedelta(minutes=1))
+        assert effects.reclaim() == 1
+        assert mongo_harness.row(effect_id)["attempts"] == 1
 
 
 @pytest.mark.promise("E04")
@@ -281,7 +283,6 @@ def test_what_the_driver_takes_for_a_link_reaches_the_bot_as_it_was_appended(
     add_subscription(store, subscription("s", vars={"given": data}))
     append(store, mongo_harness.runtime(), "e", data=data)
     drain_whole(store, mongo_harness.runtime())
-    mongo_harness.change("tenant_slots", ACME, slice=[])
     run_slice(store, mongo_harness.runtime({"bot": bot}))
     assert seen == [(data, data)]
 

@@ -20,6 +20,7 @@ from outbox_core.domain.identity import join_key
 from outbox_core.drain.tenant import Step, drain_tenant
 from outbox_core.events.append import append_events
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.execution.held import HeldJobs
 from outbox_core.execution.slice import run_slice
 from outbox_core.subscriptions import add_subscription
 from tests.harness.base import ACME
@@ -337,7 +338,6 @@ def test_forty_transactional_effects_on_one_document_are_all_done_and_none_pays(
     add_subscription(store, subscription("s"))
     append(store, runtime, *(f"e{number}" for number in range(40)))
     drain_whole(store, runtime)
-    mongo_harness.change("tenant_slots", ACME, slice=[])
     for _ in range(10):
         with ThreadPoolExecutor(4) as pool:
             for _ in range(4):
@@ -351,23 +351,27 @@ def test_forty_transactional_effects_on_one_document_are_all_done_and_none_pays(
     assert counters.find_one({"_id": "card"})["count"] == 40
 
 
-def beat(harness: MongoHarness) -> None:
-    """Let a third of a lease pass for this process, and wait until its heart has beaten."""
-
-    def ends() -> list[Any]:
-        (slots,) = harness.raw("tenant_slots", _id=ACME)
-        return [slot["until"] for slot in slots["slice"]]
-
-    before = ends()
-    harness.local_clock.advance(timedelta(seconds=20))
-    wait_until(lambda: ends() != before, what="a beat of the heart")
+def beat(harness: MongoHarness, renewals: list[None]) -> None:
+    """Let a third of a lease pass for this process, and wait for a complete round of renewals."""
+    harness.local_clock.advance(harness.limits.renew_interval)
+    before = len(renewals)
+    wait_until(lambda: len(renewals) >= before + 2, what="a round of renewals")
 
 
 @pytest.mark.promise("E37")
 @pytest.mark.scenario(50)
-def test_a_transactional_bot_that_outlasts_three_renewals_commits_once(mongo_harness: MongoHarness) -> None:
+def test_a_transactional_bot_that_outlasts_three_renewals_commits_once(
+    mongo_harness: MongoHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A renewal of its own row would undo it: its lease is set for the whole run before, and the heart leaves it."""
-    mongo_harness.cap_slots()
+    renew, renewals = HeldJobs.renew, list[None]()
+
+    def counted(held: HeldJobs) -> object:
+        renewals.append(None)
+        return renew(held)
+
+    monkeypatch.setattr(HeldJobs, "renew", counted)
+    monkeypatch.setattr("outbox_core.execution.slice.MAX_WAIT_S", 0.01)
     store = mongo_harness.acme
 
     def bot(run: Run) -> None:
@@ -375,7 +379,7 @@ def test_a_transactional_bot_that_outlasts_three_renewals_commits_once(mongo_har
         files = run.transaction.database["files"]
         files.insert_one({"tenant_id": ACME}, session=run.transaction.session)
         for _ in range(3):
-            beat(mongo_harness)
+            beat(mongo_harness, renewals)
 
     runtime = mongo_harness.runtime({"bot": Bot(bot_id="bot", function=bot, transactional=True)})
     add_subscription(store, subscription("s"))
@@ -480,12 +484,8 @@ def test_every_write_is_journaled_on_a_majority_and_no_log_or_read_back_trusts_a
     commands = [op["command"] for op in found if op["op"] != "getmore"]
     in_transaction = [command for command in commands if "autocommit" in command]
     outside = [command for command in commands if "autocommit" not in command]
-    # Nothing hangs on a slot, so a write of one waits for no other member.
-    of_slots = {"tenant_slots", "trigger_cursors"}
-    slots = [one for one in outside if one.get("findandmodify", one.get("findAndModify")) in of_slots]
-    assert {command["writeConcern"]["w"] for command in slots} == {1}
     kinds = {"insert", "update", "findAndModify", "delete"}
-    writes = [command for command in outside if kinds & command.keys() and command not in slots]
+    writes = [command for command in outside if kinds & command.keys()]
     reads = [command for command in outside if {"find", "aggregate"} & command.keys()]
     assert len(writes) > 4
     assert len(reads) > 8
@@ -530,7 +530,6 @@ def test_four_drains_race_and_each_match_has_its_row(mongo_harness: MongoHarness
 
     def race(_: int) -> None:
         for _ in range(20):
-            mongo_harness.database["trigger_cursors"].update_one({"_id": ACME}, {"$set": {"drain": []}})
             drain_tenant(store, runtime)
 
     with ThreadPoolExecutor(4) as pool:

@@ -143,13 +143,12 @@ def test_from_python_who_and_why_are_asked_for(deployed: Outbox) -> None:
     assert deployed.paused() == []
 
 
-def test_ticks_cost_a_paused_tenant_no_message_and_as_much_however_much_it_has(counting_harness: MongoHarness) -> None:
+def test_ticks_cost_the_same_however_much_a_paused_tenant_has(counting_harness: MongoHarness) -> None:
     runtime = counting_harness.runtime({"bot": lambda run: None})  # noqa: ARG005 - a bot's signature
     add_subscription(counting_harness.acme, subscription())
     append(counting_harness.acme, "e1")
     materialize(counting_harness.acme, 1, now=counting_harness.now(), first=1_000)
     pause_work(counting_harness.store, runtime, Scope(Paused.TENANT, ACME), said())
-    counting_harness.hints.sent.clear()
 
     def spent() -> int:
         counting_harness.advance(2 * max(Limits().drain_tick, Limits().sweep_tick))
@@ -162,5 +161,4 @@ def test_ticks_cost_a_paused_tenant_no_message_and_as_much_however_much_it_has(c
     append(counting_harness.acme, *(f"e{number}" for number in range(2, 502)))
     materialize(counting_harness.acme, 500, now=counting_harness.now(), first=2_000)
     assert spent() == few
-    assert counting_harness.hints.sent == []
     assert {row["state"] for row in counting_harness.raw("trigger_effects")} == {"pending"}

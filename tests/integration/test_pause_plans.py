@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from datetime import timedelta
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -12,13 +13,12 @@ from outbox_core.adapters.mongo.effects.pausing import PausedRows
 from outbox_core.domain.consumer import Start
 from outbox_core.domain.pause import Paused, Scope
 from outbox_core.domain.subscription import Subscription
+from outbox_core.drain.tenant import drain_tenant
 from outbox_core.execution.slice import run_slice
 from outbox_core.pausing.operations import pause_work, resume_work
 from outbox_core.pausing.release import sweep_lifted
-from outbox_core.ports.slots import Lane
 from outbox_core.subscriptions import add_subscription
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
-from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
 from tests.harness.examples import claim, materialize, new_effect, said, subscription
 from tests.harness.faults import Death
@@ -169,7 +169,7 @@ def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_stand(counti
 
 
 @pytest.mark.parametrize("events", [1, 300])
-def test_what_waits_of_a_paused_tenant_costs_the_ticks_no_command_and_no_message(
+def test_what_waits_of_a_paused_tenant_costs_a_fixed_number_of_commands(
     counting_harness: MongoHarness, events: int
 ) -> None:
     harness = counting_harness
@@ -178,19 +178,17 @@ def test_what_waits_of_a_paused_tenant_costs_the_ticks_no_command_and_no_message
     materialize(harness.acme, events, now=harness.now(), first=1_000)
     harness.store.pauses.pause(TENANT, said())
     append(harness.acme, runtime, *(f"e{number}" for number in range(events)))
-    token = harness.hints.sent[-1][2]
-    assert spent(harness, lambda: run_turn(harness.acme, runtime, token)) == 1
+    assert spent(harness, lambda: drain_tenant(harness.acme, runtime)) == 1
     assert spent(harness, lambda: run_slice(harness.acme, runtime)) == 1
-    harness.hints.sent.clear()
     harness.advance(runtime.limits.sweep_tick)
     dispatch_drains(harness.store, runtime)
     dispatch_slices(harness.store, runtime)
     harness.advance(runtime.limits.sweep_tick)
-    # The tick's read and write, the undrained tenants and that there are no more, the slots' write and its read-back.
-    assert spent(harness, lambda: dispatch_drains(harness.store, runtime)) == 6
-    # The tick (2), due tenants (4), named queues (1), slots (2) and lifted pauses (1).
-    assert spent(harness, lambda: dispatch_slices(harness.store, runtime)) == 10
-    assert harness.hints.sent == []
+    # The tick's read and write, the undrained tenants and that there are no more.
+    assert spent(harness, lambda: dispatch_drains(harness.store, runtime)) == 4
+    # The tick (2), due tenants (4), named queues (1) and lifted pauses (1).
+    assert spent(harness, lambda: dispatch_slices(harness.store, runtime)) == 8
+    assert harness.acme.effects.counts() == {"pending": events}
 
 
 def paused_rules(store: TenantStore) -> dict[str, bool]:
@@ -340,29 +338,27 @@ def test_pauses_and_resumptions_of_many_at_once_leave_rules_as_the_list_says(mon
 
 
 @pytest.mark.long
-def test_a_tenant_whose_slots_are_written_all_the_time_is_paused(mongo_harness: MongoHarness) -> None:
-    store, over = mongo_harness.acme, threading.Event()
+def test_a_tenant_that_is_drained_all_the_time_is_paused(mongo_harness: MongoHarness) -> None:
+    store, runtime, over = mongo_harness.acme, mongo_harness.runtime(), threading.Event()
     mongo_harness.local_clock.sleeps_really = True
-    taken: list[str | None] = []
+    reports: list[object] = []
 
-    def take_slots() -> None:
-        slots = mongo_harness.other_process().tenant(ACME).slots
+    def keep_draining(name: int) -> None:
+        own, numbers = mongo_harness.other_process().tenant(ACME), count()
         while not over.is_set():
-            for lane in Lane:
-                token = slots.take(lane, timedelta(seconds=30))
-                if token is not None:
-                    slots.give_back(lane, token)
+            append(own, runtime, f"e{name}-{next(numbers)}")
+            drain_tenant(own, runtime)
 
-    threads = [threading.Thread(target=take_slots) for _ in range(4)]
+    threads = [threading.Thread(target=keep_draining, args=(name,)) for name in range(4)]
     for thread in threads:
         thread.start()
     try:
         for _ in range(5):
             assert mongo_harness.store.pauses.pause(TENANT, said())
-            taken += [store.slots.take(lane, timedelta(seconds=30)) for lane in Lane]
+            reports += [drain_tenant(store, runtime), run_slice(store, runtime)]
             assert mongo_harness.store.pauses.resume(TENANT, said())
     finally:
         over.set()
         for thread in threads:
             thread.join(60)
-    assert taken == [None] * 10
+    assert reports == [None] * 10

@@ -176,10 +176,8 @@ class Play:
         self.acknowledged.append("x1")
         self.again(lambda: repair_undrained(self.harness.store, runtime))
         self.again(lambda: dispatch_drains(self.harness.store, runtime))
-        self.harness.change("trigger_cursors", ACME, drain=[])
         self.again(lambda: drain_tenant(store, runtime))
         self.again(lambda: dispatch_slices(self.harness.store, runtime))
-        self.harness.change("tenant_slots", ACME, slice=[])
         self.again(lambda: run_slice(store, self.stopping))
         for _ in range(4):
             self.again(lambda: run_slice(store, runtime))

@@ -9,7 +9,6 @@ import pytest
 from celery import Celery
 from kombu.entity import Queue
 
-from tasks import clock
 from tasks.beat import Scheduler
 from tasks.queues import waiting_in
 
@@ -27,8 +26,7 @@ def entry(queue: str | None = QUEUE) -> dict[str, Any]:
 
 
 @pytest.fixture
-def broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[Broker]:
-    monkeypatch.setattr(clock, "check_in_background", lambda _why: None)
+def broker() -> Iterator[Broker]:
     broker = Broker()
     broker.empty()
     yield broker

@@ -109,7 +109,9 @@ def test_each_edge_has_a_name_of_its_own_and_stands_in_the_list() -> None:
         lambda e: e.target is not State.PAUSED or e.not_before is lies_down(e),
         lambda e: (e.guard is Guard.LEASE_OVER) <= (e.attempts is Attempts.SPEND and e.runs_alone is Flag.SET),
         lambda e: (
-            e.fence is not Fence.NONE or State.CLAIMED not in e.sources or e.guard in {Guard.MALFORMED, Guard.RESTORED}
+            e.fence is not Fence.NONE
+            or State.CLAIMED not in e.sources
+            or e.guard in {Guard.MALFORMED, Guard.RESTORED, Guard.LEASE_OVER}
         ),
         lambda e: e not in BY_OPERATORS or not {*e.sources} & {*LIVE},
         lambda e: e.attempts is not Attempts.RESET or not e.sources or e is lifecycle.REPLAY,
@@ -128,7 +130,7 @@ def test_each_edge_has_a_name_of_its_own_and_stands_in_the_list() -> None:
         "a row that comes back has a due time",
         "a paused row keeps the due time that it had",
         "a reclaim spends a try and runs alone",
-        "what a worker has in hand moves by its fence alone, unless it is malformed or restored",
+        "what a worker has in hand moves by its fence alone, unless it is malformed, restored or expired",
         "an operator moves nothing that a worker may hold",
         "a replay alone gives a fresh budget",
         "whatever is parked is remembered",

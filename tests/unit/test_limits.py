@@ -21,7 +21,7 @@ BROKEN: list[tuple[dict[str, Any], tuple[str, ...]]] = [
     ),
     ({"gap_grace": 10 * S}, ("OP_TIMEOUT", "GAP_GRACE")),
     ({"effect_lease": 22 * S}, ("EFFECT_LEASE", "OP_TIMEOUT")),
-    ({"slice_time": 20 * S}, ("SLICE_TIME", "EFFECT_LEASE")),
+    ({"slice_time": 20 * S, "effect_lease": 1 * M}, ("SLICE_TIME", "EFFECT_LEASE")),
     ({"consumer_lease": 10 * S}, ("CONSUMER_LEASE", "OP_TIMEOUT")),
     ({"consumer_poll": 61 * S}, ("CONSUMER_POLL", "CONSUMER_IDLE_CAP")),
     ({"slot_hold": 1 * S}, ("SLICE_TIME", "SLOT_HOLD")),
@@ -62,7 +62,7 @@ def test_no_limit_is_nothing(name: str) -> None:
 @pytest.mark.promise("E06")
 def test_every_broken_relation_is_told_at_once() -> None:
     with pytest.raises(ConfigurationError) as refusal:
-        Limits(op_timeout=H, claim_batch=0, backoff_cap=1 * S)
+        Limits(op_timeout=H, effect_lease=M, claim_batch=0, backoff_cap=1 * S)
     assert all(name in str(refusal.value) for name in ("GAP_GRACE", "EFFECT_LEASE", "CLAIM_BATCH", "BACKOFF_CAP"))
 
 
@@ -76,7 +76,12 @@ def test_every_relation_of_the_table_is_tried() -> None:
 def test_the_defaults_hold_and_what_follows_from_them() -> None:
     limits = Limits()
     assert limits.mark_interval == 5 * S
-    assert limits.renew_interval == 20 * S
+    assert limits.renew_interval == 10 * S
+
+
+@pytest.mark.parametrize("values", [{"op_timeout": 18 * S, "gap_grace": M}, {"slice_time": 10 * S}])
+def test_the_default_lease_grows_if_another_limit_needs_it(values: dict[str, Any]) -> None:
+    assert (Limits().effect_lease, Limits(**values).effect_lease) == (30 * S, 42 * S)
 
 
 @pytest.mark.parametrize("text", ["1ms", "500ms", "1500ms", "10s", "90s", "10m", "2h", "1d", "36h"])
@@ -86,6 +91,6 @@ def test_a_duration_is_told_in_the_notation_in_which_it_is_set(text: str) -> Non
 
 
 def test_tenant_slots_may_be_zero_for_no_limit_but_not_negative():
-    assert (Limits(tenant_slots=0).slice_slots, Limits(tenant_slots=9).slice_slots) == (4, 9)
+    assert Limits(tenant_slots=0).tenant_slots == 0
     with pytest.raises(ConfigurationError, match="TENANT_SLOTS"):
         Limits(tenant_slots=-1)

@@ -27,14 +27,13 @@ from outbox_core.execution.slice import run_slice
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.ports.log_context import bound
 from outbox_core.subscriptions import add_subscription
-from outbox_core.worker.turn import run_turn
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
 from tests.harness.lifecycle import register
 from tests.simulation.play import drain_whole
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from outbox_core.domain.bot import Run
     from tests.harness.twin import TwinHarness
@@ -225,10 +224,7 @@ def test_threads_of_a_pool_do_not_see_what_another_bound() -> None:
     assert found == [({"tenant": "a"}, {}), ({"tenant": "b"}, {})]
 
 
-@pytest.mark.parametrize("work", [run_slice, run_turn])
-def test_a_bots_own_lines_carry_its_row_and_its_claim_and_the_next_bots_do_not(
-    work: Callable[..., object], twin: TwinHarness
-) -> None:
+def test_a_bots_own_lines_carry_its_row_and_its_claim_and_the_next_bots_do_not(twin: TwinHarness) -> None:
     seen: list[dict[str, str]] = []
 
     def bot(run: Run) -> None:
@@ -241,9 +237,8 @@ def test_a_bots_own_lines_carry_its_row_and_its_claim_and_the_next_bots_do_not(
     add_subscription(store, subscription("s"))
     add_subscription(store, subscription("t", bot_id="exact"))
     append_events(store, runtime, [new_event("e1"), new_event("e2")])
-    if work is run_slice:
-        drain_whole(store, twin.runtime())
-    assert work(store, runtime) is not None
+    drain_whole(store, twin.runtime())
+    assert run_slice(store, runtime) is not None
     claims = {row["claim_id"] for row in twin.raw("trigger_effects") if row.get("claim_id")}
     assert [(one["effect_id"], one["event_id"], one["bot"]) for one in seen] == [
         (f"{ACME}|e1|s", "e1", "bot"),

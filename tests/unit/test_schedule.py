@@ -88,21 +88,25 @@ def test_the_configuration_is_the_one_that_survived() -> None:
 
 
 HARD_LIMIT = """
-import json, tasks
+import json
 from datetime import timedelta
-from outbox_core import bot
+from unittest.mock import MagicMock, patch
+from outbox_core import Outbox, bot
+from outbox_core.integrations.celery.receiving import EffectRequest, Receiver
 from tasks.app import installation
-tasks.app.loader.import_default_modules()
 @bot("slow", time_limit=timedelta(minutes=7))
 def slow(run): ...
-installation.load_handlers()
-print(json.dumps(tasks.app.tasks["outbox.run_slice"].time_limit))
+job = MagicMock()
+job.effect.call, job.effect.queue, job.subscription.bot_id = None, "", "slow"
+with patch.object(EffectRequest, "build"):
+    request = Receiver(MagicMock(has_processes=True), Outbox.local(), installation.tasks)._for_handler(job)
+print(json.dumps(request.hard_limit_s))
 """
 
 
 @pytest.mark.promise("E32")
-def test_a_slice_is_killed_only_after_its_time_and_its_longest_bot_and_a_grace() -> None:
-    assert of_a_fresh_process(HARD_LIMIT) == 1 + 7 * 60 + 30
+def test_a_bots_process_is_killed_only_after_its_time_limit_and_the_grace() -> None:
+    assert of_a_fresh_process(HARD_LIMIT) == 7 * 60 + 30
 
 
 WORKER = """
@@ -122,23 +126,24 @@ class Store:
     def close(self):
         calls.append("close")
 
-    flush_spans = flush_meters = lambda self: None
+    def flush_spans(self):
+        calls.append("spans")
+
+    def flush_meters(self):
+        calls.append("meters")
 
 worker.app.loader.import_default_modules()
 worker.outbox = Store()
-worker.hints.flush = lambda: calls.append("flush")
 signals.worker_init.send(Mock(app=worker.app, hostname="w", time_limit=None, soft_time_limit=None))
-signals.worker_shutting_down.send(sender=None)
-calls.append(worker.stopping.is_set())
 signals.worker_process_shutdown.send(sender=None)
 print(json.dumps(calls))
 """
 
 
 @pytest.mark.promise("C05")
-def test_a_worker_forks_without_its_parents_connection_and_ends_with_its_hints_sent() -> None:
+def test_a_worker_forks_without_its_parents_connection_and_flushes_its_telemetry_at_the_end() -> None:
     """Also where the schema could not be ensured: a MongoDB client does not survive a fork."""
-    assert of_a_fresh_process(WORKER) == ["ensure_schema", "close", True, "flush"]
+    assert of_a_fresh_process(WORKER) == ["ensure_schema", "close", "spans", "meters"]
 
 
 WRONG = """
