@@ -30,7 +30,7 @@ spec:
           livenessProbe: {exec: {command: [outbox, probe, live]}, timeoutSeconds: 5, periodSeconds: 30}
           readinessProbe: {exec: {command: [outbox, probe, ready]}, timeoutSeconds: 5, periodSeconds: 15}
 ---
-# Keeps ticks running while bots fill the other pool.
+# Keeps observers, and drains that need a handler, running while bots fill the other pool.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -60,10 +60,10 @@ def test_a_worker_that_stops_consuming_fails_and_a_busy_one_does_not(site):
     site.worker("-Qdrain,maintenance", **health(site, "cancelled"))
     site.beat()
     wait_until((site.folder / "starts").exists, 60, "the bot")
-    site.worker("-Qeffects", OUTBOX_BOTS="deaf", PYTHONPATH=str(site.folder), **health(site, "deaf"))
     expect(site, "cancelled", "ready")
     for queue in ("drain", "maintenance"):
         site.run("celery", "-A", "tasks", "control", "-t3", "cancel_consumer", queue)
+    site.worker("-Qmaintenance", OUTBOX_BOTS="deaf", PYTHONPATH=str(site.folder), **health(site, "deaf"))
     expect(site, "cancelled", "live", "consumes no queue")
     expect(site, "deaf", "live", "idle while messages wait")
     expect(site, "busy", "ready")
@@ -79,7 +79,7 @@ def test_doctor_finds_each_fault_and_its_fix_works(site, redis_server, app, queu
     assert errors() == {"schema": "run `outbox schema`", "queues": f"start a worker with --queues={queues}"}
     site.worker(app=app)
     site.outbox.subscribe("acme", "s", "report")
-    assert errors().keys() == {"bots", "ticks"}
+    wait_until(lambda: errors().keys() == {"bots"}, 60, "the worker runs the ticks without beat")
     (site.folder / "reports.py").write_text("from outbox_core import bot\nbot('report', queue='slow')(lambda run: 0)\n")
     site.env |= {"OUTBOX_BOTS": "reports", "PYTHONPATH": str(site.folder)}
     site.beat(app=app)
@@ -107,5 +107,5 @@ def test_probes_and_doctor_on_rabbitmq(site, mongo_server, tmp_path_factory):
         time.sleep(20)  # Idle for longer than the probe's maximum age.
         expect(site, "worker", "ready")
         doctor = ("celery", "-A", "tasks", "outbox", "doctor", "--json")
-        checks = site.run(*doctor, code=1, cwd=shop.folder, **{**shop.environment, "PATH": site.env["PATH"]})["checks"]
-    assert [one["check"] for one in checks if one["status"] == "error"] == ["ticks"]
+        checks = site.run(*doctor, cwd=shop.folder, **{**shop.environment, "PATH": site.env["PATH"]})["checks"]
+    assert [one["check"] for one in checks if one["status"] == "error"] == []

@@ -35,7 +35,7 @@ def test_flower_turns_events_on_and_lists_tasks_and_bots_but_no_ticks(tmp_path, 
         wait_until(lambda: states() == {**expected, "sleep": "STARTED"})
         tasks = web.get("/api/tasks").json()
         assert [tasks[retried.id][name] for name in ("retries", "result", "worker")] == [2, "[0, 1]", "w@test"]
-        assert ("in automatic" in tasks[failed.id]["traceback"], tasks[failed.id]["args"]) == (True, "'hidden'")
+        assert ("in automatic" in tasks[failed.id]["traceback"], tasks[failed.id]["args"]) == (True, "hidden")
         assert tasks["acme|e|s"]["runtime"] > 0
         (counts,) = web.get("/workers?json=1").json()["data"]
         assert [counts[f"task-{kind}"] for kind in ("succeeded", "failed", "retried")] == [2, 1, 2]

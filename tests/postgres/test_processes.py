@@ -107,9 +107,10 @@ def test_workers_beat_and_flower(pg, start, redis_server, tmp_path, app, variabl
     pg.environment |= {broker: redis_server.url, "OUTBOX_DRAIN_TICK": "500ms"}
     pg.outbox.consumers("acme").register("cache", start="beginning")
     worker = start(pg, "celery", "-A", app, "worker", "-c2", "-lINFO", "--without-mingle", **variables)
-    beat = start(pg, "celery", "-A", app, "beat", "-s", tmp_path / "schedule", **variables)
+    beat = start(pg, "celery", "-A", app, "beat", "-lINFO", "-s", tmp_path / "schedule", **variables)
     start(pg, "celery", "-A", app, "flower", "--address=127.0.0.1", f"--port={port}", **variables)
-    wait_until(lambda: "outbox.drain_tick[" in worker.log.read_text() and port_is_open(port), 90)
+    wait_until(lambda: " ready." in worker.log.read_text() and port_is_open(port), 90)
+    wait_until(lambda: "Sending due task" in beat.log.read_text(), 90)
     pg.delete(*"abc")
     acknowledged(pg, 3)
     assert pg.seen() == [1, 2, 3]
