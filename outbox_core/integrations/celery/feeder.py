@@ -71,6 +71,13 @@ class PoolFeeder:
     def register(self, hub: Any) -> None:
         """Join the event loop, which forgets its sockets whenever the broker's connection is lost."""
         hub.add_reader(self._reader, self._on_readable)
+        if self.has_processes:
+            hub.call_repeatedly(POLL_S, self._check_processes)
+
+    def _check_processes(self) -> None:
+        """The pool can miss the exit of a process, and would then notice it only at its own check, 5 s later."""
+        if self._requests:
+            self.consumer.pool.maintain_pool()
 
     def close(self) -> None:
         """Close the sockets, and let go of the requests that the stopped pool will never finish."""
