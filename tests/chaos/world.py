@@ -244,6 +244,7 @@ class World:
         pool: list[int] = []
         for look in count():
             if look % _LOOKS_AT_A_POOL == 0:
+                self._look_at(seat)  # The watch cannot replace a process while a fault holds its seat.
                 pool = [seat.alive.pid] if seat.name == WATCHER else sorted(children(seat.alive))
             at_work = self.at_work()
             busy = [pid for pid in pool if pid in at_work]

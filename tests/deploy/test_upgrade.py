@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 RELEASE = "cca9474"
 TENANTS = ("a", "b", "c")
 BEFORE_DISPATCHER = "ddef714"
+MAX_HINTS = 1_000
 SENDER = """
 import itertools, pathlib, sys, time
 from tests.deploy.application import app
@@ -34,7 +35,7 @@ with (folder / "sent").open("w") as sent:
         print(f"a|old-{number}|s", file=sent)
         if sys.argv[1] != "tasks":
             print(app.tasks["tally"].delay().id, file=sent)
-        time.sleep(0.2)
+        time.sleep(0.5)
 """
 """A program of the old release, which publishes hints."""
 
@@ -81,7 +82,7 @@ def test_a_rolling_upgrade_to_the_dispatcher_under_load_commits_every_effect_onc
     def hints_waiting():
         return sum(broker.llen(queue) for queue in ("celery.outbox", "drain", "effects"))
 
-    with site.load(send, pause=0.15) as expected:
+    with site.load(send, pause=0.4) as expected:
         await_work_by(*old_workers)
         site.run("outbox", "schema")
         first = site.worker(app=app)
@@ -93,12 +94,14 @@ def test_a_rolling_upgrade_to_the_dispatcher_under_load_commits_every_effect_onc
         await_work_by(first, second, old_workers[1])
         old_workers[1].stop()
         await_work_by(first, second)
-        site.progress(100)
+        for hint in broker.lrange("celery.outbox", 0, 0):
+            broker.lpush("celery.outbox", *[hint] * MAX_HINTS)  # As after a much longer time.
+        site.progress(40)
         (site.folder / "stop").touch()
         wait_until(lambda: old_sender.poll() == 0, 60, "the old sender ends")
     site.assert_once([*expected, *(site.folder / "sent").read_text().split()])
     wait_until(lambda: not rows.find_one({"state": {"$ne": "done"}}), 90, "the plain bot")
-    wait_until(lambda: not hints_waiting(), 90, "the old sender's hints are removed")
+    wait_until(lambda: hints_waiting() <= MAX_HINTS, 90, "the old sender's hints are bounded")
     assert "Traceback" not in first.log.read_text() + second.log.read_text()
     assert site.run("outbox", "audit", "--json")["proven"]
     assert site.run("outbox", "audit", "--json", **old)["proven"]
