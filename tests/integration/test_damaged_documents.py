@@ -241,7 +241,7 @@ def test_damaged_shutdown_marks_prevent_neither_a_reclaim_nor_a_new_mark(
 
 @pytest.mark.promise("E04")
 def test_a_counter_that_somebody_set_far_ahead_fills_no_memory(mongo_harness: MongoHarness) -> None:
-    store, runtime = mongo_harness.acme, mongo_harness.runtime()
+    store, runtime = mongo_harness.acme, mongo_harness.runtime(slice_time=timedelta(milliseconds=10))
     append(store, runtime, "e")
     mongo_harness.change("event_sequences", ACME, last_seq=2**53)
     drain_tenant(store, runtime)

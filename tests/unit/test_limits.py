@@ -79,7 +79,9 @@ def test_the_defaults_hold_and_what_follows_from_them() -> None:
     assert limits.renew_interval == 10 * S
 
 
-@pytest.mark.parametrize("values", [{"op_timeout": 18 * S, "gap_grace": M}, {"slice_time": 10 * S}])
+@pytest.mark.parametrize(
+    "values", [{"op_timeout": 18 * S, "gap_grace": M, "consumer_lease": M}, {"slice_time": 10 * S}]
+)
 def test_the_default_lease_grows_if_another_limit_needs_it(values: dict[str, Any]) -> None:
     assert (Limits().effect_lease, Limits(**values).effect_lease) == (30 * S, 42 * S)
 

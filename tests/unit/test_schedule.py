@@ -91,15 +91,21 @@ HARD_LIMIT = """
 import json
 from datetime import timedelta
 from unittest.mock import MagicMock, patch
-from outbox_core import Outbox, bot
+from outbox_core import bot
+from outbox_core.bots import registry
+from outbox_core.domain.subscription import Subscription
 from outbox_core.integrations.celery.receiving import EffectRequest, Receiver
 from tasks.app import installation
 @bot("slow", time_limit=timedelta(minutes=7))
 def slow(run): ...
-job = MagicMock()
-job.effect.call, job.effect.queue, job.subscription.bot_id = None, "", "slow"
+job, outbox = MagicMock(), MagicMock()
+outbox.runtime.bots, outbox.settings = registry, installation.settings
+outbox.runtime.limits = installation.settings.limits
+job.effect.call, job.effect.queue, job.effect.kind = None, "", "launch"
+job.subscription = Subscription(tenant_id="acme", sub_id="s", bot_id="slow")
+job.context.subscriptions = {job.effect.sub_id: job.subscription}
 with patch.object(EffectRequest, "build"):
-    request = Receiver(MagicMock(has_processes=True), Outbox.local(), installation.tasks)._for_handler(job)
+    request = Receiver(MagicMock(has_processes=True), outbox, installation.tasks)._for_handler(job)
 print(json.dumps(request.hard_limit_s))
 """
 
