@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 
+import kombu.utils.functional
 from celery.worker import state
 
 if TYPE_CHECKING:
@@ -20,6 +22,13 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("outbox.dispatcher")
 
 _CHECK_S = 0.1
+
+
+def close_lost_connection(consumer: Any, handle: Callable[[Exception], None], error: Exception) -> None:
+    """Call Celery's `handle`. Closing a lost Redis connection that holds unacked messages raises AttributeError."""
+    if consumer.connection is not None:
+        consumer.connection.channel_errors += (AttributeError,)
+    handle(error)
 
 
 def connect_while_serving(feeder: PoolFeeder, connect: Callable[[], Any]) -> Any:
@@ -48,6 +57,11 @@ def connect_while_serving(feeder: PoolFeeder, connect: Callable[[], Any]) -> Any
                 entry.cancel()
         consumer.timer_entries_before_start = _timers(hub)
     return connected.result()
+
+
+def yield_between_attempts() -> None:
+    """Let greenlets run while kombu waits to reconnect. It imported `sleep` before Celery patched that function."""
+    setattr(kombu.utils.functional, "sleep", time.sleep)  # noqa: B010, TID251 - kombu does not export it
 
 
 def _serve(hub: Any, connection_errors: tuple[type[Exception], ...], is_done: Callable[[], bool]) -> None:

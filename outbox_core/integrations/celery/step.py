@@ -14,7 +14,7 @@ from outbox_core.bots import registry
 from outbox_core.integrations.celery.broker import trim_queue
 from outbox_core.integrations.celery.control import extend_panel
 from outbox_core.integrations.celery.feeder import PoolFeeder, is_requested
-from outbox_core.integrations.celery.outage import connect_while_serving
+from outbox_core.integrations.celery.outage import close_lost_connection, connect_while_serving, yield_between_attempts
 from outbox_core.integrations.celery.task import is_durable
 from outbox_core.worker.loop import Loop
 from outbox_core.worker.service import WorkerService
@@ -55,6 +55,10 @@ class DispatcherStep(bootsteps.StartStopStep):
             consumer.pool.flush = partial(feeder.flush_pool, consumer.pool.flush)
         if consumer.hub is not None:
             consumer.connection_for_read = partial(self._reconnect, consumer.connection_for_read)
+        if consumer.pool.is_green:
+            yield_between_attempts()
+        on_lost = consumer.on_connection_error_after_connected
+        consumer.on_connection_error_after_connected = partial(close_lost_connection, consumer, on_lost)
         extend_panel()
         for starting in (service, feeder.loop, self._trimmer):
             starting.start()
