@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
+import billiard.pool
 from billiard.context import get_spawning_popen
 from celery import Celery, current_app, signals
 from kombu.entity import Queue
@@ -24,6 +25,13 @@ DRAIN = "drain"
 EFFECTS = "effects"
 LIFECYCLE = "lifecycle"
 MAINTENANCE = "maintenance"
+
+_RESULT_WAIT_TENTHS = 20
+"""How long an exiting pool process waits for its parent to read its results, in tenths of a second.
+
+A parent stopped between receiving a task and starting it never reads them. The child would wait billiard's default of
+30 seconds, after which many supervisors kill it. Unread results stay in the pipe, so a short wait loses nothing.
+"""
 
 _ROUTES = {
     "outbox.drain_tenant": {"queue": DRAIN},
@@ -76,6 +84,11 @@ class _Dedicated(Installation):
     def own_queues(self) -> list[str]:
         """See the base class."""
         return [EFFECTS, DRAIN, LIFECYCLE, MAINTENANCE]
+
+
+@signals.worker_process_init.connect
+def _shorten_exit(**_kwargs: object) -> None:
+    billiard.pool.GUARANTEE_MESSAGE_CONSUMPTION_RETRY_LIMIT = _RESULT_WAIT_TENTHS
 
 
 transport.register()
