@@ -68,6 +68,8 @@ REPEAT_POINTS = {
     f"{When.BEFORE.value} {RUN}",  # That of a neighbour in its batch, or of one who is about to begin.
     f"{When.AFTER.value} {RUN}",
     f"{When.BEFORE.value} {SETTLE}",
+    # A worker is asked to stop while it holds an outcome.
+    *(f"{when.value} effects.mark_shutdown" for when in When),
     # While a neighbour still runs, its lease is renewed and the waiting rows are released.
     *(f"{when.value} effects.{call}" for when in When for call in ("renew", "release")),
 }

@@ -222,9 +222,10 @@ def shared_claims(scene, actor, *, stopping=False):
     )
     for job in accept_claim(store.tenant, runtime, held, claim, pauses):
         if held.start(job):
-            if stopping:
+            result = run_effect(store.tenant, runtime, job)
+            if stopping:  # The worker has not received the result yet.
                 held.mark_shutdown()
-            held.finish(job, run_effect(store.tenant, runtime, job))
+            held.finish(job, result)
     held.write_outcomes()
     held.release()
 
