@@ -102,6 +102,7 @@ class HeldJobs:
                 self.give_up([job])
                 return False
             del self._waiting[job]
+            job.started_at = now
             self._running[job] = None
             self._renew_at[job] = renew_at
             return True

@@ -44,7 +44,7 @@ class Result:
 
 @dataclass(eq=False, kw_only=True)
 class Job:
-    """One claimed effect. `claimed_at` is server time; `sent_at` and `lease_ends` are on the monotonic `clock`.
+    """One claimed effect. `claimed_at` is server time; the other times are on the monotonic `clock`.
 
     With `pool_limits`, the worker's pool enforces a task's time limits, so the running process does not.
     """
@@ -57,6 +57,7 @@ class Job:
     sent_at: float
     lease_ends: float
     clock: Clock
+    started_at: float = 0.0
     pool_limits: bool = False
     result: Result = field(default_factory=Result)
 

@@ -30,6 +30,10 @@ _HORIZON = timedelta(seconds=POLL_S)
 _BUSY_CHECK_S = 0.05
 """How often a full pool is checked, because nothing announces the end of an ordinary task."""
 
+_RECENT_S = 0.5
+_WEIGHT = 0.2
+"""The weight of a new duration in a moving average."""
+
 _POLL_COST = 10
 """The time between polls is at least this multiple of a poll's duration, which grows with the tenants that wait."""
 
@@ -53,7 +57,9 @@ class Claimer:
         self._pool = pool
         self._on_outcomes = on_outcomes
         self.due = DueWork()
-        self._finished = Rate(runtime.limits.claim_ahead.total_seconds(), runtime.limits.claim_batch)
+        self._finished = Rate(_RECENT_S, runtime.limits.claim_batch)
+        self._job_s = POLL_S
+        self._claim_s = 0.0
         self._spacing = Spacing()
         self._poll_at = 0.0
         self._earliest_poll = 0.0
@@ -75,15 +81,31 @@ class Claimer:
             self._poll_at = at
             self.loop.wake()
 
-    def note_finished(self) -> None:
-        """Note that a process has become free."""
+    def note_finished(self, seconds: float) -> None:
+        """Note that a job has left its process after this long."""
+        if self._finished.recent():
+            self._job_s += _WEIGHT * (seconds - self._job_s)
+        else:
+            self._job_s = seconds
         self._finished.note()
         if self.due and self._wanted(self._pool.share()):
             self.loop.wake()
 
+    def _ahead(self, share: int) -> int:
+        """Return how many jobs will start within CLAIM_AHEAD, or within two claims if the database is slower.
+
+        It is none until jobs finish, so that an idle worker does not take slow ones that others could start.
+        """
+        limits = self._runtime.limits
+        within_s = max(
+            limits.claim_ahead.total_seconds(), min(2 * self._claim_s, limits.slice_time.total_seconds() / 2)
+        )
+        expected = int(share * within_s / max(self._job_s, 1e-6))
+        return min(expected, 2 * self._finished.recent(), limits.claim_batch)
+
     def _wanted(self, share: int) -> int:
-        """Return how many effects to claim. As many start in the next CLAIM_AHEAD as finished in the last."""
-        ahead = self._finished.recent() if share else 0
+        """Return how many effects to claim."""
+        ahead = self._ahead(share)
         unfinished = self._held.unfinished
         if unfinished > share + ahead // 2:
             return 0
@@ -103,7 +125,9 @@ class Claimer:
         self._spacing.wait()
         share = self._pool.share()
         if (wanted := self._wanted(share)) and (line := self.due.take(duties, self._group_size)):
+            started = time.monotonic()
             self._serve(*line, wanted, free=share - self._held.unfinished)
+            self._claim_s += _WEIGHT * (time.monotonic() - started - self._claim_s)
         return 0.0
 
     def _until_poll(self) -> float:
@@ -182,5 +206,6 @@ class Claimer:
         jobs = accept_claim(self._store.tenant, self._runtime, self._held, claim, pauses)
         self._pool.submit(jobs)
         if len(jobs) < len(claim.effects):
+            self._job_s *= len(jobs) / len(claim.effects)  # The others took no time.
             self._finished.note(len(claim.effects) - len(jobs))
             self._on_outcomes()

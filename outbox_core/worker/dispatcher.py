@@ -107,7 +107,7 @@ class Dispatcher:
         else:
             settlement = self.held.finish(job, result)
             self._settler.wake()
-        self.claimer.note_finished()
+        self.claimer.note_finished(self._runtime.clock.monotonic() - job.started_at)
         return settlement
 
     def _finish_separately(self, job: Job, result: Result) -> Settlement | None:

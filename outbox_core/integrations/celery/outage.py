@@ -61,7 +61,7 @@ def connect_while_serving(feeder: PoolFeeder, connect: Callable[[], Any]) -> Any
 
 def yield_between_attempts() -> None:
     """Let greenlets run while kombu waits to reconnect. It imported `sleep` before Celery patched that function."""
-    setattr(kombu.utils.functional, "sleep", time.sleep)  # noqa: B010, TID251 - kombu does not export it
+    setattr(kombu.utils.functional, "sleep", time.sleep)  # noqa: B010 - kombu does not export it
 
 
 def _serve(hub: Any, connection_errors: tuple[type[Exception], ...], is_done: Callable[[], bool]) -> None:
