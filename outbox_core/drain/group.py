@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.domain.effect import DEAD_EVENT
-from outbox_core.domain.errors import OutboxError, RowsRefusedError, TransientError
+from outbox_core.domain.errors import OutboxError, RowsRefusedError, TransientError, UnreachableError
 from outbox_core.domain.sequence import contiguous_length
 from outbox_core.drain.planning import plan_batch
 from outbox_core.drain.tenant import Step, drain_batch
@@ -44,24 +44,34 @@ class _Plan:
 def drain_group(store: Store, runtime: Runtime, tenant_ids: Sequence[str]) -> dict[str, Step]:
     """Drain one batch of each of these distinct tenants, and return the last step of those that are not paused.
 
-    One tenant's error is logged and reported as BLOCKED. Raises TransientError if the store is unavailable.
+    One tenant's error is logged and reported as BLOCKED. Raises TransientError if the store cannot be reached, or if
+    every tenant failed with one.
     """
     group = store.group(tenant_ids)
     plans = _plan_all(store, runtime, group, len(tenant_ids))
-    steps = _apply(store, runtime, group, plans) if plans else {}
-    for tenant_id in tenant_ids:
-        if tenant_id in steps:
-            continue
+    steps: dict[str, Step] = {}
+    errors: dict[str, OutboxError] = {}
+    try:
+        steps = _apply(store, runtime, group, plans) if plans else {}
+    except UnreachableError:
+        raise
+    except TransientError as error:
+        errors = dict.fromkeys(plans, error)
+    for tenant_id in [one for one in tenant_ids if one not in steps and one not in errors]:
         try:
             if report := drain_batch(store.tenant(tenant_id), runtime):
                 steps[tenant_id] = report.step
-        except TransientError:
+        except UnreachableError:
             raise
         except OutboxError as error:
-            if runtime.said.is_time(f"drain {tenant_id} {error}", runtime.clock.monotonic()):
-                _log.warning("a drain of tenant %s ended early and will be retried: %s", tenant_id, error)
-            steps[tenant_id] = Step.BLOCKED
-    return steps
+            errors[tenant_id] = error
+    transient = [error for error in errors.values() if isinstance(error, TransientError)]
+    if len(transient) == len(tenant_ids):
+        raise transient[0]
+    for tenant_id, cause in errors.items():
+        if runtime.said.is_time(f"drain {tenant_id} {type(cause).__name__}", runtime.clock.monotonic()):
+            _log.warning("a drain of tenant %s ended early and will be retried: %s", tenant_id, cause)
+    return steps | dict.fromkeys(errors, Step.BLOCKED)
 
 
 def _plan_all(store: Store, runtime: Runtime, group: TenantGroup, tenants: int) -> dict[str, _Plan]:

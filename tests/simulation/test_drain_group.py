@@ -219,3 +219,13 @@ def test_a_group_reaches_only_the_tenants_that_it_names(three):
     assert not group.effects.settle_claims([(held, {ids[0]: done()})]).owned
     with pytest.raises(InvariantError):
         group.effects.materialize([new_effect(9, "s")], harness.now())
+
+
+@pytest.mark.promise("E51")
+def test_a_cursor_that_cannot_be_written_does_not_stall_a_neighbours_backlog(mongo_harness):
+    three = Deployment(mongo_harness)
+    mongo_harness.change("trigger_cursors", "b", journal=None)
+    three.drain()
+    append(three.stores["c"], three.runtime, *(f"x{n}" for n in range(100)))
+    three.drain()
+    assert cursor_of(mongo_harness, "c") == 102
