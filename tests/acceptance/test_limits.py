@@ -108,7 +108,7 @@ def test_rows_of_a_bot_that_only_the_newer_of_two_workers_knows_are_run_by_that_
         make_due(rows, "acme")
     rows.update_many({"sub_id": "y"}, [{"$set": {"created_at": {"$subtract": ["$created_at", 60_000]}}}])
     make_due(rows, "acme")
-    wait_until(lambda: "this worker does not know" in text_of(older), 15, "the alarm")
+    wait_until(lambda: "and this worker does not know" in text_of(older), 15, "the alarm")
     make_due(rows, "acme")
     monkeypatch.setenv("OUTBOX_BOTS", "tests.acceptance.bots,tests.acceptance.newer_bots")
     newer = stack.worker(processes=1)
@@ -124,9 +124,10 @@ def test_rows_of_a_bot_that_only_the_newer_of_two_workers_knows_are_run_by_that_
     assert {pid for sub_id, pid in ran_by if sub_id == "y"} <= pools["newer"]
     assert rows.count_documents({"attempts": {"$ne": 0}}) == 0
     assert set(stack.runs.values()) == {1}
-    alarms = [line for line in text_of(older).splitlines() if "this worker does not know the bot 'new-it'" in line]
-    assert len(alarms) == 1, alarms
-    assert "ERROR" in alarms[0]
+    lines = [line for line in text_of(older).splitlines() if "this worker does not know the bot 'new-it'" in line]
+    assert len(lines) == 2, lines
+    assert "WARNING" in lines[0]
+    assert "ERROR" in lines[1]
     assert "does not know" not in text_of(newer)
     assert beat.poll() is None
 

@@ -7,6 +7,7 @@ import os
 import signal
 import threading
 import time
+import uuid
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -285,7 +286,8 @@ class World:
         return self.stack.celery("worker", "--loglevel=INFO", *options, name="worker", **variables)
 
     def _beat(self, variables: dict[str, str]) -> Process:
-        return self.stack.celery("beat", "--loglevel=INFO", name="beat", **variables)
+        schedule = str(self.stack.folder / f"schedule-{uuid.uuid4().hex}")
+        return self.stack.celery("beat", "--loglevel=INFO", "--schedule", schedule, name="beat", **variables)
 
     def _produce(self, variables: dict[str, str]) -> Process:
         self._producers += 1
