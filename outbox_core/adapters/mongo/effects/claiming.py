@@ -26,9 +26,7 @@ from outbox_core.domain import effect_lifecycle as lifecycle
 from outbox_core.domain.claim_order import candidate_limit, select_candidates
 from outbox_core.domain.effect import MALFORMED_ROW, SUSPECT_ATTEMPTS, Claim, Effect, TransitionValues, bounded
 from outbox_core.domain.effect_lifecycle import State
-from outbox_core.domain.errors import (
-    TransientError,
-)
+from outbox_core.domain.errors import AccessDeniedError, TransientError
 from outbox_core.domain.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME, MAX_STOPPED_WORKERS
 
 if TYPE_CHECKING:
@@ -89,6 +87,8 @@ class ClaimingRows(EffectRows):
                 # A retry may have moved a candidate to another queue.
                 query = {**self._claim_filter(chosen, now), "queue": queue or None}
                 returned = self._write_claim(query, update, single=wanted == 1)
+        except AccessDeniedError:
+            raise
         except TransientError:
             # The write may have been applied or still be in flight. Read back only after its deadline.
             unclear = True
