@@ -107,6 +107,7 @@ class World:
         harness.store.figures.raised([Raised(alarm=Alarm.DEAD_EVENT, subject=ACME, text="it broke")])
         harness.store.figures.add_activity(1, 1, [Failure("acme|first|all", "bot", "it broke")])
         harness.store.maintenance.remember_revoked(["task"])
+        harness.acme.effects.mark_shutdown("stopped-worker")
         use_limiter(harness.store, "bot")
         call = {"tenant_id": ACME, "bot_id": "task", "message": "{}", "key": OrderingKey("key")}
         harness.acme.effects.enqueue([NewTask(task_id=task_id, **call) for task_id in ("holder", "blocked")])
