@@ -143,7 +143,7 @@ def test_deletions_of_another_process_reach_a_workers_observers_by_ticks_alone_a
     wait_until(lambda: deploy.at_rest(*ids), SEEN_S + 2, "ticks alone found them")
     beat.stop()
     worker.stop()
-    deploy.stack.worker(processes=2, OUTBOX_HINTS="on", OUTBOX_CONSUMER_POLL="10m")
+    deploy.stack.worker(processes=2, OUTBOX_HINTS="on", OUTBOX_CONSUMER_POLL="5m", OUTBOX_CONSUMER_IDLE_CAP="5m")
     for name in ("c3", "c4"):
         deploy.delete(name)
         wait_until(lambda name=name: name in deploy.told("plain.returns"), SEEN_S, "a wake-up, with no tick at all")

@@ -99,10 +99,10 @@ def test_every_json_line_is_one_object_and_a_bots_own_lines_carry_its_row_and_no
             assert line["claim_id"] == claims[effect_id]
     structured = {line["order"]: line["effect_id"] for line in told if line["event"] == "structured"}
     assert structured == {event_id: f"acme|{event_id}|rule" for event_id in ids}
-    # Celery's own lines come after the work, and are about no row.
-    succeeded = [line for line in told if " succeeded in " in line["event"]]
-    assert succeeded
-    assert all("effect_id" not in line and "claim_id" not in line for line in succeeded)
+    # Celery's own lines come before, between and after the runs, and are about no row.
+    own = [line for line in told if line["logger"].startswith("celery.") and "printed for" not in line["event"]]
+    assert sum(line["event"].endswith("] received") for line in own) == EACH
+    assert all("effect_id" not in line and "claim_id" not in line for line in own)
 
 
 @pytest.mark.promise("O04")
