@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.domain.errors import TransientError
 from outbox_core.domain.queues import limited_bot
-from outbox_core.execution.context import ExecutionContext, read_context
+from outbox_core.execution.context import ExecutionContext, read_context, read_shared
 from outbox_core.execution.effect import check_effect
 from outbox_core.execution.job import Job, Result
 
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.pause import Scope
     from outbox_core.execution.held import HeldJobs
     from outbox_core.execution.job import Stores
+    from outbox_core.ports.group import TenantGroup
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import TenantStore
 
@@ -29,7 +30,12 @@ _PAUSE_SCAN_LIMIT = 1_000
 
 
 def accept_claim(
-    stores: Stores, runtime: Runtime, held: HeldJobs, claim: Claim, pauses: Mapping[str, frozenset[Scope]]
+    stores: Stores,
+    runtime: Runtime,
+    held: HeldJobs,
+    claim: Claim,
+    pauses: Mapping[str, frozenset[Scope]],
+    group: TenantGroup | None = None,
 ) -> list[Job]:
     """Add a claim's effects to `held`, finish those that must not run, and return the others in order.
 
@@ -41,8 +47,9 @@ def accept_claim(
     for job in jobs:
         by_tenant[job.effect.tenant_id].append(job)
     try:
+        shared = read_shared(group, claim.effects) if group else {}
         for tenant_id, own in by_tenant.items():
-            _read_contexts(stores, own, pauses.get(tenant_id), more=claim.more)
+            _read_contexts(stores, own, pauses.get(tenant_id), shared.get(tenant_id), more=claim.more)
     except BaseException:
         held.give_up(jobs)
         raise
@@ -72,14 +79,16 @@ def _new_job(runtime: Runtime, claim: Claim, effect: Effect) -> Job:
     )
 
 
-def _read_contexts(stores: Stores, jobs: Sequence[Job], pauses: frozenset[Scope] | None, *, more: bool) -> None:
+def _read_contexts(
+    stores: Stores, jobs: Sequence[Job], pauses: frozenset[Scope] | None, shared: ExecutionContext | None, *, more: bool
+) -> None:
     """Give one tenant's jobs their contexts."""
     effects = [job.effect for job in jobs]
     if pauses is not None and all(effect.call is not None for effect in effects):
         context = ExecutionContext(pauses=pauses)  # Without building a handle for each of many tenants.
     else:
         store = stores(effects[0].tenant_id)
-        context = read_context(store, effects, store.subscriptions.pauses() if pauses is None else pauses)
+        context = read_context(store, effects, store.subscriptions.pauses() if pauses is None else pauses, shared)
         if more or limited_bot(effects[0].queue):
             _pause_queued(store, effects, context)
     for job in jobs:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeVar
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.effect import Effect
     from outbox_core.domain.event import Undecodable
     from outbox_core.domain.pause import Scope
+    from outbox_core.ports.group import TenantGroup
     from outbox_core.ports.store import TenantStore
 
 _T = TypeVar("_T")
@@ -26,7 +28,7 @@ _RECREATION_MIN_AGE = DONE_TTL / 2
 """Half the retention of a done effect. The other half is a margin for adjustments of the server clock."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class ExecutionContext:
     """The data needed to run a claim's effects. An unreadable subscription or binding is given as its error string.
 
@@ -63,19 +65,24 @@ def _entry(mapping: Mapping[str, _T], key: str) -> dict[str, _T]:
     return {key: mapping[key]} if key in mapping else {}
 
 
-def read_context(store: TenantStore, effects: Sequence[Effect], pauses: frozenset[Scope]) -> ExecutionContext:
+def read_context(
+    store: TenantStore, effects: Sequence[Effect], pauses: frozenset[Scope], shared: ExecutionContext | None = None
+) -> ExecutionContext:
     """Read the data for claimed effects, with at most one query per kind. Raises TransientError.
 
-    Subscriptions and bindings are read in their current state (E34).
+    Subscriptions and bindings are read in their current state (E34). `shared` is from `read_shared`.
     """
     effects = [effect for effect in effects if effect.call is None]
     if not effects:
         return ExecutionContext(pauses=pauses)
     launches = [effect for effect in effects if effect.kind != PROJECTION]
     boards = {effect.attributes.snapshot.board for effect in effects if effect.kind == PROJECTION}
-    events = store.log.get({effect.event_id for effect in effects})
+    events = shared.events if shared else store.log.get({effect.event_id for effect in effects})
     maybe_run_ids = [effect.effect_id for effect in launches if _may_have_run(effect, events.get(effect.event_id))]
-    subscriptions = store.subscriptions.get({effect.sub_id for effect in launches}) if launches else {}
+    if shared:
+        subscriptions = shared.subscriptions
+    else:
+        subscriptions = store.subscriptions.get({effect.sub_id for effect in launches}) if launches else {}
     return ExecutionContext(
         finished=store.effects.finished_runs(maybe_run_ids) if maybe_run_ids else frozenset(),
         subscriptions=subscriptions,
@@ -83,6 +90,21 @@ def read_context(store: TenantStore, effects: Sequence[Effect], pauses: frozense
         bindings=store.boards.bindings(boards) if boards else {},
         pauses=pauses,
     )
+
+
+def read_shared(group: TenantGroup, effects: Sequence[Effect]) -> dict[str, ExecutionContext]:
+    """Read the events and subscriptions of several tenants in two commands."""
+    event_ids: dict[str, set[str]] = defaultdict(set)
+    sub_ids: dict[str, set[str]] = defaultdict(set)
+    for effect in effects:
+        if effect.call is None:
+            event_ids[effect.tenant_id].add(effect.event_id)
+            sub_ids[effect.tenant_id].add(effect.sub_id)
+    if not event_ids:
+        return {}
+    events = group.events(event_ids)
+    subscriptions = group.subscriptions(sub_ids)
+    return {one: ExecutionContext(events=events[one], subscriptions=subscriptions[one]) for one in events}
 
 
 def _may_have_run(effect: Effect, event: Event | Undecodable | None) -> bool:

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.domain.effect import Claim, NewEffect, Settlement
-    from outbox_core.domain.event import LogEntry
+    from outbox_core.domain.event import Event, LogEntry, Undecodable
     from outbox_core.domain.pause import Scope
     from outbox_core.domain.subscription import Subscription
     from outbox_core.domain.task import NewTask, Revoked
@@ -94,6 +94,14 @@ class TenantGroup(Protocol):
 
     def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
         """Clear the flag of each tenant whose counter equals its number. Return the tenants that have more to drain."""
+        ...
+
+    def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
+        """Return `EventLog.get` of each tenant's event ids."""
+        ...
+
+    def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
+        """Return `Subscriptions.get` of each tenant's subscription ids."""
         ...
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.domain.pause import Scope
     from outbox_core.execution.held import HeldJobs
     from outbox_core.ports.finding import WorkFinder
+    from outbox_core.ports.group import TenantGroup
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store
     from outbox_core.worker.pool import Duties, Pool
@@ -186,7 +187,7 @@ class Claimer:
             self.due.add(queue, served)
         else:
             self._spacing.note(len(claim.effects))
-        self._accept(claim, pauses)
+        self._accept(claim, pauses, group)
 
     def _claim_admitted(self, admission: Admission, queue: str, tenant_id: str, free: int) -> None:
         pauses = self._store.group([tenant_id]).pauses()
@@ -200,10 +201,10 @@ class Claimer:
         if claim is not None:
             self._accept(claim, pauses)
 
-    def _accept(self, claim: Claim, pauses: Mapping[str, frozenset[Scope]]) -> None:
+    def _accept(self, claim: Claim, pauses: Mapping[str, frozenset[Scope]], group: TenantGroup | None = None) -> None:
         if not claim.effects:
             return
-        jobs = accept_claim(self._store.tenant, self._runtime, self._held, claim, pauses)
+        jobs = accept_claim(self._store.tenant, self._runtime, self._held, claim, pauses, group)
         self._pool.submit(jobs)
         if len(jobs) < len(claim.effects):
             self._job_s *= len(jobs) / len(claim.effects)  # The others took no time.

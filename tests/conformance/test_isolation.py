@@ -32,6 +32,7 @@ from outbox_core.domain.task import NewTask
 from outbox_core.ports.drain_progress import JournalEntry
 from outbox_core.ports.effect_outbox import Settled
 from outbox_core.ports.lifecycle_stream import Page
+from outbox_core.subscriptions import add_subscription
 from tests.flow.world import use_limiter
 from tests.harness.examples import (
     append,
@@ -489,3 +490,17 @@ def test_a_row_of_another_tenant_under_ones_own_key_is_neither_listed_nor_counte
 def test_what_is_no_tenant_has_no_handle(harness: Harness, tenant: Any) -> None:
     with pytest.raises(InvalidInputError):
         harness.store.tenant(tenant)
+
+
+@pytest.mark.promise("L21")
+def test_a_group_reads_only_its_own_tenants_events_and_subscriptions(harness):
+    for tenant in ("a", "b", "unnamed"):
+        store = harness.store.tenant(tenant)
+        add_subscription(store, subscription("s", tenant=tenant))
+        append(store, "first", "second")
+    group = harness.store.group(["a", "b"])
+    events = group.events({"a": ["first"], "b": ["second", "missing"], "unnamed": ["first"]})
+    found = {tenant: [(event.tenant_id, event.event_id) for event in own.values()] for tenant, own in events.items()}
+    assert found == {"a": [("a", "first")], "b": [("b", "second")]}
+    subscriptions = group.subscriptions({"a": ["s"], "b": ["missing"], "unnamed": ["s"]})
+    assert subscriptions == {"a": harness.store.tenant("a").subscriptions.get(["s"]), "b": {}}

@@ -31,7 +31,7 @@ def work_as_a_worker(harness: MongoHarness, runtime: Runtime, tenants: list[str]
     held = HeldJobs(store.tenant, runtime, lambda tenant_ids: store.group(tenant_ids).effects)
     pauses = group.pauses()
     claim = group.effects.claim_due(200, worker=runtime.worker, lease=runtime.limits.effect_lease)
-    jobs = accept_claim(store.tenant, runtime, held, claim, pauses)
+    jobs = accept_claim(store.tenant, runtime, held, claim, pauses, group)
     counts.append(harness.sent())
     for job in jobs:
         assert held.start(job)
@@ -88,5 +88,5 @@ def test_the_commands_that_a_worker_sends_for_a_group_of_tenants(counting_harnes
         append(store, runtime, "second")
     drained, claimed, settled = work_as_a_worker(counting_harness, runtime, tenants)
     assert (drained, settled) == (4, 2)
-    assert claimed <= 4 + 2 * count  # Events and subscriptions are read for each tenant.
+    assert claimed == (5 if count == 1 else 6)
     assert len(counting_harness.raw("trigger_effects", state="done")) == 2 * count

@@ -9,6 +9,7 @@ import pytest
 
 from outbox_core.adapters.mongo.finding import MongoWorkFinder
 from tests.integration.test_query_plans import profiled
+from tests.simulation.play import append
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -97,3 +98,13 @@ def test_without_a_backlog_one_command_reports_each_tenants_earliest_due_time(mo
     due = cheaply(mongo_harness, lambda: finder.due_within(queue, HOUR / 2))
     quarters = [(tenant, round(seconds / (HOUR / 4).total_seconds())) for tenant, seconds in due.items()]
     assert quarters == [("urgent", -4), ("soon", 1)]
+
+
+def test_a_groups_events_are_read_by_id(mongo_harness):
+    tenants, found = ["a", "b", "c"], []
+    for tenant in tenants:
+        append(mongo_harness.store.tenant(tenant), mongo_harness.runtime(), *(f"e{n}" for n in range(200)))
+    with profiled(mongo_harness.database, found):
+        events = mongo_harness.store.group(tenants).events({tenant: ["e7", "e99"] for tenant in tenants})
+    assert [len(events[tenant]) for tenant in tenants] == [2, 2, 2]
+    assert 0 < max(one.get("keysExamined", 0) for one in found) < 20

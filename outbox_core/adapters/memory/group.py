@@ -10,12 +10,14 @@ from outbox_core.ports.effect_outbox import Settled
 from outbox_core.ports.group import MAX_SUBSCRIPTIONS, Undrained
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.adapters.memory.database import MemoryDatabase
     from outbox_core.domain.effect import Claim, NewEffect, Settlement
+    from outbox_core.domain.event import Event, Undecodable
     from outbox_core.domain.pause import Scope
+    from outbox_core.domain.subscription import Subscription
     from outbox_core.domain.task import NewTask, Revoked
     from outbox_core.ports.drain_progress import Cursor, JournalEntry
     from outbox_core.ports.effect_outbox import EffectOutbox
@@ -66,6 +68,15 @@ class MemoryGroup:
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
         """See the port."""
         return frozenset(key for one in effects for key in self._outbox(one.effect_id).materialize([one], now))
+
+    def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
+        """See the port."""
+        return {tenant: store.log.get(wanted[tenant]) for tenant, store in self._stores.items() if tenant in wanted}
+
+    def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
+        """See the port."""
+        own = [tenant for tenant in self._stores if tenant in wanted]
+        return {tenant: self._stores[tenant].subscriptions.get(wanted[tenant]) for tenant in own}
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
         """See the port."""

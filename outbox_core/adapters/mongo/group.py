@@ -10,18 +10,19 @@ from bson.raw_bson import RawBSONDocument
 from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError
 
-from outbox_core.adapters.mongo.documents import decode, raw
+from outbox_core.adapters.mongo.documents import decode, decode_leniently, raw
 from outbox_core.adapters.mongo.drain_progress import CURSOR_FIELDS, MongoDrainProgress
 from outbox_core.adapters.mongo.effects.outbox import MongoEffectOutbox
 from outbox_core.adapters.mongo.errors import translated
 from outbox_core.adapters.mongo.event_log import decode_entry
 from outbox_core.adapters.mongo.subscriptions import decode_subscription
 from outbox_core.domain.errors import InvariantError
+from outbox_core.domain.event import Event, Undecodable
 from outbox_core.domain.subscription import Subscription
 from outbox_core.ports.group import MAX_SUBSCRIPTIONS, Undrained
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
     from pymongo.database import Database
 
@@ -54,6 +55,37 @@ class MongoGroup:
     @cached_property
     def _progress(self) -> dict[str, MongoDrainProgress]:
         return {one: MongoDrainProgress(self._database, one) for one in self._tenants}
+
+    def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
+        """See the port."""
+        found: dict[str, dict[str, Event | Undecodable]] = {tenant: {} for tenant in self._tenants if tenant in wanted}
+        for tenant, event_id, document in self._find("board_events", "event_id", wanted, "by_event_id"):
+            entry = decode_entry(document)
+            if isinstance(entry, Event | Undecodable):
+                found[tenant][event_id] = entry
+        return found
+
+    def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
+        """See the port."""
+        found: dict[str, dict[str, Subscription | str]] = {tenant: {} for tenant in self._tenants if tenant in wanted}
+        for tenant, sub_id, document in self._find("trigger_subscriptions", "sub_id", wanted):
+            found[tenant][sub_id] = decode_subscription(_detached(document))
+        return found
+
+    def _find(
+        self, collection: str, field: str, wanted: Mapping[str, Collection[str]], index: str | None = None
+    ) -> Iterator[tuple[str, str, RawBSONDocument]]:
+        """Yield the tenant, the id and the document for each wanted id, with one command."""
+        branches = [{"tenant_id": one, field: {"$in": list(wanted[one])}} for one in self._tenants if wanted.get(one)]
+        if not branches:
+            return
+        size = sum(map(len, wanted.values())) + 1
+        with translated():
+            documents = list(raw(self._database[collection]).find({"$or": branches}, hint=index).batch_size(size))
+        for document in documents:
+            fields = decode_leniently(document)
+            if isinstance(fields.get("tenant_id"), str):
+                yield fields["tenant_id"], str(fields.get(field)), document
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
         """See the port."""

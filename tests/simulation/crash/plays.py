@@ -220,7 +220,7 @@ def shared_claims(scene, actor, *, stopping=False):
     claim = group.effects.claim_due(
         runtime.limits.claim_batch, worker=runtime.worker, lease=runtime.limits.effect_lease
     )
-    for job in accept_claim(store.tenant, runtime, held, claim, pauses):
+    for job in accept_claim(store.tenant, runtime, held, claim, pauses, group):
         if held.start(job):
             result = run_effect(store.tenant, runtime, job)
             if stopping:  # The worker has not received the result yet.
