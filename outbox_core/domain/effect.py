@@ -126,7 +126,7 @@ class NewEffect:
         return {**fields, "not_before": self.not_before} if self.not_before else fields
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Effect:
     """A claimed effect. `owner` is the tenant named in its key.
 
@@ -203,7 +203,7 @@ class Claim:
             raise InvariantError(msg)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class RunRecord:
     """The record of a launch, one per effect. `error` is None on success; `result` is JSON."""
 
@@ -215,7 +215,7 @@ class RunRecord:
     error: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Delivered:
     """The effect succeeded. `run` is None if there was no run or an earlier claim already recorded it."""
 

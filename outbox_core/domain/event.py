@@ -26,7 +26,7 @@ DELETION_ACTIONS = frozenset({"deleted", "transferred"})
 """Board actions that report a card's deletion. These events are processed although the card is gone (E11)."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Snapshot:
     """The subject's attributes and board at the time of the event (E17)."""
 
@@ -38,7 +38,7 @@ class Snapshot:
     board: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Attributes:
     """The event fields that subscriptions match. Each effect stores a copy to recheck at execution."""
 
@@ -156,7 +156,7 @@ def _require_types(event: NewEvent) -> None:
             raise InvalidInputError(f"{name} must be {description}, not a {type(value).__name__}")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Event:
     """A stored event. `recorded_at` is the server time at which its sequence number was allocated."""
 

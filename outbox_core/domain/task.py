@@ -84,7 +84,7 @@ class NewTask:
         }
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class StoredCall:
     """The call in a claimed task. `retries` counts those that the task requested, which use no attempts."""
 

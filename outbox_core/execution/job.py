@@ -1,4 +1,7 @@
-"""A claimed effect with the data that it needs, and the result of running it. Both can be sent between processes."""
+"""A claimed effect with the data that it needs, and the result of running it. Both can be sent between processes.
+
+The classes that they usually contain have no `slots`, which would make pickling several times slower.
+"""
 
 from __future__ import annotations
 

@@ -31,7 +31,7 @@ def said(why: str = "a test asks", *, by: str = "ann", operation: str = "") -> O
 
 def attributes(*, source: str = "app", type: str = "thing", **more: Any) -> Attributes:  # noqa: A002
     """Return what a rule may ask; names of the snapshot are taken there."""
-    seen = {name: more.pop(name) for name in Snapshot.__slots__ if name in more}
+    seen = {name: more.pop(name) for name in Snapshot.__dataclass_fields__ if name in more}
     return Attributes(source=source, type=type, snapshot=Snapshot(**seen), **more)
 
 

@@ -62,6 +62,9 @@ class PoolFeeder:
         self.has_processes = isinstance(pool, prefork.TaskPool)
         self.has_limits = self.has_processes or pool.is_green
         self._is_solo = isinstance(pool, solo.TaskPool)
+        # Without prefetching, Celery asks the broker for a message only if its loop sees a free process.
+        prefetches = not consumer.app.conf.worker_disable_prefetch
+        self._feeds_at_once = self.has_processes and consumer.hub is not None and prefetches
         self.loop = Loop("starting requests", self._step)
         if consumer.hub is not None:
             self._reader, self._writer = socket.socketpair()
@@ -223,11 +226,13 @@ class PoolFeeder:
         if isinstance(request.work, Job):
             self.dispatcher.held.keep_waiting(request.work, self._installation.settings.limits.renew_interval / 2)
 
-    def forget(self, request: OutboxRequest) -> None:
-        """Note that a request has left the pool."""
+    def forget(self, request: OutboxRequest, *, feed: bool = False) -> None:
+        """Note that a request has left the pool. With `feed`, the next one may be started before this returns."""
         state.task_ready(request)
         self._requests.pop(request, None)
-        if self._queued:
+        if self._queued and feed and self._feeds_at_once:
+            self._feed()
+        elif self._queued:
             self._wake()
 
     def cancel_all(self) -> None:

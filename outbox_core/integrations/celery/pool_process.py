@@ -7,7 +7,7 @@ import os
 import pickle
 import signal
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +20,7 @@ from outbox_core.integrations.celery.running import Exchange, current_exchange
 from outbox_core.worker.calls import POOL_CALLS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Mapping
     from types import FrameType
 
     from outbox_core.api import Outbox
@@ -52,7 +52,7 @@ def run_job(hostname: str, job: Job, headers: Mapping[str, Any]) -> Reply:
     """Run one effect."""
     outbox = outboxes[hostname]
     exchange = Exchange(headers)
-    with _deferring_sigterm(), assigned(current_exchange, exchange):
+    with _deferring_sigterm, assigned(current_exchange, exchange):
         reply = Reply(run_effect(outbox.tenant, outbox.runtime, job))
     traced = exchange.traced
     if traced is not None and traced.info:
@@ -66,7 +66,7 @@ def run_job(hostname: str, job: Job, headers: Mapping[str, Any]) -> Reply:
 
 def run_call(hostname: str, name: str, args: tuple[Any, ...]) -> tuple[object]:
     """Run a drain or a consumer's poll. Its value is None after an error of the store, which a later tick repeats."""
-    with _deferring_sigterm():
+    with _deferring_sigterm:
         try:
             return (POOL_CALLS[name](outboxes[hostname], *args),)
         except OutboxError as error:
@@ -81,25 +81,39 @@ def confirm_sigterm(pid: int) -> None:
             os.kill(pid, _CONFIRM)
 
 
-@contextmanager
-def _deferring_sigterm() -> Iterator[None]:
-    """Let a run finish when a supervisor sends SIGTERM to the worker's whole process group."""
-    in_pool_process = billiard.current_process().name != "MainProcess"
-    if _CONFIRM is None or not in_pool_process or threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    received: set[int] = set()
+class _SigtermGuard:
+    """Lets a run finish when a supervisor sends SIGTERM to the worker's whole process group.
 
-    def handle(number: int, frame: FrameType | None) -> None:
-        received.add(number)
-        if received == {signal.SIGTERM, _CONFIRM} and callable(on_sigterm):
-            on_sigterm(signal.SIGTERM, frame)
+    Between runs, and once it is confirmed, the signal goes to the pool's own handler.
+    """
 
-    on_sigterm = signal.signal(signal.SIGTERM, handle)
-    on_confirm = signal.signal(_CONFIRM, handle)
-    try:
-        yield
-    finally:
-        if signal.getsignal(signal.SIGTERM) is handle:
-            signal.signal(signal.SIGTERM, on_sigterm)
-        signal.signal(_CONFIRM, on_confirm)
+    def __init__(self) -> None:
+        self._received: set[int] | None = None
+        self._previous: Any = None
+        self._installed = False
+
+    def __enter__(self) -> None:
+        if _CONFIRM is None or billiard.current_process().name == "MainProcess":
+            return
+        if threading.current_thread() is not threading.main_thread():
+            return
+        self._received = set()
+        if not self._installed:  # Not earlier, because the pool resets its signals after `worker_process_init`.
+            self._installed = True
+            self._previous = signal.signal(signal.SIGTERM, self._handle)
+            signal.signal(_CONFIRM, self._handle)
+
+    def __exit__(self, *_exc: object) -> None:
+        self._received = None
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        if self._received is None:
+            terminate = number == signal.SIGTERM
+        else:
+            self._received.add(number)
+            terminate = self._received == {signal.SIGTERM, _CONFIRM}
+        if terminate and callable(self._previous):
+            self._previous(signal.SIGTERM, frame)
+
+
+_deferring_sigterm = _SigtermGuard()

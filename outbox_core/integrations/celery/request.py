@@ -142,7 +142,7 @@ class OutboxRequest(Request):
         elif value == (False, None, None):  # The gevent pool has killed the task.
             self.end(None, WorkerLostError("its greenlet was killed"))
         else:
-            self.end(value, None)
+            self.end(value, None, feed=True)
 
     def _raised(self, einfo: Any) -> None:
         self.end(None, _exception(einfo))
@@ -153,8 +153,8 @@ class OutboxRequest(Request):
             self.end(None, TimeLimitExceeded(timeout))
         self.on_timeout(soft, timeout)
 
-    def end(self, value: Any, error: BaseException | None) -> None:
-        """End the request, unless it has ended already."""
+    def end(self, value: Any, error: BaseException | None, *, feed: bool = False) -> None:
+        """End the request, unless it has ended already. With `feed`, its process is free for the next one."""
         if self.ended:
             return
         self.ended = True
@@ -163,7 +163,7 @@ class OutboxRequest(Request):
         except Exception:
             _logger.exception("Task %s[%s]: a request hook raised", self.name, self.id)
         finally:
-            self.feeder.forget(self)
+            self.feeder.forget(self, feed=feed)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - Celery's signature
         """Log the time limit."""
