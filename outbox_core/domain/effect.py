@@ -261,7 +261,7 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Crashed:
-    """The process that ran the effect ended. Uses an attempt, and the effect is due at once."""
+    """The process that ran the effect ended. Uses an attempt, and the effect keeps its place in its queue."""
 
     error: str
 
@@ -363,7 +363,8 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
         case Delivered(run, name):
             return Settlement(edge=lifecycle.DONE, outcome=name, run=run)
         case Crashed(error):
-            return Settlement(edge=lifecycle.RETRY, error=bounded(error), error_class="WorkerLostError")
+            earlier = min(effect.due_at - now, timedelta(0))
+            return Settlement(edge=lifecycle.RETRY, error=bounded(error), error_class="WorkerLostError", delay=earlier)
         case Dropped(reason):
             return Settlement(edge=lifecycle.DROP, outcome=reason.value)
         case Refused(error):

@@ -170,7 +170,7 @@ class OutcomeWriter:
                 hint_queue(runtime, effect.tenant_id, settled.placement.queue)
             elif settled.edge in (RETRY, RETRY_LATER, RETRY_TASK):
                 queue = settled.retry.queue if settled.retry else effect.queue
-                hint_queue(runtime, effect.tenant_id, queue, settled.delay.total_seconds())
+                hint_queue(runtime, effect.tenant_id, queue, max(0.0, settled.delay.total_seconds()))
             if one.follow_ons:
                 hint_tasks(runtime, one.follow_ons, one.job.now())
         for tenant_id, effect_ids in with_keys.items():

@@ -38,7 +38,11 @@ def test_a_killed_process_costs_only_its_own_task_an_attempt(shop):
     shop.worker()
     killed, other = shop.sleep.delay(600), shop.sleep.delay(8)
     started(shop, other)
-    assert seconds_to_restart(shop, killed, started(shop, killed)) < 5
+    pid = started(shop, killed)
+    with shop.app.outbox.batch():
+        for _ in range(20):
+            shop.sleep.apply_async((5,), ignore_result=True)
+    assert seconds_to_restart(shop, killed, pid) < 5
     assert other.get(30) == "slept"
     assert [shop.row(result)["attempts"] for result in (killed, other)] == [1, 0]
 

@@ -269,6 +269,8 @@ class EffectRequest(OutboxRequest):
             self.on_failure(retval, return_ok=True)
             return
         state.task_ready(self, successful=True)
+        if self.work.effect.call is None:  # Celery's tracer logs this for a task.
+            _logger.info("Task %s[%s] succeeded in %ss", self.name, self.id, runtime)
         if self.feeder.sends_events:
             self.send_event("task-succeeded", result=retval and redact(retval), runtime=runtime)
 
