@@ -31,6 +31,7 @@ _HORIZON = timedelta(seconds=POLL_S)
 _BUSY_CHECK_S = 0.05
 """How often a full pool is checked, because nothing announces the end of an ordinary task."""
 
+_BACKLOG_SHARE = 0.4
 _RECENT_S = 0.5
 _WEIGHT = 0.2
 """The weight of a new duration in a moving average."""
@@ -60,7 +61,7 @@ class Claimer:
         self.due = DueWork()
         self._finished = Rate(_RECENT_S, runtime.limits.claim_batch)
         self._job_s = POLL_S
-        self._claim_s = 0.0
+        self._backlog = False
         self._spacing = Spacing()
         self._poll_at = 0.0
         self._earliest_poll = 0.0
@@ -93,14 +94,14 @@ class Claimer:
             self.loop.wake()
 
     def _ahead(self, share: int) -> int:
-        """Return how many jobs will start within CLAIM_AHEAD, or within two claims if the database is slower.
+        """Return how many jobs will start within CLAIM_AHEAD or, under a backlog, a part of SLICE_TIME.
 
         It is none until jobs finish, so that an idle worker does not take slow ones that others could start.
         """
         limits = self._runtime.limits
-        within_s = max(
-            limits.claim_ahead.total_seconds(), min(2 * self._claim_s, limits.slice_time.total_seconds() / 2)
-        )
+        within_s = limits.claim_ahead.total_seconds()
+        if self._backlog:
+            within_s = max(within_s, _BACKLOG_SHARE * limits.slice_time.total_seconds())
         expected = int(share * within_s / max(self._job_s, 1e-6))
         return min(expected, 2 * self._finished.recent(), limits.claim_batch)
 
@@ -126,9 +127,7 @@ class Claimer:
         self._spacing.wait()
         share = self._pool.share()
         if (wanted := self._wanted(share)) and (line := self.due.take(duties, self._group_size)):
-            started = time.monotonic()
             self._serve(*line, wanted, free=share - self._held.unfinished)
-            self._claim_s += _WEIGHT * (time.monotonic() - started - self._claim_s)
         return 0.0
 
     def _until_poll(self) -> float:
@@ -181,6 +180,7 @@ class Claimer:
             suspects=not self._held.has_suspect(),
         )
         self._crowded = claim.lost > 0
+        self._backlog = claim.more
         if claim.more or claim.parked:
             served = dict.fromkeys(effect.tenant_id for effect in claim.effects)
             self.due.add(queue, [tenant_id for tenant_id in active if tenant_id not in served], this_round=True)

@@ -122,7 +122,7 @@ class Rate:
 class Spacing:
     """Delays a step only while it would be very frequent, so that each run then handles several items."""
 
-    _GAP_S = 0.03
+    _GAP_S = 0.08
     _WINDOW_S = 0.25
     _FREQUENT = 30
 

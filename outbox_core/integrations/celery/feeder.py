@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("outbox.dispatcher")
 
+_EVENT_DELAY_S = 0.1
 _RECHECK_S = 0.05
 _IDLE_CHECK_S = 0.25
 
@@ -64,7 +65,9 @@ class PoolFeeder:
         self._is_solo = isinstance(pool, solo.TaskPool)
         # Without prefetching, Celery asks the broker for a message only if its loop sees a free process.
         prefetches = not consumer.app.conf.worker_disable_prefetch
+        self._buffers_events = self.has_processes and consumer.hub is not None
         self._feeds_at_once = self.has_processes and consumer.hub is not None and prefetches
+        self._events_flush_at = 0.0
         self.loop = Loop("starting requests", self._step)
         if consumer.hub is not None:
             self._reader, self._writer = socket.socketpair()
@@ -269,9 +272,25 @@ class PoolFeeder:
         return bool(events and events.enabled and (not events.groups or "task" in events.groups))
 
     def send_event(self, kind: str, task_id: str, **fields: Any) -> None:
-        """Send a task event through the worker's current connection, if it has one."""
-        if self.sends_events:
-            try:
-                self.consumer.event_dispatcher.send(kind, uuid=task_id, **fields)
-            except Exception as error:  # noqa: BLE001 - monitoring must not affect work
-                _logger.debug("a task event was dropped: %r", error)
+        """Send a task event through the worker's current connection, if it has one.
+
+        Celery would publish its buffer in every turn of the event loop, which costs more than a quick task.
+        """
+        if not self.sends_events:
+            return
+        events = self.consumer.event_dispatcher
+        flush_soon = events.on_send_buffered
+        if self._buffers_events:
+            events.on_send_buffered = self._flush_events_later
+        try:
+            events.send(kind, uuid=task_id, **fields)
+        except Exception as error:  # noqa: BLE001 - monitoring must not affect work
+            _logger.debug("a task event was dropped: %r", error)
+        finally:
+            events.on_send_buffered = flush_soon
+
+    def _flush_events_later(self) -> None:
+        now = time.monotonic()
+        if now >= self._events_flush_at:
+            self._events_flush_at = now + _EVENT_DELAY_S
+            self.consumer.hub.call_later(_EVENT_DELAY_S, self.consumer.on_send_event_buffered)
