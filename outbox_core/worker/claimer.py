@@ -32,6 +32,9 @@ _BUSY_CHECK_S = 0.05
 """How often a full pool is checked, because nothing announces the end of an ordinary task."""
 
 _BACKLOG_SHARE = 0.4
+_CONTENTION_COST = 8
+"""A claim that another worker won counts as this many effects, so that competing workers soon space their claims."""
+
 _RECENT_S = 0.5
 _WEIGHT = 0.2
 """The weight of a new duration in a moving average."""
@@ -62,10 +65,10 @@ class Claimer:
         self._finished = Rate(_RECENT_S, runtime.limits.claim_batch)
         self._job_s = POLL_S
         self._backlog = False
-        self._spacing = Spacing()
+        self.spacing = Spacing()
         self._poll_at = 0.0
         self._earliest_poll = 0.0
-        self._crowded = False
+        self._crowded_until = 0.0
         self.loop = Loop("claiming effects", self.step)
 
     def announce(self, queue: str, tenant_id: str, delay_s: float = 0.0) -> None:
@@ -124,7 +127,7 @@ class Claimer:
             self._poll(duties)
         if not self.due:
             return self._until_poll()
-        self._spacing.wait()
+        self.spacing.wait()
         share = self._pool.share()
         if (wanted := self._wanted(share)) and (line := self.due.take(duties, self._group_size)):
             self._serve(*line, wanted, free=share - self._held.unfinished)
@@ -175,18 +178,20 @@ class Claimer:
             wanted,
             worker=runtime.worker,
             lease=runtime.limits.effect_lease,
-            crowded=self._crowded,
+            crowded=time.monotonic() < self._crowded_until,
             queue=queue,
             suspects=not self._held.has_suspect(),
         )
-        self._crowded = claim.lost > 0
+        if claim.lost:
+            self._crowded_until = time.monotonic() + POLL_S
         self._backlog = claim.more
         if claim.more or claim.parked:
             served = dict.fromkeys(effect.tenant_id for effect in claim.effects)
             self.due.add(queue, [tenant_id for tenant_id in active if tenant_id not in served], this_round=True)
             self.due.add(queue, served)
         else:
-            self._spacing.note(len(claim.effects))
+            contended = claim.lost or (not claim.effects and time.monotonic() < self._crowded_until)
+            self.spacing.note(len(claim.effects) + (_CONTENTION_COST if contended else 0))
         self._accept(claim, pauses, group)
 
     def _claim_admitted(self, admission: Admission, queue: str, tenant_id: str, free: int) -> None:

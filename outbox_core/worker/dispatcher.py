@@ -68,6 +68,7 @@ class Dispatcher:
             on_missed=self._note_missed,
             is_wanted=lambda: watch and bool(pool.duties().queues) and not pool.is_stopping(),
             is_busy=lambda: bool(self.claimer.due),
+            leader=self.claimer.spacing,
         )
         events_watcher = Watcher(
             finder,

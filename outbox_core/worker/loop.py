@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import random
 import threading
 import time
 from collections import deque
@@ -125,18 +126,28 @@ class Spacing:
     _GAP_S = 0.08
     _WINDOW_S = 0.25
     _FREQUENT = 30
+    _HOLD_S = 1.0
 
-    def __init__(self) -> None:
+    def __init__(self, leader: Spacing | None = None) -> None:
+        """With a `leader`, the step is also delayed whenever that one is."""
+        self._leader = leader
         self._items = Rate(self._WINDOW_S, self._FREQUENT)
         self._ran_at = 0.0
+        self._frequent_until = 0.0
 
     def note(self, items: int) -> None:
         """Record that the step has just handled everything that was waiting."""
         self._items.note(items)
         self._ran_at = time.monotonic()
+        if self._items.recent() >= self._FREQUENT:
+            self._frequent_until = self._ran_at + self._HOLD_S
+
+    def is_frequent(self) -> bool:
+        """Return whether the step is delayed at the moment."""
+        return time.monotonic() < self._frequent_until or (self._leader is not None and self._leader.is_frequent())
 
     def wait(self) -> None:
-        """Sleep until the step may run again."""
-        remaining_s = self._ran_at + self._GAP_S - time.monotonic()
-        if remaining_s > 0 and self._items.recent() >= self._FREQUENT:
-            time.sleep(remaining_s)  # noqa: TID251 - it paces a real thread
+        """Sleep until the step may run again. The gap varies, so that workers do not all run at the same moment."""
+        if self.is_frequent():
+            gap_s = self._GAP_S * random.uniform(0.6, 1.4)  # noqa: S311 - not used for security
+            time.sleep(max(0.0, self._ran_at + gap_s - time.monotonic()))  # noqa: TID251 - it paces a real thread

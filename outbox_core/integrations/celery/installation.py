@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import logging
 import os
@@ -136,6 +137,9 @@ class Installation:
             )
         finally:
             self.outbox.close()  # The dispatcher has a client of its own.
+        # Otherwise each pool process copies the pages of the imported modules when it collects garbage.
+        gc.collect()
+        gc.freeze()
 
     def _on_process_init(self, _sender: object) -> None:
         # The solo pool sends this signal too.
