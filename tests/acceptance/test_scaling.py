@@ -3,10 +3,12 @@
 import os
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 import redis
 
+from outbox_core import Outbox
 from outbox_core.embedded import Supervisor
 from tests.acceptance.stack import READY_WITHIN, ROOT, children
 from tests.waiting import wait_until
@@ -55,11 +57,13 @@ def test_a_script_that_exits_at_once_has_the_events_of_all_its_tenants_run(stack
     assert set(stack.runs.values()) == {1}
 
 
-def test_a_program_that_drives_turns_itself_sends_nothing_to_the_broker(stack, application):
-    application.subscribe("acme", "s", "note-it", mode="board")
-    application.append_many("acme", [{"type": "a"}] * 250)
-    assert application.run_turn("acme").worked.claimed == 200
-    assert application.run_turn("acme").drained.reached_seq == 250
+def test_a_program_that_drives_turns_itself_sends_nothing_to_the_broker(stack, monkeypatch):
+    monkeypatch.setenv("OUTBOX_SLICE_TIME", "1ms")  # A turn is then one batch, however fast the machine is.
+    with closing(Outbox.from_settings()) as application:
+        application.subscribe("acme", "s", "note-it", mode="board")
+        application.append_many("acme", [{"type": "a"}] * 250)
+        assert application.run_turn("acme").worked.claimed == 200
+        assert application.run_turn("acme").drained.reached_seq == 250
     with redis.Redis.from_url(stack.broker_url) as broker:
         assert broker.keys() == []
 
