@@ -121,5 +121,5 @@ def _apply(store: Store, runtime: Runtime, group: TenantGroup, plans: Mapping[st
     behind = group.clear_undrained({tenant_id: plans[tenant_id].journal_entry.last_seq for tenant_id in moved})
     steps = dict.fromkeys(plans, Step.AGAIN)
     steps |= dict.fromkeys(moved, Step.CAUGHT_UP)
-    steps |= dict.fromkeys(behind, Step.ADVANCED)
+    steps |= dict.fromkeys(behind, Step.WAITING)  # For events that were not yet stored when the log was read.
     return steps

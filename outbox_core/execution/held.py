@@ -55,9 +55,9 @@ class HeldJobs:
         return len(self._waiting) + len(self._running)
 
     @property
-    def has_outcomes(self) -> bool:
-        """Whether any outcome has yet to be written."""
-        return bool(self._finished)
+    def unwritten(self) -> int:
+        """The number of outcomes that wait for `write_outcomes`."""
+        return len(self._finished)
 
     def has_suspect(self) -> bool:
         """Return whether an unfinished job has had its lease expire twice."""

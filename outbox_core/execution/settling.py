@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from outbox_core.domain.effect import Failed, settlement
 from outbox_core.domain.effect_lifecycle import RETRY, RETRY_LATER, RETRY_TASK, State
 from outbox_core.domain.errors import ClaimLostError, ContentionError, InvalidInputError, TransientError
+from outbox_core.domain.queues import limited_bot
 from outbox_core.hinting import hint_queue, hint_tasks, unblock
 from outbox_core.ports.log_context import bound
 from outbox_core.ports.telemetry import Count
@@ -162,6 +163,7 @@ class OutcomeWriter:
         """Announce the work that these outcomes made due, and pass on their ordering keys."""
         runtime = self._runtime
         with_keys: dict[str, list[str]] = defaultdict(list)
+        with_permits: dict[tuple[str, str], None] = {}
         for one in written:
             effect, settled = one.job.effect, one.settlement
             if effect.ordering_key or (settled.placement and settled.placement.key):
@@ -173,8 +175,17 @@ class OutcomeWriter:
                 hint_queue(runtime, effect.tenant_id, queue, max(0.0, settled.delay.total_seconds()))
             if one.follow_ons:
                 hint_tasks(runtime, one.follow_ons, one.job.now())
+            if frees_permit(runtime, one.job):
+                with_permits[effect.tenant_id, effect.queue] = None
+        for tenant_id, queue in with_permits:
+            hint_queue(runtime, tenant_id, queue)
         for tenant_id, effect_ids in with_keys.items():
             self.unblocked_queues |= unblock(self._stores(tenant_id), runtime, effect_ids)
+
+
+def frees_permit(runtime: Runtime, job: Job) -> bool:
+    """Return whether other effects may be waiting for the job's permit, which is free once its outcome is stored."""
+    return bool(limited_bot(job.effect.queue) or runtime.limits.tenant_slots)
 
 
 def by_claim(jobs: Iterable[Job]) -> list[tuple[Claim, list[Job]]]:

@@ -32,9 +32,6 @@ _BUSY_CHECK_S = 0.05
 """How often a full pool is checked, because nothing announces the end of an ordinary task."""
 
 _BACKLOG_SHARE = 0.4
-_CONTENTION_COST = 8
-"""A claim that another worker won counts as this many effects, so that competing workers soon space their claims."""
-
 _RECENT_S = 0.5
 _WEIGHT = 0.2
 """The weight of a new duration in a moving average."""
@@ -97,13 +94,13 @@ class Claimer:
             self.loop.wake()
 
     def _ahead(self, share: int) -> int:
-        """Return how many jobs will start within CLAIM_AHEAD or, under a backlog, a part of SLICE_TIME.
+        """Return how many jobs will start within CLAIM_AHEAD or, under load, a part of SLICE_TIME.
 
         It is none until jobs finish, so that an idle worker does not take slow ones that others could start.
         """
         limits = self._runtime.limits
         within_s = limits.claim_ahead.total_seconds()
-        if self._backlog:
+        if self._backlog or self.spacing.is_contended():
             within_s = max(within_s, _BACKLOG_SHARE * limits.slice_time.total_seconds())
         expected = int(share * within_s / max(self._job_s, 1e-6))
         return min(expected, 2 * self._finished.recent(), limits.claim_batch)
@@ -190,8 +187,8 @@ class Claimer:
             self.due.add(queue, [tenant_id for tenant_id in active if tenant_id not in served], this_round=True)
             self.due.add(queue, served)
         else:
-            contended = claim.lost or (not claim.effects and time.monotonic() < self._crowded_until)
-            self.spacing.note(len(claim.effects) + (_CONTENTION_COST if contended else 0))
+            contended = claim.lost > 0 or (not claim.effects and time.monotonic() < self._crowded_until)
+            self.spacing.note(len(claim.effects), contended=contended)
         self._accept(claim, pauses, group)
 
     def _claim_admitted(self, admission: Admission, queue: str, tenant_id: str, free: int) -> None:

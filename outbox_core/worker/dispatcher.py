@@ -9,14 +9,9 @@ delay the renewal of its own lease.
 from __future__ import annotations
 
 import logging
-import math
-import threading
-import time
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.effect import Crashed
 from outbox_core.domain.errors import OutboxError
-from outbox_core.domain.queues import limited_bot
 from outbox_core.execution.held import HeldJobs
 from outbox_core.hinting import unblock
 from outbox_core.ports.finding import Watched
@@ -25,12 +20,12 @@ from outbox_core.worker.claimer import Claimer
 from outbox_core.worker.drainer import Drainer
 from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
 from outbox_core.worker.recovery import Recovery
+from outbox_core.worker.settler import Settler
 from outbox_core.worker.watcher import Watcher
 
 if TYPE_CHECKING:
     from outbox_core.domain.effect import Settlement
     from outbox_core.execution.job import Job, Result
-    from outbox_core.execution.settling import Finished
     from outbox_core.ports.finding import Inserted, WorkFinder
     from outbox_core.ports.runtime import Runtime
     from outbox_core.ports.store import Store
@@ -39,8 +34,6 @@ if TYPE_CHECKING:
 _log = logging.getLogger("outbox.dispatcher")
 
 _UPKEEP_S = 0.2
-_IDLE_S = 60.0
-_TENANTS_PER_STEP = 100
 
 
 class Dispatcher:
@@ -54,13 +47,9 @@ class Dispatcher:
         self._pool = pool
         self.held = HeldJobs(store.tenant, runtime, lambda tenant_ids: store.group(tenant_ids).effects)
         self._to_unblock = TenantQueue()
-        self._unblock_spacing = Spacing()
-        self._written_at = 0.0
-        self._limited: set[tuple[str, str]] = set()
-        self._separate_writes: list[threading.Thread] = []
-        self._settler = Loop("storing outcomes", self._settle)
-        self._unblocker = Loop("passing on ordering keys", self._unblock)
-        self.claimer = Claimer(store, finder, runtime, self.held, pool, self._settler.wake)
+        self._settler = Settler(self.held, runtime, pool)
+        self._unblocker = Loop("unblocking ordered effects", self._unblock)
+        self.claimer = Claimer(store, finder, runtime, self.held, pool, self._settler.write_soon)
         self._effects_watcher = Watcher(
             finder,
             Watched.EFFECTS,
@@ -68,75 +57,27 @@ class Dispatcher:
             on_missed=self._note_missed,
             is_wanted=lambda: watch and bool(pool.duties().queues) and not pool.is_stopping(),
             is_busy=lambda: bool(self.claimer.due),
-            leader=self.claimer.spacing,
+            spacing=Spacing(self.claimer.spacing),
         )
-        events_watcher = Watcher(
-            finder,
-            Watched.EVENTS,
-            on_insert=lambda inserted: self.drainer.announce(inserted.tenant_id),
-            on_missed=lambda: self.drainer.poll_now(),  # noqa: PLW0108 - the drainer is created next
-            is_wanted=lambda: watch and pool.duties().drains and not pool.is_stopping(),
-            is_busy=lambda: bool(self.drainer.tenants),
-        )
-        self.drainer = Drainer(
-            store,
-            runtime,
-            pool,
-            in_pool=drain_in_pool,
-            is_watching=events_watcher.is_watching,
-            find_effects=self._poll_now,
-        )
+        self.drainer = Drainer(store, finder, runtime, pool, self._poll_now, watch=watch, in_pool=drain_in_pool)
         self.recovery = Recovery(store, finder, runtime, self._poll_now)
         self._find_blocked = True
         self.loops = [
             self.claimer.loop,
-            self._settler,
+            self._settler.loop,
             Loop("renewing leases", self._keep),
             self._unblocker,
             self.drainer.loop,
             self.recovery.loop,
             self._effects_watcher.loop,
-            events_watcher.loop,
+            self.drainer.watcher.loop,
         ]
 
     def finish(self, job: Job, result: Result) -> Settlement | None:
         """Take the result of a running job, and return how it will be settled. Never blocks."""
-        if limited_bot(job.effect.queue) or self._runtime.limits.tenant_slots:
-            self._limited.add((job.effect.queue, job.effect.tenant_id))
-        if isinstance(result.outcome, Crashed):
-            settlement = self._finish_separately(job, result)
-        else:
-            settlement = self.held.finish(job, result)
-            self._settler.wake()
+        settlement = self._settler.finish(job, result)
         self.claimer.note_finished(self._runtime.clock.monotonic() - job.started_at)
         return settlement
-
-    def _finish_separately(self, job: Job, result: Result) -> Settlement | None:
-        """Write a crash by itself: the process may have left a transaction open, which locks the effect."""
-        finished = self.held.take_result(job, result)
-        if finished is None:
-            return None
-        thread = threading.Thread(target=self._write_one, args=(finished,), name="outbox: storing a crash", daemon=True)
-        self._separate_writes = [*(one for one in self._separate_writes if one.is_alive()), thread]
-        thread.start()
-        return finished.settlement
-
-    def _write_one(self, finished: Finished) -> None:
-        retry_transient(self._runtime.clock, math.inf, lambda: self.held.writer.write([finished]), retry_denied=True)
-
-    def _settle(self) -> float:
-        if not self.held.has_outcomes and not self._limited:
-            return _IDLE_S
-        # A limit's permit is free only once its outcome is stored, so those are not delayed.
-        delay_s = self._written_at + self._runtime.limits.settle_interval.total_seconds() - time.monotonic()
-        if delay_s > 0 and not self._limited:
-            self._runtime.clock.sleep(delay_s)
-        self._written_at = time.monotonic()
-        limited, self._limited = self._limited, set()
-        self.held.write_outcomes()
-        for queue, tenant_id in list(limited):
-            self.claimer.announce(queue, tenant_id)
-        return 0.0
 
     def _keep(self) -> float:
         held = self.held
@@ -176,11 +117,7 @@ class Dispatcher:
             self._find_blocked = False
             for tenant_id in self._store.maintenance.tenants_to_unblock():
                 self._to_unblock.add(tenant_id)
-        self._unblock_spacing.wait()
-        tenant_ids = self._to_unblock.take(_TENANTS_PER_STEP)
-        for tenant_id in tenant_ids:
-            unblock(self._store.tenant(tenant_id), self._runtime)
-        self._unblock_spacing.note(len(tenant_ids))
+        self._to_unblock.serve(lambda tenant_id: unblock(self._store.tenant(tenant_id), self._runtime))
         return 0.0 if self._to_unblock else POLL_S
 
     def flush(self, patience_s: float) -> None:
@@ -188,12 +125,11 @@ class Dispatcher:
         clock = self._runtime.clock
         deadline = clock.monotonic() + patience_s
         self.claimer.loop.join(patience_s)
-        self._settler.join(patience_s)
+        self._settler.loop.join(patience_s)
         self.held.give_up_waiting()
         try:
             for write in (self.held.mark_shutdown, self.held.write_outcomes, self.held.release):
                 retry_transient(clock, deadline, write, retry_denied=True)
         except OutboxError as error:
             _log.warning("the last outcomes could not be stored, so their effects will run again: %s", error)
-        for thread in self._separate_writes:
-            thread.join(max(0.0, deadline - clock.monotonic()))
+        self._settler.join_separate_writes(deadline)

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 POLL_S = 1.0
 
 _RETRY_S = 0.5
+_TENANTS_PER_STEP = 100
 _WARNING_INTERVAL_S = 60
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -82,6 +83,7 @@ class TenantQueue:
     def __init__(self) -> None:
         self._tenants: dict[str, None] = {}
         self._lock = threading.Lock()
+        self._spacing = Spacing()
 
     def __bool__(self) -> bool:
         return bool(self._tenants)
@@ -98,6 +100,14 @@ class TenantQueue:
             for tenant_id in taken:
                 del self._tenants[tenant_id]
         return taken
+
+    def serve(self, action: Callable[[str], object]) -> None:
+        """Call `action` for the first tenants, after a delay if they arrive very frequently."""
+        self._spacing.wait()
+        tenant_ids = self.take(_TENANTS_PER_STEP)
+        for tenant_id in tenant_ids:
+            action(tenant_id)
+        self._spacing.note(len(tenant_ids))
 
 
 class Rate:
@@ -121,33 +131,47 @@ class Rate:
 
 
 class Spacing:
-    """Delays a step only while it would be very frequent, so that each run then handles several items."""
+    """Delays a step only while it would be very frequent, so that each run then handles several items.
+
+    Workers that compete for the same items each wait longer, because together they still run often.
+    """
 
     _GAP_S = 0.08
     _WINDOW_S = 0.25
-    _FREQUENT = 30
     _HOLD_S = 1.0
+    _CONTENTION_COST = 8
+    _CONTENDED_GAP_S = 0.2
+    _CONTENDED_HOLD_S = 3.0
 
-    def __init__(self, leader: Spacing | None = None) -> None:
-        """With a `leader`, the step is also delayed whenever that one is."""
+    def __init__(self, leader: Spacing | None = None, per_second: int = 120) -> None:
+        """The step is delayed from `per_second` items on, and also whenever its `leader` is."""
         self._leader = leader
-        self._items = Rate(self._WINDOW_S, self._FREQUENT)
+        self._frequent = int(per_second * self._WINDOW_S)
+        self._items = Rate(self._WINDOW_S, self._frequent)
         self._ran_at = 0.0
         self._frequent_until = 0.0
+        self._contended_until = 0.0
 
-    def note(self, items: int) -> None:
-        """Record that the step has just handled everything that was waiting."""
-        self._items.note(items)
+    def note(self, items: int, *, contended: bool = False) -> None:
+        """Record that the step has just handled everything that was waiting, or that another worker did."""
+        self._items.note(items + (self._CONTENTION_COST if contended else 0))
         self._ran_at = time.monotonic()
-        if self._items.recent() >= self._FREQUENT:
+        if self._items.recent() >= self._frequent:
             self._frequent_until = self._ran_at + self._HOLD_S
+        if contended:
+            self._contended_until = self._ran_at + self._CONTENDED_HOLD_S
 
     def is_frequent(self) -> bool:
         """Return whether the step is delayed at the moment."""
         return time.monotonic() < self._frequent_until or (self._leader is not None and self._leader.is_frequent())
 
+    def is_contended(self) -> bool:
+        """Return whether another worker has recently taken this step's items."""
+        return time.monotonic() < self._contended_until or (self._leader is not None and self._leader.is_contended())
+
     def wait(self) -> None:
         """Sleep until the step may run again. The gap varies, so that workers do not all run at the same moment."""
         if self.is_frequent():
-            gap_s = self._GAP_S * random.uniform(0.6, 1.4)  # noqa: S311 - not used for security
+            gap_s = self._CONTENDED_GAP_S if self.is_contended() else self._GAP_S
+            gap_s *= random.uniform(0.6, 1.4)  # noqa: S311 - not used for security
             time.sleep(max(0.0, self._ran_at + gap_s - time.monotonic()))  # noqa: TID251 - it paces a real thread

@@ -9,14 +9,13 @@ from typing import TYPE_CHECKING
 
 from outbox_core.bots import observers
 from outbox_core.domain.errors import OutboxError
-from outbox_core.worker.loop import Loop, Spacing, TenantQueue
+from outbox_core.worker.loop import Loop, TenantQueue
 from outbox_core.worker.pool import PoolCall
 
 if TYPE_CHECKING:
     from outbox_core.worker.entry_points import WorkerEntryPoints
     from outbox_core.worker.pool import Pool
 
-_TENANTS_PER_STEP = 100
 _IDLE_S = 60.0
 
 
@@ -27,7 +26,6 @@ class ConsumerPolls:
         self._outbox = outbox
         self._pool = pool
         self._woken = TenantQueue()
-        self._spacing = Spacing()
         self._lock = threading.RLock()
         self._again: dict[tuple[str, str], bool] = {}
         self.loop = Loop("waking consumers", self._step)
@@ -43,13 +41,12 @@ class ConsumerPolls:
             self.loop.wake()
 
     def _step(self) -> float:
-        self._spacing.wait()
-        tenant_ids = self._woken.take(_TENANTS_PER_STEP)
-        for tenant_id in tenant_ids:
-            with suppress(OutboxError):  # It has been logged, and the next tick finds the consumers.
-                self._outbox.wake_consumers(tenant_id)
-        self._spacing.note(len(tenant_ids))
+        self._woken.serve(self._wake_consumers)
         return 0.0 if self._woken else _IDLE_S
+
+    def _wake_consumers(self, tenant_id: str) -> None:
+        with suppress(OutboxError):  # It has been logged, and the next tick finds the consumers.
+            self._outbox.wake_consumers(tenant_id)
 
     def poll(self, tenant_id: str, consumer_id: str) -> None:
         """Submit a poll or, if one is in the pool already, repeat that one when it ends."""

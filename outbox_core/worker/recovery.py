@@ -35,7 +35,7 @@ class Recovery:
     def _step(self) -> float:
         if self._runtime.stopping():
             return _INTERVAL_S
-        tenant_ids = self._finder.expired_tenants()
+        tenant_ids = self._finder.expired_tenants()  # Also shows that MongoDB can be reached.
         grace_s = self._runtime.limits.renew_interval.total_seconds()
         now = self._runtime.clock.monotonic()
         if now - self._reached_at > grace_s:  # A shorter outage cannot have expired a live worker's lease.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.bots import observers
 from outbox_core.ports.finding import Watched
 from outbox_core.worker.dispatcher import Dispatcher
-from outbox_core.worker.loop import Loop
+from outbox_core.worker.loop import Loop, Spacing
 from outbox_core.worker.polls import ConsumerPolls
 from outbox_core.worker.ticker import Ticker
 from outbox_core.worker.watcher import Watcher
@@ -50,6 +50,7 @@ class WorkerService:
                 on_missed=lambda: self.ticker.receive("consumers_tick"),
                 is_wanted=self._polls.is_wanted,
                 is_busy=lambda: False,
+                spacing=Spacing(),
             )
             self._loops.append(watcher.loop)
         self._starter = Loop("preparing the database", self._start_when_ready)

@@ -34,7 +34,7 @@ class Watcher:
         on_missed: Callable[[], object],
         is_wanted: Callable[[], bool],
         is_busy: Callable[[], bool],
-        leader: Spacing | None = None,
+        spacing: Spacing,
     ) -> None:
         self._finder = finder
         self._watched = watched
@@ -43,7 +43,7 @@ class Watcher:
         self._is_wanted = is_wanted
         self._is_busy = is_busy
         self._stream: Generator[Sequence[Inserted]] | None = None
-        self._spacing = Spacing(leader)
+        self._spacing = spacing
         self._flooded = False
         self._refused = False
         self.loop = Loop(f"watching {watched}", self._step)

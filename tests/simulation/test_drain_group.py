@@ -168,11 +168,11 @@ def test_the_flag_stays_set_if_the_cursor_did_not_move(three):
 
 
 @pytest.mark.promise("E16")
-def test_an_append_during_the_drain_asks_for_another(three):
+def test_an_append_during_the_drain_is_left_for_the_next(three):
     steps = three.drain(
         Fault("group.commit", When.AFTER, None, then=lambda: append(three.stores["b"], three.runtime, "late"))
     )
-    assert steps == {"a": Step.CAUGHT_UP, "b": Step.ADVANCED, "c": Step.CAUGHT_UP}
+    assert steps == {"a": Step.CAUGHT_UP, "b": Step.WAITING, "c": Step.CAUGHT_UP}
     three.drain()
     three.run()
     assert three.ran == ["a", "b", "b", "c"]

@@ -1,17 +1,22 @@
 """The jobs that a worker holds, on both stores: renewal, release, and outcomes that wait for the store."""
 
 import threading
+from dataclasses import replace
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 
 from outbox_core.domain.bot import Bot
+from outbox_core.domain.effect import Delivered, Failed
 from outbox_core.domain.errors import TransientError
 from outbox_core.execution.claiming import accept_claim
 from outbox_core.execution.effect import run_effect
 from outbox_core.execution.held import HeldJobs
+from outbox_core.execution.job import Result
 from outbox_core.execution.slice import run_slice
 from outbox_core.subscriptions import add_subscription
+from outbox_core.worker.settler import Settler
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import subscription
 from tests.harness.faults import FaultyStore, When, transient_at
@@ -170,10 +175,10 @@ def test_outcomes_are_kept_through_an_outage_that_outlasts_the_lease(harness, wh
     for _ in range(4):
         with pytest.raises(TransientError):
             worker.held.write_outcomes()
-        assert worker.held.has_outcomes
+        assert worker.held.unwritten == 2
         harness.advance(LEASE)
     worker.held.write_outcomes()
-    assert (worker.held.has_outcomes, worker.held.writer.settled, worker.held.writer.fenced_out) == (False, 2, 0)
+    assert (worker.held.unwritten, worker.held.writer.settled, worker.held.writer.fenced_out) == (0, 2, 0)
     assert worker.rows("state", "claims", "attempts") == [("done", 1, 0)] * 2
 
 
@@ -218,3 +223,49 @@ def test_an_outcome_that_a_slice_could_not_write_in_the_background_is_written_at
     run_slice(store.tenant(ACME), runtime)
     assert waiting.is_set()
     assert [(row["state"], row["claims"]) for row in harness.raw("trigger_effects")] == [("done", 1), ("done", 1)]
+
+
+def settler_of(worker, processes):
+    """Return a settler that has just stored the worker's first job, as it does with any lone outcome."""
+    runtime = replace(worker.runtime, limits=replace(worker.runtime.limits, settle_interval=timedelta(seconds=1)))
+    settler = Settler(worker.held, runtime, SimpleNamespace(share=lambda: processes))
+    worker.start(*worker.jobs)
+    settler.finish(worker.jobs[0], Result(Delivered()))
+    settler.step()
+    assert worker.rows("state")[0] == "done"
+    return settler
+
+
+@pytest.mark.promise("E50")
+@pytest.mark.parametrize(
+    ("outcomes", "intervals"),
+    [([Delivered()], 4), ([Delivered()] * 2, 4), ([Delivered()] * 3, 1), ([Delivered(), Failed("boom")], 1)],
+)
+def test_successes_wait_longer_for_a_write_only_while_they_are_fewer_than_the_processes(harness, outcomes, intervals):
+    worker = Worker(harness, 1 + len(outcomes))
+    settler = settler_of(worker, processes=3)
+    for job, outcome in zip(worker.jobs[1:], outcomes, strict=True):
+        settler.finish(job, Result(outcome))
+    assert settler.step() == pytest.approx(intervals)
+    assert set(worker.rows("state")[1:]) == {"claimed"}
+    harness.advance(timedelta(seconds=intervals, milliseconds=1))
+    settler.step()
+    assert "claimed" not in worker.rows("state")
+
+
+@pytest.mark.promise("E50")
+def test_a_write_that_fails_is_repeated_and_then_announces_the_free_permits(harness):
+    worker = Worker(harness, 1, transient_at("effects.settle_claims", When.BEFORE))
+    runtime = replace(worker.runtime, limits=replace(worker.runtime.limits, tenant_slots=1))
+    held = HeldJobs(worker.store.tenant, runtime)
+    settler = Settler(held, runtime, SimpleNamespace(share=lambda: 8))
+    held.add(worker.jobs)
+    assert held.start(worker.jobs[0])
+    settler.finish(worker.jobs[0], Result(Delivered()))
+    with pytest.raises(TransientError):
+        settler.step()
+    assert harness.hints.sent == []
+    harness.advance(2 * runtime.limits.settle_interval)
+    settler.step()
+    assert worker.rows("state") == ["done"]
+    assert [hint[1] for hint in harness.hints.sent] == [ACME]

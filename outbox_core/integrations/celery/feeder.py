@@ -198,7 +198,7 @@ class PoolFeeder:
             if not isinstance(request.work, Job):
                 continue
             if request.work in lost:
-                _logger.warning("Task %s[%s] lost its claim, and is ended if the pool can", request.name, request.id)
+                _logger.warning("Task %s[%s] lost its claim; cancelling this run", request.name, request.id)
                 request.cancel(self.consumer.pool)
             elif not request.submitted and not self.dispatcher.held.is_waiting(request.work):
                 request.ended = True
