@@ -137,6 +137,9 @@ class NotingRequest(Request):
         super().on_failure(exc_info, **options)
         note(self.task, "request failure", self)
 
+    def on_success(self, *_args, **_options):
+        note(self.task, "request success", self)
+
 
 @task(Request=NotingRequest)
 def hold_gil(self, seconds):

@@ -62,6 +62,24 @@ def test_a_killed_workers_task_restarts_and_other_work_does_not_wait(shop):
     assert shop.row(result)["attempts"] == 1
 
 
+@pytest.mark.alone
+def test_a_killed_workers_transaction_delays_only_its_own_task(shop):
+    first = shop.worker("-nfirst")
+    shop.worker("-nsecond", "-Qlater")
+    other, in_transaction = shop.sleep.delay(600), shop.insert.delay(10)
+    for result in (other, in_transaction):
+        started(shop, result)
+    killed_at = time.monotonic()
+    os.kill(first.pid, signal.SIGKILL)
+    shop.app.control.add_consumer("celery")
+    started(shop, other, 2, 90)
+    assert time.monotonic() - killed_at < 35
+    started(shop, in_transaction, 2, 90)
+    assert time.monotonic() - killed_at < 65
+    in_transaction.get(60)
+    assert shop.database["inserted"].count_documents({}) == 1
+
+
 def test_sigkill_after_sigterm_uses_no_attempt_even_in_a_transaction(deploy):
     shop = deploy()
     first = shop.worker("-nfirst")

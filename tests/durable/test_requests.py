@@ -54,6 +54,18 @@ def test_a_task_is_inspected_terminated_and_limited_like_any_other(deploy):
 
 
 @pytest.mark.long
+def test_a_request_class_is_told_of_termination_and_as_in_celery_not_of_success(deploy):
+    shop = deploy()
+    shop.worker("-c1")
+    quick, stuck = shop.hold_gil.delay(0), shop.hold_gil.delay(600)
+    wait_until(lambda: pids(shop, stuck) and "request accepted" in shop.notes(stuck))
+    stuck.revoke(terminate=True, signal="SIGKILL")
+    wait_until(lambda: "request failure" in shop.notes(stuck))
+    assert quick.get(30) == "held"
+    assert not {"request success", "request failure"} & set(shop.notes(quick))
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("pool", ["prefork", "spawn", "threads", "solo", "gevent"])
 @pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
 def test_each_pool_runs_chains_retries_and_ordinary_tasks(deploy, pool, broker):

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
-from celery.exceptions import Retry, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Retry, TaskRevokedError, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.platforms import signals as platform_signals
 from celery.utils.imports import symbol_by_name
 from celery.utils.saferepr import saferepr
@@ -236,9 +236,10 @@ class EffectRequest(OutboxRequest):
         dispatcher, job = self.feeder.dispatcher, self.work
         if value is not None:
             self._settlement = dispatcher.finish(job, value.result)
-            self.on_success(self._traced(value))
+            self._report(*self._traced(value))
         elif self._already_revoked:
             dispatcher.finish(job, Result(Dropped(DropReason.REVOKED)))
+            self.on_failure(_exception_info(error or Terminated()))
         elif isinstance(error, TimeLimitExceeded):
             outcome = self.on_time_limit(error)
             self._settlement = dispatcher.finish(job, Result(outcome, job.result.follow_ons))
@@ -246,12 +247,13 @@ class EffectRequest(OutboxRequest):
         elif self._already_cancelled or self.feeder.is_stopping():
             dispatcher.held.give_up([job])
         else:
-            _logger.error("Task %s[%s] lost its process and will run again: %r", self.name, self.id, error)
+            attempt = job.effect.attempts + 1
+            _logger.error("Task %s[%s] lost its process in attempt %d: %r", self.name, self.id, attempt, error)
             self._settlement = dispatcher.finish(job, Result(Crashed(f"{type(error).__name__}: {error}")))
             self.on_retry(_exception_info(error or WorkerLostError()))
 
     def _traced(self, reply: Reply) -> tuple[int, Any, float | None]:
-        """Return what Celery's tracer returns to `on_success`."""
+        """Return what Celery's tracer returns: whether the task failed, its value or error, and its duration."""
         settlement, ran = self._settlement, reply.result.ran
         runtime = reply.runtime or (ran[1] if ran else 0.0)
         if reply.failure is not None:
@@ -262,9 +264,8 @@ class EffectRequest(OutboxRequest):
             return 0, shown or reply.value, runtime
         return 1, _exception_info(RuntimeError(settlement.error if settlement else "its claim was lost")), runtime
 
-    def on_success(self, failed__retval__runtime: Any, **_options: Any) -> None:
-        """Report the end of a run. As in Celery, this also receives failures that the task's process handled."""
-        failed, retval, runtime = failed__retval__runtime
+    def _report(self, failed: int, retval: Any, runtime: float | None) -> None:
+        """Report the end of a run. It is not `on_success`, because Celery's worker never calls an override of that."""
         if failed:
             self.on_failure(retval, return_ok=True)
             return
