@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from tests.chaos.world import Killed, Line
 
+_MAX_REPEATS = 20
 _FAILED = Rest("failed")
 _SPENT = Rest("done", "label_spent_by_another")
 _PROMOTED = Rest("done", "promoted")
@@ -59,7 +60,7 @@ def find(database: Database[dict[str, Any]], history: History) -> Found:
         mine = [call for call in calls if call.what.startswith(f"{tenant}|")]
         evidence = Evidence(
             tenant=tenant,
-            rules=_rules(tenant, counted, history.max_attempts),
+            rules=_rules(tenant, counted, min(history.max_attempts, _MAX_REPEATS)),
             acknowledged=frozenset(told.answered) | _prepared(database, tenant, history),
             unclear=frozenset(told.asked) - told.answered - told.nothing,
             refused=frozenset(told.nothing),

@@ -39,8 +39,8 @@ if TYPE_CHECKING:
 
     from outbox_core.api import Outbox
 
-MAX_ATTEMPTS = 20
-"""So many that faults alone never park a row: a row that is parked here is a finding."""
+MAX_ATTEMPTS = 200
+"""Faults must never cause a dead letter. With only kills, they interrupt the slow bot about twice a minute."""
 
 SETTINGS = {
     "OUTBOX_BOTS": "tests.chaos.bots,tests.chaos.observers,tests.acceptance.ordinary",
