@@ -192,8 +192,9 @@ from outbox_core import bot
 
 @bot("sleeper")
 def sleeper(run, file):
-    Path(file).touch()
-    sleep(600)
+    if not Path(file).exists():  # A later start may run it again, and must be able to stop.
+        Path(file).touch()
+        sleep(600)
 """
 
 

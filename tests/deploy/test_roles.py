@@ -84,7 +84,7 @@ def test_each_role_does_its_job_and_is_refused_the_rest(site, urls):
     boards.create_card("main", "title", card_id="card")
     boards.delete_card("card")
     with pytest.raises(AccessDeniedError):
-        outbox.drain_tenant("acme")
+        outbox.tenant("acme").effects.mark_shutdown("worker")
 
     site.run("outbox", "resume", "bot", "in-turn", "--why=test", "--by=me")
     site.assert_once(["task", "acme|e|s"])

@@ -1,5 +1,7 @@
 """Events and tasks through mongos on two shards."""
 
+import re
+
 import pytest
 from pymongo import MongoClient
 
@@ -98,7 +100,9 @@ def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
         site.assert_once([*expected, *send(-2, "z")[::2]])
 
     def touched(commands):
-        return [one for one in commands if one.get("appName") == "outbox" and one["ns"].partition(".")[2] in SHARD_KEYS]
+        """Return the commands on sharded collections, except the polls, which look for work of any tenant."""
+        ours = [one for one in commands if one.get("appName") == "outbox" and one["ns"].partition(".")[2] in SHARD_KEYS]
+        return [one for one in ours if not re.search(r"'(tenant_id|queue)': {'\$gt'", str(one["command"]))]
 
     assert len(touched(own)) > 8
     assert [one["command"] for one in touched(own) if one.get("planSummary") == "IXSCAN { tenant_id: 1 }"] == []

@@ -189,3 +189,21 @@ def test_the_pool_survives_kills_while_it_is_registered_again(deploy):
             time.sleep(0.3)
     wait_until(lambda: all(shop.row(result)["state"] == "done" for result in results), 120)
     assert worker.poll() is None
+
+
+def test_the_pool_is_registered_again_between_the_exit_of_a_process_and_its_collection(deploy):
+    shop = deploy(backend=None)
+    with (shop.folder / "tasks.py").open("a") as source:
+        source.write(
+            "\nfrom celery import signals\n"
+            "@signals.worker_ready.connect\n"
+            "def notice_an_exit(sender, **_):\n"
+            "    pool = sender.pool._pool\n"
+            "    pool._untrack_child_process(pool._pool[0], sender.hub)\n"
+        )
+    worker = shop.worker()
+    shop.redis.kill()
+    wait_until(lambda: "Cannot connect" in (shop.folder / "0.log").read_text())
+    result = shop.sleep.delay(0)
+    wait_until(lambda: shop.row(result)["state"] == "done")
+    assert worker.poll() is None

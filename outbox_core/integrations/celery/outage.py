@@ -29,6 +29,13 @@ def close_lost_connection(consumer: Any, handle: Callable[[Exception], None], er
     if consumer.connection is not None:
         consumer.connection.channel_errors += (AttributeError,)
     handle(error)
+    consumer.connection = None  # Celery 5.6 keeps the lost one.
+
+
+def track_unless_exited(track: Callable[[Any, Any], None], process: Any, hub: Any) -> None:
+    """Call the pool's `track`, which fails for a process whose exit the pool has noticed but not yet collected."""
+    if getattr(process, "_sentinel_poll", "not tracked yet") is not None:
+        track(process, hub)
 
 
 def connect_while_serving(feeder: PoolFeeder, connect: Callable[[], Any]) -> Any:

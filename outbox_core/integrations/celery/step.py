@@ -14,7 +14,12 @@ from outbox_core.bots import registry
 from outbox_core.integrations.celery.broker import trim_queue
 from outbox_core.integrations.celery.control import extend_panel
 from outbox_core.integrations.celery.feeder import PoolFeeder, is_requested
-from outbox_core.integrations.celery.outage import close_lost_connection, connect_while_serving, yield_between_attempts
+from outbox_core.integrations.celery.outage import (
+    close_lost_connection,
+    connect_while_serving,
+    track_unless_exited,
+    yield_between_attempts,
+)
 from outbox_core.integrations.celery.task import is_durable
 from outbox_core.worker.loop import Loop
 from outbox_core.worker.service import WorkerService
@@ -55,6 +60,9 @@ class DispatcherStep(bootsteps.StartStopStep):
             consumer.pool.flush = partial(feeder.flush_pool, consumer.pool.flush)
         if consumer.hub is not None:
             consumer.connection_for_read = partial(self._reconnect, consumer.connection_for_read)
+        pool = getattr(consumer.pool, "_pool", None)
+        if track := getattr(pool, "_track_child_process", None):
+            vars(pool)["_track_child_process"] = partial(track_unless_exited, track)
         if consumer.pool.is_green:
             yield_between_attempts()
         on_lost = consumer.on_connection_error_after_connected
