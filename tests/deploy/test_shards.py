@@ -100,9 +100,10 @@ def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
         site.assert_once([*expected, *send(-2, "z")[::2]])
 
     def touched(commands):
-        """Return the commands on sharded collections, except the polls, which look for work of any tenant."""
+        """Return the commands on sharded collections, except the polls and change streams for work of any tenant."""
         ours = [one for one in commands if one.get("appName") == "outbox" and one["ns"].partition(".")[2] in SHARD_KEYS]
-        return [one for one in ours if not re.search(r"'(tenant_id|queue)': {'\$gt'", str(one["command"]))]
+        any_tenant = re.compile(r"'(tenant_id|queue)': {'\$gt'|\$changeStream")
+        return [one for one in ours if not any_tenant.search(str(one.get("originatingCommand", one["command"])))]
 
     assert len(touched(own)) > 8
     assert [one["command"] for one in touched(own) if one.get("planSummary") == "IXSCAN { tenant_id: 1 }"] == []

@@ -3,6 +3,7 @@
 import os
 import signal
 import time
+from contextlib import suppress
 
 import psutil
 import pytest
@@ -185,7 +186,8 @@ def test_the_pool_survives_kills_while_it_is_registered_again(deploy):
         shop.redis.start()
         for _ in range(10):
             for child in psutil.Process(worker.pid).children()[:1]:
-                child.kill()
+                with suppress(psutil.NoSuchProcess):  # The previous kill's process, collected meanwhile.
+                    child.kill()
             time.sleep(0.3)
     wait_until(lambda: all(shop.row(result)["state"] == "done" for result in results), 120)
     assert worker.poll() is None
