@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("outbox.dispatcher")
 
 _UPKEEP_S = 0.2
+_TENANTS_PER_STEP = 100
 
 
 class Dispatcher:
@@ -47,6 +48,7 @@ class Dispatcher:
         self._pool = pool
         self.held = HeldJobs(store.tenant, runtime, lambda tenant_ids: store.group(tenant_ids).effects)
         self._to_unblock = TenantQueue()
+        self._unblock_spacing = Spacing()
         self._settler = Settler(self.held, runtime, pool)
         self._unblocker = Loop("unblocking ordered effects", self._unblock)
         self.claimer = Claimer(store, finder, runtime, self.held, pool, self._settler.write_soon)
@@ -117,7 +119,11 @@ class Dispatcher:
             self._find_blocked = False
             for tenant_id in self._store.maintenance.tenants_to_unblock():
                 self._to_unblock.add(tenant_id)
-        self._to_unblock.serve(lambda tenant_id: unblock(self._store.tenant(tenant_id), self._runtime))
+        self._unblock_spacing.wait()
+        tenant_ids = self._to_unblock.take(_TENANTS_PER_STEP)
+        for tenant_id in tenant_ids:
+            unblock(self._store.tenant(tenant_id), self._runtime)
+        self._unblock_spacing.note(len(tenant_ids))
         return 0.0 if self._to_unblock else POLL_S
 
     def flush(self, patience_s: float) -> None:

@@ -67,7 +67,7 @@ class Drainer:
             on_missed=self._poll_now,
             is_wanted=lambda: watch and self._expects_events and self._is_on_duty(),
             is_busy=lambda: bool(self._tenants),
-            spacing=Spacing(per_second=_FREQUENT_PER_SECOND),
+            spacing=Spacing(threshold_per_s=_FREQUENT_PER_SECOND),
         )
 
     def _is_on_duty(self) -> bool:

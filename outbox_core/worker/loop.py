@@ -19,7 +19,6 @@ if TYPE_CHECKING:
 POLL_S = 1.0
 
 _RETRY_S = 0.5
-_TENANTS_PER_STEP = 100
 _WARNING_INTERVAL_S = 60
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -83,7 +82,6 @@ class TenantQueue:
     def __init__(self) -> None:
         self._tenants: dict[str, None] = {}
         self._lock = threading.Lock()
-        self._spacing = Spacing()
 
     def __bool__(self) -> bool:
         return bool(self._tenants)
@@ -100,14 +98,6 @@ class TenantQueue:
             for tenant_id in taken:
                 del self._tenants[tenant_id]
         return taken
-
-    def serve(self, action: Callable[[str], object]) -> None:
-        """Call `action` for the first tenants, after a delay if they arrive very frequently."""
-        self._spacing.wait()
-        tenant_ids = self.take(_TENANTS_PER_STEP)
-        for tenant_id in tenant_ids:
-            action(tenant_id)
-        self._spacing.note(len(tenant_ids))
 
 
 class Rate:
@@ -143,10 +133,10 @@ class Spacing:
     _CONTENDED_GAP_S = 0.2
     _CONTENDED_HOLD_S = 3.0
 
-    def __init__(self, leader: Spacing | None = None, per_second: int = 120) -> None:
-        """The step is delayed from `per_second` items on, and also whenever its `leader` is."""
+    def __init__(self, leader: Spacing | None = None, threshold_per_s: int = 120) -> None:
+        """The step is delayed from `threshold_per_s` items a second on, and also whenever its `leader` is."""
         self._leader = leader
-        self._frequent = int(per_second * self._WINDOW_S)
+        self._frequent = int(threshold_per_s * self._WINDOW_S)
         self._items = Rate(self._WINDOW_S, self._frequent)
         self._ran_at = 0.0
         self._frequent_until = 0.0

@@ -34,7 +34,8 @@ def close_lost_connection(consumer: Any, handle: Callable[[Exception], None], er
 
 def track_unless_exited(track: Callable[[Any, Any], None], process: Any, hub: Any) -> None:
     """Call the pool's `track`, which fails for a process whose exit the pool has noticed but not yet collected."""
-    if getattr(process, "_sentinel_poll", "not tracked yet") is not None:
+    exited = hasattr(process, "_sentinel_poll") and process._sentinel_poll is None  # noqa: SLF001 - set by the pool
+    if not exited:
         track(process, hub)
 
 

@@ -236,7 +236,7 @@ class EffectRequest(OutboxRequest):
         dispatcher, job = self.feeder.dispatcher, self.work
         if value is not None:
             self._settlement = dispatcher.finish(job, value.result)
-            self._report(*self._traced(value))
+            self._report(value)
         elif self._already_revoked:
             dispatcher.finish(job, Result(Dropped(DropReason.REVOKED)))
             self.on_failure(_exception_info(error or Terminated()))
@@ -252,28 +252,28 @@ class EffectRequest(OutboxRequest):
             self._settlement = dispatcher.finish(job, Result(Crashed(f"{type(error).__name__}: {error}")))
             self.on_retry(_exception_info(error or WorkerLostError()))
 
-    def _traced(self, reply: Reply) -> tuple[int, Any, float | None]:
-        """Return what Celery's tracer returns: whether the task failed, its value or error, and its duration."""
-        settlement, ran = self._settlement, reply.result.ran
-        runtime = reply.runtime or (ran[1] if ran else 0.0)
-        if reply.failure is not None:
-            with suppress(Exception):
-                return 1, pickle.loads(reply.failure), runtime  # noqa: S301 - from this worker's own process
-        if settlement is not None and settlement.edge is DONE:
-            shown = settlement.run and self.feeder.sends_events and _shown(settlement.run.result)
-            return 0, shown or reply.value, runtime
-        return 1, _exception_info(RuntimeError(settlement.error if settlement else "its claim was lost")), runtime
-
-    def _report(self, failed: int, retval: Any, runtime: float | None) -> None:
+    def _report(self, reply: Reply) -> None:
         """Report the end of a run. It is not `on_success`, because Celery's worker never calls an override of that."""
-        if failed:
-            self.on_failure(retval, return_ok=True)
+        settlement = self._settlement
+        failure = _unpickled(reply.failure)
+        if failure is None and settlement is not None and settlement.edge is DONE:
+            self._report_success(reply, settlement)
             return
+        if failure is None:
+            reason = settlement.error if settlement else "its claim was lost"
+            failure = _exception_info(RuntimeError(reason))
+        self.on_failure(failure, return_ok=True)
+
+    def _report_success(self, reply: Reply, settlement: Settlement) -> None:
+        ran = reply.result.ran
+        runtime = reply.runtime or (ran[1] if ran else 0.0)
         state.task_ready(self, successful=True)
         if self.work.effect.call is None:  # Celery's tracer logs this for a task.
             _logger.info("Task %s[%s] succeeded in %ss", self.name, self.id, runtime)
         if self.feeder.sends_events:
-            self.send_event("task-succeeded", result=retval and redact(retval), runtime=runtime)
+            shown = settlement.run and _shown(settlement.run.result)
+            result = shown or reply.value
+            self.send_event("task-succeeded", result=result and redact(result), runtime=runtime)
 
     def on_failure(self, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> None:  # noqa: ARG002, FBT001, FBT002 - Celery's signature
         """Send the event that matches the outcome. The task's handlers and error links have been called already."""
@@ -339,6 +339,14 @@ def request_class(configured: Any) -> type[EffectRequest]:
 def _exception(einfo: Any) -> Any:
     error = einfo.exception
     return error.exc if isinstance(error, ExceptionWithTraceback) else error
+
+
+def _unpickled(failure: bytes | None) -> Any:
+    """Return the exception info that a pool process sent, or None if there is none or it cannot be read."""
+    if failure is not None:
+        with suppress(Exception):
+            return pickle.loads(failure)  # noqa: S301 - from this worker's own process
+    return None
 
 
 def _exception_info(error: BaseException) -> Any:
