@@ -36,11 +36,11 @@ demo-postgres: postgres
 	@$(BIN)/python -m examples.postgres.demo
 
 postgres: $(READY)
-	@$(BIN)/python -m outbox_core.embedded --postgres
+	@$(BIN)/python -m outbox_core.dev --postgres
 
 # Downloads MongoDB and Valkey on first use, unless they are on PATH.
 servers: $(READY)
-	@$(BIN)/python -m outbox_core.embedded
+	@$(BIN)/python -m outbox_core.dev
 
 # Many tests wait for a server, so four processes keep two cores busy.
 TEST_PROCESSES ?= 4

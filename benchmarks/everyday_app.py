@@ -34,7 +34,7 @@ DURABLE = "BENCH_DURABLE" in os.environ
 base = None
 # Plain Celery imports neither the outbox nor pymongo, which would count towards its memory.
 if DURABLE:
-    from outbox_core.integrations.celery import DurableTask, install
+    from outbox_core import DurableTask, install
 
     install(app)
     base = DurableTask

@@ -19,7 +19,7 @@ from benchmarks.ledger import FOLDER
 from benchmarks.measuring import cpu_seconds
 from benchmarks.outbox_stage import outbox_stage, tenant_names
 from benchmarks.peers.redis_server import AppendOnlyRedis
-from outbox_core.embedded import Process, Supervisor
+from outbox_core.dev import Process, Supervisor
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -15,7 +15,7 @@ from pymongo.write_concern import WriteConcern
 from benchmarks.jobs import BOT
 from benchmarks.outbox_stage import SUBSCRIPTION, tenant_names
 from benchmarks.raw_process import SEPARATOR, attributes
-from outbox_core.domain.limits import Limits
+from outbox_core.common.limits import Limits
 
 if TYPE_CHECKING:
     from pymongo.database import Database

@@ -33,16 +33,16 @@ from pymongo.read_concern import ReadConcern
 
 from benchmarks.measuring import SentCommands, commands
 from outbox_core import LifecycleConsumer, Outbox
-from outbox_core.adapters.mongo.client import DURABLE, connect
-from outbox_core.adapters.mongo.lifecycle.documents import event_document
-from outbox_core.adapters.mongo.lifecycle.rows import CURSORS
-from outbox_core.adapters.mongo.lifecycle.stream import OUTBOX, SEQUENCES
-from outbox_core.cli import programs
-from outbox_core.domain.consumer import Start
-from outbox_core.domain.lifecycle_event import CARD_DELETED, LifecycleEvent, Standing
-from outbox_core.domain.observer import Observer
-from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, Supervisor
+from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, Supervisor
+from outbox_core.dev import parts as programs
+from outbox_core.lifecycle.consumers import Start
+from outbox_core.lifecycle.events import CARD_DELETED, LifecycleEvent, Standing
+from outbox_core.lifecycle.observers import Observer
 from outbox_core.settings import load_settings
+from outbox_core.stores.mongo.client import DURABLE, connect
+from outbox_core.stores.mongo.lifecycle.documents import event_document
+from outbox_core.stores.mongo.lifecycle.rows import CURSORS
+from outbox_core.stores.mongo.lifecycle.stream import OUTBOX, SEQUENCES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -25,14 +25,13 @@ from typing import TYPE_CHECKING, Any
 from click.testing import CliRunner
 
 from outbox_core import Outbox
-from outbox_core.adapters.mongo.client import connect
-from outbox_core.adapters.mongo.effects.documents import new_row_document
 from outbox_core.cli.group import outbox as command_line
-from outbox_core.domain.effect import LAUNCH, NewEffect
-from outbox_core.domain.event import Attributes
-from outbox_core.domain.limits import Limits
-from outbox_core.embedded import EmbeddedMongo
-from outbox_core.subscriptions import enable_subscription
+from outbox_core.common.limits import Limits
+from outbox_core.dev import EmbeddedMongo
+from outbox_core.effects.model import LAUNCH, Attributes, NewEffect
+from outbox_core.events.subscribing import enable_subscription
+from outbox_core.stores.mongo.client import connect
+from outbox_core.stores.mongo.effects.documents import new_row_document
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -16,9 +16,9 @@ import pymongo
 from benchmarks.contestant import Facts
 from benchmarks.outbox_stage import CHUNK, Appender, OutboxStage, outbox_stage
 from benchmarks.peers.peer import Published
-from outbox_core.domain.limits import Limits
-from outbox_core.embedded import find_mongod
-from outbox_core.embedded.programs import runnable
+from outbox_core.common.limits import Limits
+from outbox_core.dev import find_mongod
+from outbox_core.dev.programs import runnable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -17,12 +17,12 @@ from benchmarks.jobs import BOT, PREFIX
 from benchmarks.ledger import FOLDER
 from benchmarks.measuring import MongoObserver
 from outbox_core import Outbox
-from outbox_core.adapters.mongo.client import connect
-from outbox_core.bots import load_bots
-from outbox_core.cli import programs
-from outbox_core.domain.effect_lifecycle import LIVE, State
-from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, Supervisor
+from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, Supervisor
+from outbox_core.dev import parts as programs
+from outbox_core.effects.states import LIVE, State
+from outbox_core.handlers import load_bots
 from outbox_core.settings import load_settings
+from outbox_core.stores.mongo.client import connect
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.embedded import Process
+    from outbox_core.dev import Process
 
 DATABASE = "bench"
 BOTS = "benchmarks.bots"

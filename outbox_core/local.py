@@ -10,29 +10,29 @@ from dataclasses import replace
 from threading import Condition, get_ident
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from outbox_core.adapters.memory.clock import MemoryClock
-from outbox_core.adapters.memory.store import MemoryStore
-from outbox_core.adapters.meters import StoredMeters
-from outbox_core.adapters.system import SystemEntropy
-from outbox_core.api import Outbox
-from outbox_core.bots import BotRegistry, ProjectorRegistry, observers, projectors, registry
-from outbox_core.domain.bot import Bot
-from outbox_core.domain.callbacks import is_async, require_synchronous
-from outbox_core.domain.errors import ConfigurationError, InvariantError, OutboxError
-from outbox_core.domain.limits import Limits
-from outbox_core.domain.projector import Projector
-from outbox_core.hinting import unblock
-from outbox_core.ports.runtime import Runtime
-from outbox_core.schedules.firing import fire_schedules
+from outbox_core.boards.projectors import Projector
+from outbox_core.common.limits import Limits
+from outbox_core.common.system import SystemEntropy
+from outbox_core.common.user_code import is_async, require_synchronous
+from outbox_core.effects.hints import unblock
+from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
+from outbox_core.events.bots import Bot
+from outbox_core.events.schedules import fire_schedules
+from outbox_core.handlers import BotRegistry, ProjectorRegistry, observers, projectors, registry
+from outbox_core.outbox import Outbox
+from outbox_core.runtime import Runtime
 from outbox_core.settings import Settings
+from outbox_core.stores.memory.clock import MemoryClock
+from outbox_core.stores.memory.store import MemoryStore
+from outbox_core.telemetry.meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.domain.overview import Overview
-    from outbox_core.ports.runtime import Entropy
-    from outbox_core.ports.tasks import Tasks
+    from outbox_core.common.system import Entropy
+    from outbox_core.tasks.running import Tasks
+    from outbox_core.telemetry.metrics import Overview
 
 BotsGiven: TypeAlias = Mapping[str, Callable[..., Any] | Bot] | Iterable[Callable[..., Any] | Bot]
 """Bots by their ids, or functions that `@bot` registered."""
@@ -124,7 +124,7 @@ class LocalOutbox(Outbox):
         clock = self._clock or MemoryClock()
         limits = self.settings.limits
         store = MemoryStore(limits, clock=clock, entropy=self._entropy)
-        meters = StoredMeters(store.figures, clock, every_s=None)
+        meters = StoredMeters(store.metrics, clock, every_s=None)
         runtime = Runtime(
             clock=clock,
             entropy=self._entropy,
@@ -132,7 +132,7 @@ class LocalOutbox(Outbox):
             bots=self._bots,
             projectors=self._projectors,
             observers=observers,
-            outlets=self._listeners,
+            listeners=self._listeners,
             # Nothing survives a crash, so outcomes are written once per claim.
             limits=replace(limits, settle_interval=limits.max_time_limit),
             worker="local",

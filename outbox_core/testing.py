@@ -11,19 +11,19 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Self
 
-from outbox_core.adapters.memory.clock import MemoryClock
-from outbox_core.domain.durations import Duration, as_duration
-from outbox_core.domain.effect_lifecycle import LIVE, State
-from outbox_core.domain.errors import ConfigurationError
-from outbox_core.domain.event import Event
+from outbox_core.common.durations import Duration, as_duration
+from outbox_core.effects.states import LIVE, State
+from outbox_core.errors import ConfigurationError
+from outbox_core.events.model import Event
 from outbox_core.local import LocalOutbox
+from outbox_core.stores.memory.clock import MemoryClock
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.domain.limits import Limits
-    from outbox_core.domain.subscription import Subscription
+    from outbox_core.common.limits import Limits
     from outbox_core.events.append import Appended
+    from outbox_core.events.subscriptions import Subscription
     from outbox_core.local import BotsGiven, ProjectorsGiven
 
 _START = datetime(2030, 1, 1, tzinfo=UTC)
@@ -110,7 +110,7 @@ class OutboxTest:
 
     def __enter__(self) -> Self:
         if (app := self._app) is not None:
-            from outbox_core.integrations.celery.testing import results_in_memory  # noqa: PLC0415 - imports Celery
+            from outbox_core.tasks.testing import results_in_memory  # noqa: PLC0415 - imports Celery
 
             self._redirections.enter_context(app.outbox.redirected(self.outbox))
             self._redirections.enter_context(results_in_memory(app))

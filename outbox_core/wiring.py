@@ -7,36 +7,40 @@ import socket
 import threading
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
-from outbox_core.adapters.listeners import ProcessListeners
-from outbox_core.adapters.meters import StoredMeters
-from outbox_core.adapters.mongo.client import connect
-from outbox_core.adapters.mongo.finding import MongoWorkFinder
-from outbox_core.adapters.mongo.interrupt import may_interrupt
-from outbox_core.adapters.mongo.retention import EventRetention
-from outbox_core.adapters.mongo.store import MongoStore
-from outbox_core.adapters.system import SignalInterrupt, SystemClock, SystemEntropy, call_after_fork, writer_id
-from outbox_core.bots import observers, projectors, registry
-from outbox_core.domain.callbacks import require_callbacks
-from outbox_core.domain.errors import ConfigurationError
-from outbox_core.domain.identity import Id, as_id
-from outbox_core.domain.redaction import register_secrets
-from outbox_core.ports.runtime import RunScope, Runtime, no_scope
-from outbox_core.ports.telemetry import NoSpans
+from outbox_core.base import OutboxBase
+from outbox_core.common.redaction import register_secrets
+from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntropy, call_after_fork, writer_id
+from outbox_core.common.user_code import require_callbacks
+from outbox_core.errors import ConfigurationError
+from outbox_core.handlers import observers, projectors, registry
+from outbox_core.lifecycle.listeners import ProcessListeners
+from outbox_core.runtime import RunScope, Runtime, no_scope
 from outbox_core.settings import Settings, secrets_of
+from outbox_core.stores.mongo.async_session import in_thread
+from outbox_core.stores.mongo.client import connect
+from outbox_core.stores.mongo.finding import MongoWorkFinder
+from outbox_core.stores.mongo.interrupt import may_interrupt
+from outbox_core.stores.mongo.retention import EventRetention
+from outbox_core.stores.mongo.store import MongoStore
+from outbox_core.telemetry.meters import StoredMeters
+from outbox_core.telemetry.spans import NoSpans
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from outbox_core.adapters.postgres.store import PostgresStore
-    from outbox_core.domain.lifecycle_event import LifecycleEvent
-    from outbox_core.ports.finding import WorkFinder
-    from outbox_core.ports.hints import Hints
-    from outbox_core.ports.lifecycle import LifecycleDatabase
-    from outbox_core.ports.store import Store, TenantStore
-    from outbox_core.ports.tasks import Tasks
-    from outbox_core.ports.telemetry import Spans
+    from outbox_core.effects.hints import Hints
+    from outbox_core.lifecycle.events import LifecycleEvent
+    from outbox_core.lifecycle.store import LifecycleDatabase
+    from outbox_core.store import Store
+    from outbox_core.stores.mongo.finding import WorkFinder
+    from outbox_core.stores.postgres.store import PostgresStore
+    from outbox_core.tasks.running import Tasks
+    from outbox_core.telemetry.spans import Spans
+
+
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +63,7 @@ class ProcessResources:
             self.postgres.database.close()
 
 
-class Wiring:
+class Wiring(OutboxBase):
     """The settings and per-process resources of an `Outbox`."""
 
     def __init__(
@@ -131,9 +135,12 @@ class Wiring:
         """How a worker finds effects and events, or None if only PostgreSQL is configured."""
         return self._process.finder
 
-    def tenant(self, tenant: Id) -> TenantStore:
-        """Return one tenant's store. Raises InvalidInputError for an invalid id."""
-        return self.store.tenant(as_id(tenant))
+    @property
+    def _has_store(self) -> bool:
+        return self._process.store is not None
+
+    async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
+        return await in_thread(call, session)
 
     def close(self) -> None:
         """Close this process's connection. The next use reconnects."""
@@ -164,7 +171,7 @@ class Wiring:
     def flush_spans(self) -> None:
         """Export this process's pending spans if OUTBOX_TRACES is `env`. Waits at most two seconds."""
         if self._settings.traces == "env":
-            from outbox_core.adapters import otel_provider  # noqa: PLC0415 - as in _spans
+            from outbox_core.telemetry import otel_provider  # noqa: PLC0415 - as in _spans
 
             otel_provider.flush_spans()
 
@@ -217,12 +224,12 @@ class Wiring:
         if postgres is None or settings.uses_mongo:
             database = connect(settings.mongo_url.get_secret_value(), settings.mongo_db, settings.limits)
             store, disconnect = MongoStore(database, settings.limits, clock, entropy), database.client.close
-            meters = StoredMeters(store.figures, clock)
+            meters = StoredMeters(store.metrics, clock)
             finder = MongoWorkFinder(database, settings.limits.op_timeout)
             if settings.event_retention:
                 retention = EventRetention(database, settings.event_retention, settings.limits.prune_batch)
         else:
-            meters = StoredMeters(postgres.figures, clock)
+            meters = StoredMeters(postgres.metrics, clock)
         runtime = Runtime(
             clock=clock,
             entropy=entropy,
@@ -230,7 +237,7 @@ class Wiring:
             bots=registry,
             projectors=projectors,
             observers=observers,
-            outlets=self._listeners,
+            listeners=self._listeners,
             interrupt=SignalInterrupt(may_interrupt),
             limits=settings.limits,
             meters=meters,
@@ -256,7 +263,7 @@ def _postgres(settings: Settings) -> PostgresStore | None:
     if settings.postgres_url is None:
         return None
     try:
-        from outbox_core.adapters.postgres.store import PostgresStore  # noqa: PLC0415 - an optional dependency
+        from outbox_core.stores.postgres.store import PostgresStore  # noqa: PLC0415 - an optional dependency
     except ImportError:
         raise ConfigurationError("OUTBOX_POSTGRES_URL needs psycopg: pip install 'effect-outbox[postgres]'") from None
     url, table = settings.postgres_url.get_secret_value(), settings.postgres_table
@@ -271,7 +278,7 @@ def _spans(traces: str) -> Spans:
     if traces == "off":
         return NoSpans()
     try:
-        from outbox_core.adapters import otel_provider  # noqa: PLC0415 - an optional dependency
+        from outbox_core.telemetry import otel_provider  # noqa: PLC0415 - an optional dependency
     except ModuleNotFoundError as error:
         raise ConfigurationError(
             f"OUTBOX_TRACES is {traces}, and {error.name} is not installed: pip install 'effect-outbox[otel]'"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from outbox_core.cli.group import report_error
-from outbox_core.domain.errors import ConfigurationError
+from outbox_core.common.terminal import report_error
+from outbox_core.errors import ConfigurationError
 
 try:
     from tasks import logs as _logs  # noqa: F401 - connects its signals

@@ -11,11 +11,10 @@ from celery import Celery, current_app, signals
 from kombu.entity import Queue
 
 from beat_schedule import TICKS
-from outbox_core.bots import registry
-from outbox_core.integrations.celery.installation import Installation, claim_order, queue_names
-from outbox_core.integrations.celery.messages import MessageTask, register_tasks
-from outbox_core.integrations.celery.ticks import ticks
+from outbox_core.handlers import registry
 from outbox_core.settings import load_settings
+from outbox_core.worker.beat import MessageTask, register_tasks, ticks
+from outbox_core.worker.installation import Installation, claim_order, queue_names
 from outbox_core.worker.pool import Duties
 from tasks import transport
 from tasks.broker import IsolatedSettings, broker_settings

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from celery import signals
 from celery.worker.consumer import Consumer as UpstreamConsumer
 
-from outbox_core.domain.identity import is_id
+from outbox_core.common.ids import is_id
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container

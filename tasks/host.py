@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from celery import Celery, _state
 from celery.fixups import django
 
-from outbox_core.domain.errors import ConfigurationError
-from outbox_core.integrations.celery.scope import task_scope
+from outbox_core.errors import ConfigurationError
+from outbox_core.worker.scope import task_scope
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from celery import signals
 
-from outbox_core.adapters.logs import apply_format, configure_structlog
+from outbox_core.telemetry.logs import apply_format, configure_structlog
 from tasks.app import settings
 
 if TYPE_CHECKING:

@@ -18,11 +18,11 @@ from hypothesis import HealthCheck, settings
 from pymongo import MongoClient
 from pymongo.monitoring import CommandListener
 
-from outbox_core.adapters.mongo.client import database_of
-from outbox_core.domain import redaction as secrecy
-from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, EmbeddedServerError
-from outbox_core.embedded.download import cached_package
-from outbox_core.embedded.programs import MONGODB_BUILDS
+from outbox_core import Outbox
+from outbox_core.common import redaction as secrecy
+from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, EmbeddedServerError
+from outbox_core.dev.programs import MONGODB_BUILDS, cached_package
+from outbox_core.stores.mongo.client import database_of
 from tests.cluster.replica_set import ReplicaSet
 from tests.harness.on_mongo import (
     MongoDatabases,
@@ -36,6 +36,8 @@ from tests.tiers import LONG
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from pymongo.database import Database
 
     from tests.harness.base import Harness
 
@@ -206,3 +208,29 @@ def harness(request: pytest.FixtureRequest) -> Harness:
     """Each store in turn: what holds on the one must hold on the other."""
     chosen: Harness = request.getfixturevalue("twin" if request.param == "memory" else "mongo_harness")
     return chosen
+
+
+@pytest.fixture(scope="session")
+def named_databases(mongo_server: EmbeddedMongo) -> Iterator[MongoDatabases]:
+    """Not the harness's: what a command's last thread still writes must not reach a test that counts."""
+    yield from mongo_databases(mongo_server.url, f"named_{uuid.uuid4().hex}")
+
+
+@pytest.fixture
+def named_database(
+    named_databases: MongoDatabases, mongo_server: EmbeddedMongo, monkeypatch: pytest.MonkeyPatch
+) -> Database:
+    """An empty database with its schema, that the environment names."""
+    database = named_databases.empty()
+    monkeypatch.setenv("OUTBOX_MONGO_URL", mongo_server.url)
+    monkeypatch.setenv("OUTBOX_MONGO_DB", database.name)
+    return database
+
+
+@pytest.fixture
+def named_outbox(named_database: Database) -> Iterator[Outbox]:
+    """An outbox of the environment, on an empty database."""
+    del named_database
+    opened = Outbox.from_settings()
+    yield opened
+    opened.close()

@@ -7,7 +7,7 @@ import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeVar
 
-from outbox_core.domain.errors import TransientError
+from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -24,8 +24,8 @@ from benchmarks.jobs import PREFIX
 from benchmarks.outbox_stage import JOB, environ, outbox_stage, tenant_names
 from benchmarks.raw_process import attributes, connected
 from outbox_core import Outbox
-from outbox_core.adapters.mongo.client import DURABLE
-from outbox_core.domain.errors import TransientError
+from outbox_core.errors import TransientError
+from outbox_core.stores.mongo.client import DURABLE
 
 if TYPE_CHECKING:
     from collections.abc import Callable

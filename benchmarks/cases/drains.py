@@ -12,8 +12,8 @@ from benchmarks.figures import Spread, ratios
 from benchmarks.outbox_contestant import OutboxContestant
 from benchmarks.outbox_stage import outbox_stage
 from benchmarks.rounds import Field
-from outbox_core.domain.limits import Limits
-from outbox_core.drain.planning import plan_batch
+from outbox_core.common.limits import Limits
+from outbox_core.events.planning import plan_batch
 
 if TYPE_CHECKING:
     from benchmarks.bench import Bench

@@ -19,7 +19,7 @@ from pydantic import SecretStr
 from benchmarks.bench import Case, Outcome, Table, interleaved
 from benchmarks.figures import Spread, number, ratios
 from outbox_core import LifecycleConsumer, Observer, Outbox, Start
-from outbox_core.embedded import EmbeddedPostgres
+from outbox_core.dev import EmbeddedPostgres
 from outbox_core.settings import Settings
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from benchmarks.contestant import Ledger, Unavailable
 from benchmarks.contestants import known
 from benchmarks.measuring import cpu_seconds
 from benchmarks.peers.peer import PeerDeployment
-from outbox_core.embedded.supervisor import wait_for
+from outbox_core.dev.supervisor import wait_for
 
 if TYPE_CHECKING:
     from benchmarks.contestant import Contestant, Deployment

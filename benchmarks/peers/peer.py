@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Any, Self
 from benchmarks.contestant import Facts, Unavailable
 from benchmarks.ledger import FOLDER
 from benchmarks.peers.inside import ADDRESS, READY, URL
-from outbox_core.embedded import EmbeddedServerError, Supervisor
-from outbox_core.embedded.supervisor import wait_for
+from outbox_core.dev import EmbeddedServerError, Supervisor
+from outbox_core.dev.supervisor import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from multiprocessing.connection import Connection
     from types import TracebackType
 
-    from outbox_core.embedded.server import EmbeddedServer
+    from outbox_core.dev.server import EmbeddedServer
 
 REQUIREMENTS = "requirements.txt"
 

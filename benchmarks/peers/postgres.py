@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.contestant import Unavailable
-from outbox_core.embedded import EmbeddedPostgres, EmbeddedServerError, find_postgres
+from outbox_core.dev import EmbeddedPostgres, EmbeddedServerError, find_postgres
 
 DURABILITY = "fsync=on, synchronous_commit=on"
 

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from benchmarks.contestant import Unavailable
-from outbox_core.embedded import EmbeddedRedis, EmbeddedServerError, find_redis
-from outbox_core.embedded.programs import runnable
+from outbox_core.dev import EmbeddedRedis, EmbeddedServerError, find_redis
+from outbox_core.dev.programs import runnable
 
 if TYPE_CHECKING:
-    from outbox_core.embedded import Supervisor
+    from outbox_core.dev import Supervisor
 
 Fsync = Literal["always", "everysec"]
 

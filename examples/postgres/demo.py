@@ -16,7 +16,7 @@ from typing import Any
 import psycopg
 
 from outbox_core import Outbox
-from outbox_core.embedded import EmbeddedPostgres, Process, Supervisor
+from outbox_core.dev import EmbeddedPostgres, Process, Supervisor
 
 NAMES = ("search-index", "dashboard")
 TIMEOUT_S = 60

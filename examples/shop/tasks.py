@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from celery import Celery
 
-from outbox_core.integrations.celery import DurableTask, install
+from outbox_core import DurableTask, install
 
 if TYPE_CHECKING:
     from bson import ObjectId

@@ -1,5 +1,10 @@
 """Boards and cards, whose changes commit together with their events."""
 
-from outbox_core.boards.api import MOST_LISTED, Boards, CauseWords
+import importlib
 
-__all__ = ["MOST_LISTED", "Boards", "CauseWords"]
+
+def __getattr__(name: str) -> object:
+    """Keep `from outbox_core.boards import Boards` working."""
+    if name != "Boards":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module("outbox_core"), name)

@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, TypedDict, Unpack
 from outbox_core.boards.cards import archive_card, create_card, delete_card, label_card, move_card, restore_card
 from outbox_core.boards.structure import bind_board, create_board, remove_column, rename_column
 from outbox_core.boards.validation import CardDraft, Cause, require_binding, require_labels, require_reference
-from outbox_core.domain.errors import InvalidInputError
-from outbox_core.domain.identity import Id, as_id
+from outbox_core.common.ids import Id, as_id
+from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from outbox_core.boards.changes import CardChanged
+    from outbox_core.boards.model import Board, Card
     from outbox_core.boards.structure import ColumnChanged
-    from outbox_core.domain.board import Board, Card
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
 
 
 MOST_LISTED = 10_000

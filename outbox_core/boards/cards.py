@@ -6,21 +6,21 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.boards.changes import CardChanged, CardEventDraft, change_card, deletion_time, require_live_card
+from outbox_core.boards.model import Card, with_labels
 from outbox_core.boards.structure import enter_column, require_column_of
 from outbox_core.boards.validation import require_column, require_labels
-from outbox_core.domain.board import Card, with_labels
-from outbox_core.domain.errors import BoardNotFoundError, CardNotFoundError, InvalidInputError
-from outbox_core.domain.event import WATCHDOG
-from outbox_core.domain.identity import fitting_id
+from outbox_core.common.ids import fitting_id
+from outbox_core.effects.model import WATCHDOG
+from outbox_core.errors import BoardNotFoundError, CardNotFoundError, InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from datetime import datetime
 
     from outbox_core.boards.validation import CardDraft, Cause
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
-    from outbox_core.ports.transactions import Transaction
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
 
 
 def create_card(store: TenantStore, runtime: Runtime, draft: CardDraft, cause: Cause) -> CardChanged:

@@ -6,23 +6,24 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.errors import CardNotFoundError, InvalidInputError
-from outbox_core.domain.event import BOARD, Attributes, Event, NewEvent, Snapshot
-from outbox_core.domain.identity import fitting_id
-from outbox_core.domain.lifecycle_event import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, Standing
-from outbox_core.domain.observer import forbid_in_observer
+from outbox_core.common.ids import fitting_id
+from outbox_core.effects.model import BOARD, Attributes, Snapshot
+from outbox_core.errors import CardNotFoundError, InvalidInputError
+from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.transaction import run_once
+from outbox_core.lifecycle.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, Standing
+from outbox_core.lifecycle.observers import forbid_in_observer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from datetime import datetime
 
+    from outbox_core.boards.model import Card
     from outbox_core.boards.validation import Cause
-    from outbox_core.domain.board import Card
+    from outbox_core.common.transactions import Transaction
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
-    from outbox_core.ports.transactions import Transaction
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
 
 CARD_TYPE = "card"
 """The event type of card changes."""
@@ -181,7 +182,7 @@ class LifecycleRecorder:
     def tell(self) -> None:
         """Notify listeners and wake consumers. Call after the commit (L02, L17)."""
         for event in self._recorded:
-            self._runtime.outlets.committed(event)
+            self._runtime.listeners.committed(event)
             self._runtime.hints.wake(event.tenant_id)
 
     def _change(self, before: Card | None, after: Card) -> LifecycleChange | None:

@@ -6,23 +6,23 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from outbox_core.boards.changes import CardEventDraft, card_event
+from outbox_core.boards.model import Board
 from outbox_core.boards.validation import require_column, require_columns
-from outbox_core.domain.board import Board
-from outbox_core.domain.errors import BoardNotFoundError, InvalidInputError
-from outbox_core.domain.event import STATE_DELETE, STATE_RENAME
-from outbox_core.domain.identity import fitting_id, require_id
-from outbox_core.domain.limits import MAX_COLUMN_CARDS
+from outbox_core.common.ids import fitting_id, require_id
+from outbox_core.common.limits import MAX_COLUMN_CARDS
+from outbox_core.effects.model import STATE_DELETE, STATE_RENAME
+from outbox_core.errors import BoardNotFoundError, InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from outbox_core.boards.model import Binding, Card
     from outbox_core.boards.validation import Cause
-    from outbox_core.domain.board import Binding, Card
+    from outbox_core.common.transactions import Transaction
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
-    from outbox_core.ports.transactions import Transaction
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
 
 
 def create_board(

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from outbox_core.domain.board import Binding
-from outbox_core.domain.errors import InvalidInputError
-from outbox_core.domain.event import MACHINE_REASONS
-from outbox_core.domain.identity import as_id, require_event_id, require_id
+from outbox_core.boards.model import Binding
+from outbox_core.common.ids import as_id, require_event_id, require_id
+from outbox_core.effects.model import MACHINE_REASONS
+from outbox_core.errors import InvalidInputError
 
 MAX_COLUMNS = 100
 MAX_COLUMN_CHARS = 100

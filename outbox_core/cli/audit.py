@@ -9,20 +9,20 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.audit.tenant import ROWS
 from outbox_core.cli.consumers import audit_options
-from outbox_core.cli.group import Exit
 from outbox_core.cli.opening import opened, warn_if_unknown_tenant
-from outbox_core.cli.output import counted, echo, json_option, print_json, print_table, say
-from outbox_core.domain.audit_report import UNPROVEN, Fault
-from outbox_core.domain.errors import InvalidInputError, InvariantError
+from outbox_core.cli.output import counted, echo, json_option, print_json, print_table
+from outbox_core.common.terminal import Exit, say
+from outbox_core.errors import InvalidInputError, InvariantError
+from outbox_core.operations.audit.report import UNPROVEN, Fault
+from outbox_core.operations.audit.tenant import ROWS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from outbox_core.api import Outbox
-    from outbox_core.audit.tenant import Tell
-    from outbox_core.domain.audit_report import AuditReport, Finding
+    from outbox_core.operations.audit.report import AuditReport, Finding
+    from outbox_core.operations.audit.tenant import Tell
+    from outbox_core.outbox import Outbox
 
 
 @click.command(short_help="Check for missing or modified events and effects.")

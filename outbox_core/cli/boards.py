@@ -6,15 +6,16 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.bots import load_bots, projectors
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import echo, json_option, print_json, print_table, say, tenant_option
+from outbox_core.cli.output import echo, json_option, print_json, print_table, tenant_option
+from outbox_core.common.terminal import say
+from outbox_core.handlers import load_bots, projectors
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from outbox_core.boards.model import Board
     from outbox_core.boards.structure import ColumnChanged
-    from outbox_core.domain.board import Board
 
 _board_id = click.argument("board_id", metavar="BOARD")
 _author = click.option("--author", default="", metavar="WHO", help="Author to record in the cards' events.")

@@ -9,15 +9,16 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import echo, instant_text, json_option, print_json, print_table, say, tenant_option
-from outbox_core.domain.errors import BoardNotFoundError
+from outbox_core.cli.output import echo, instant_text, json_option, print_json, print_table, tenant_option
+from outbox_core.common.terminal import say
+from outbox_core.errors import BoardNotFoundError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from outbox_core.api import Outbox
     from outbox_core.boards.changes import CardChanged
-    from outbox_core.domain.board import Card
+    from outbox_core.boards.model import Card
+    from outbox_core.outbox import Outbox
 
 _Command = TypeVar("_Command", bound="Callable[..., Any]")
 

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import counted, echo, json_option, print_json, print_table, say, tenant_option
-from outbox_core.domain.consumer import Consumer, Start
+from outbox_core.cli.output import counted, echo, json_option, print_json, print_table, tenant_option
+from outbox_core.common.terminal import say
+from outbox_core.lifecycle.consumers import Consumer, Start
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -10,14 +10,15 @@ import click
 from outbox_core.cli.dead_filter import FilterOptions, filter_options
 from outbox_core.cli.dead_settling import settling_command
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import json_option, print_json, print_table, print_traceback, say
-from outbox_core.domain.settling import Settling
+from outbox_core.cli.output import json_option, print_json, print_table, print_traceback
+from outbox_core.common.terminal import say
+from outbox_core.effects.dead_letters import Settling
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from outbox_core.dead_letters.queries import WholeLetter
-    from outbox_core.domain.dead_letter import DeadLetter
+    from outbox_core.effects.dead_letters import DeadLetter
+    from outbox_core.operations.dead_letters.queries import WholeLetter
 
 _FIELDS = (
     "letter_id",

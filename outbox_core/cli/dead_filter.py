@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from outbox_core.cli.moments import format_time, parse_time
-from outbox_core.dead_letters.api import dead_filter
-from outbox_core.domain.dead_letter import LetterKind
+from outbox_core.cli.output import format_time, parse_time
+from outbox_core.effects.dead_letters import LetterKind
+from outbox_core.operations.dead_letters.api import dead_filter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from outbox_core.api import Outbox
-    from outbox_core.dead_letters.api import DeadLetters
+    from outbox_core.operations.dead_letters.api import DeadLetters
+    from outbox_core.outbox import Outbox
 
 _Command = TypeVar("_Command", bound="Callable[..., Any]")
 

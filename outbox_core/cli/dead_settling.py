@@ -12,19 +12,19 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.dead_filter import FilterOptions, filter_options
-from outbox_core.cli.group import Exit
-from outbox_core.cli.opening import login, opened
-from outbox_core.cli.output import counted, echo, json_option, print_json, print_table, say
-from outbox_core.domain.consumer import LetterState
-from outbox_core.domain.errors import InvalidInputError, TransientError
-from outbox_core.domain.settling import DEFAULT_RATE, MAX_RATE, SettleReport, Settling
+from outbox_core.cli.opening import opened
+from outbox_core.cli.output import counted, echo, json_option, print_json, print_table
+from outbox_core.common.terminal import Exit, login, say
+from outbox_core.effects.dead_letters import DEFAULT_RATE, MAX_RATE, SettleReport, Settling
+from outbox_core.errors import InvalidInputError, TransientError
+from outbox_core.lifecycle.consumers import LetterState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from types import FrameType
 
-    from outbox_core.api import Outbox
-    from outbox_core.dead_letters.api import DeadLetters
+    from outbox_core.operations.dead_letters.api import DeadLetters
+    from outbox_core.outbox import Outbox
 
 _RATE = re.compile(r"([0-9]{1,6})(?:/s)?", re.ASCII)
 _DONE = {Settling.REPLAY: "replayed", Settling.DISCARD: "discarded"}

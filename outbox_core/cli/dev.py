@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING
 
 import click
 
-from outbox_core.cli.output import json_option, print_json, print_table, say
-from outbox_core.cli.stopping import StopRequested, stop_signals
+from outbox_core.cli.output import json_option, print_json, print_table
+from outbox_core.common.terminal import say
+from outbox_core.dev.stopping import StopRequested, stop_signals
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.cli.stack import Stack
+    from outbox_core.dev.stack import Stack
 
 _MONITOR_INTERVAL_S = 0.5
 
@@ -63,9 +64,9 @@ def dev(
        "parts": [{"name", "address", "log", "pid"}]}
     "environment" holds the variables to export in another shell.
     """  # noqa: D301 - click's no-wrap marker
-    from outbox_core.cli.host_app import load_app  # noqa: PLC0415 - other commands need no Celery
     from outbox_core.cli.opening import checked_environment  # noqa: PLC0415 - other commands need no servers
-    from outbox_core.cli.stack import Stack  # noqa: PLC0415 - as above
+    from outbox_core.dev.host_app import load_app  # noqa: PLC0415 - other commands need no Celery
+    from outbox_core.dev.stack import Stack  # noqa: PLC0415 - as above
 
     settings = checked_environment({} if bots is None else {"OUTBOX_BOTS": bots})
     stack = Stack(

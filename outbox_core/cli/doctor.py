@@ -9,23 +9,23 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from outbox_core.adapters.mongo.diagnosis import bots_in_use, data_members
-from outbox_core.adapters.mongo.roles import ROLES, missing_privileges
-from outbox_core.bots import load_bots, registry
-from outbox_core.cli.group import Exit
-from outbox_core.cli.host_app import import_app
-from outbox_core.cli.opening import celery_app, import_from_here, mongo_database
-from outbox_core.cli.output import echo, json_option, print_json, say
-from outbox_core.cli.programs import READY_MADE
-from outbox_core.domain.errors import OutboxError
-from outbox_core.domain.queues import broker_queue
-from outbox_core.domain.redaction import redact
+from outbox_core.cli.opening import celery_app, mongo_database
+from outbox_core.cli.output import echo, json_option, print_json
+from outbox_core.common.redaction import redact
+from outbox_core.common.terminal import Exit, say
+from outbox_core.dev.host_app import import_app
+from outbox_core.dev.parts import READY_MADE
+from outbox_core.effects.flow import broker_queue
+from outbox_core.errors import OutboxError
+from outbox_core.handlers import import_from_here, load_bots, registry
+from outbox_core.stores.mongo.diagnosis import bots_in_use, data_members
+from outbox_core.stores.mongo.roles import ROLES, missing_privileges
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from outbox_core.api import Outbox
-    from outbox_core.domain.overview import Overview
+    from outbox_core.outbox import Outbox
+    from outbox_core.telemetry.metrics import Overview
 
 _SAFE_MEMBERS = 3
 _LATE = timedelta(minutes=1)

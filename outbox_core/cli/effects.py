@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.opening import login, opened, warn_if_unknown_tenant
+from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.output import (
     echo,
     instant_text,
@@ -15,13 +15,13 @@ from outbox_core.cli.output import (
     print_json,
     print_table,
     print_traceback,
-    say,
     tenant_option,
 )
-from outbox_core.domain.effect import DELIVERED
-from outbox_core.domain.effect_lifecycle import UNFINISHED, State
-from outbox_core.domain.errors import DefinitiveError
-from outbox_core.inspection.listing import list_effects as list_rows
+from outbox_core.common.terminal import login, say
+from outbox_core.effects.outcomes import DELIVERED
+from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.errors import DefinitiveError
+from outbox_core.operations.listing import list_effects as list_rows
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -10,26 +10,27 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import counted, echo, json_option, print_json, say, tenant_option
-from outbox_core.domain.errors import EventNotFoundError
-from outbox_core.domain.explanation import (
+from outbox_core.cli.output import counted, echo, json_option, print_json, tenant_option
+from outbox_core.common.terminal import say
+from outbox_core.effects.model import TASK
+from outbox_core.errors import EventNotFoundError
+from outbox_core.operations.explain.history import moment
+from outbox_core.operations.explain.model import (
     CardExplanation,
     EffectExplanation,
     EventExplanation,
     SubscriptionExplanation,
     Verdict,
 )
-from outbox_core.domain.task import TASK
-from outbox_core.inspection.explain import MOST, Explanation
-from outbox_core.inspection.history import moment
+from outbox_core.operations.explain.targets import MOST, Explanation
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from outbox_core.api import Outbox
-    from outbox_core.domain.board import Card
-    from outbox_core.domain.explanation import Asked, Ran, RowStory, RuleVerdict
-    from outbox_core.domain.subscription import Subscription
+    from outbox_core.boards.model import Card
+    from outbox_core.events.subscriptions import Subscription
+    from outbox_core.operations.explain.model import Asked, Ran, RowStory, RuleVerdict
+    from outbox_core.outbox import Outbox
 
 _DEFAULT_SHOWN = 20
 _RESULT_SHOWN = 200

@@ -3,21 +3,13 @@
 from __future__ import annotations
 
 import importlib
-from enum import IntEnum
 from typing import Any
 
 import click
 
-from outbox_core.cli.output import say
-from outbox_core.domain.errors import (
-    AccessDeniedError,
-    ConfigurationError,
-    InvalidInputError,
-    OutboxError,
-    TransientError,
-)
-from outbox_core.domain.identity import is_text
-from outbox_core.domain.redaction import redact
+from outbox_core.common.ids import is_text
+from outbox_core.common.terminal import report_error
+from outbox_core.errors import OutboxError
 
 _COMMANDS = {
     "dev": "outbox_core.cli.dev:dev",
@@ -37,19 +29,10 @@ _COMMANDS = {
     "audit": "outbox_core.cli.audit:audit",
     "doctor": "outbox_core.cli.doctor:doctor",
     "probe": "outbox_core.cli.probe:probe",
-    "restored": "outbox_core.cli.restore:restored",
+    "restored": "outbox_core.cli.schema:restored",
     "stats": "outbox_core.cli.stats:stats",
     "metrics": "outbox_core.cli.metrics:metrics",
 }
-
-
-class Exit(IntEnum):
-    """Process exit codes."""
-
-    OK = 0
-    REFUSED = 1
-    BAD_INPUT = 2
-    UNREACHABLE = 3
 
 
 EXIT_CODES = """\b
@@ -58,21 +41,6 @@ Exit codes:
   1  rejected, not found, or part of the work failed
   2  invalid usage, settings or input; nothing was written
   3  the database or broker is unavailable; try again"""
-
-
-def exit_code(error: OutboxError) -> Exit:
-    """Return the exit code for an error."""
-    if isinstance(error, ConfigurationError | InvalidInputError | AccessDeniedError):
-        return Exit.BAD_INPUT
-    if isinstance(error, TransientError):
-        return Exit.UNREACHABLE
-    return Exit.REFUSED
-
-
-def report_error(error: OutboxError) -> Exit:
-    """Print an error as one line on stderr and return its exit code."""
-    say("outbox: " + " ".join(redact(str(error)).split()))
-    return exit_code(error)
 
 
 class LazyGroup(click.Group):

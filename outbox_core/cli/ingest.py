@@ -14,24 +14,24 @@ from typing import TYPE_CHECKING, BinaryIO, cast
 
 import click
 
-from outbox_core.cli.group import Exit
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import json_option, print_json, print_table, say, tenant_option
-from outbox_core.domain.errors import InvalidInputError
-from outbox_core.domain.event import NewEvent
-from outbox_core.domain.forge_delivery import Delivery
-from outbox_core.domain.identity import require_id
+from outbox_core.cli.output import json_option, print_json, print_table, tenant_option
+from outbox_core.common.ids import require_id
+from outbox_core.common.terminal import Exit, say
+from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import append_events
+from outbox_core.events.model import NewEvent
+from outbox_core.sources.deliveries import Delivery
+from outbox_core.sources.files import tally
 from outbox_core.sources.ingest import ingest_delivery
-from outbox_core.sources.lines import tally
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from click._termui_impl import ProgressBar
 
-    from outbox_core.api import Outbox
-    from outbox_core.sources.lines import Checked, Line
+    from outbox_core.outbox import Outbox
+    from outbox_core.sources.files import Checked, Line
 
 _PROGRESS_MIN_EVENTS = 200
 
@@ -105,10 +105,10 @@ def ingest(ctx: click.Context, *, file: Path, tenant: str, form: str, keep_going
 def _read(outbox: Outbox, form: str, stream: BinaryIO) -> Iterator[Line]:
     """Parse the file, yielding each line's content or error."""
     if form == "cloudevents":
-        from outbox_core.sources.cloudevents_file import read_file  # noqa: PLC0415 - lazy import
+        from outbox_core.sources.cloudevents import read_file  # noqa: PLC0415 - lazy import
 
         return read_file(stream, outbox.settings.limits)
-    from outbox_core.sources.github_lines import read_lines  # noqa: PLC0415 - as above
+    from outbox_core.sources.files import read_lines  # noqa: PLC0415 - as above
 
     secret = outbox.settings.github_secret
     return read_lines(stream, secret=secret.get_secret_value() if secret else None)

@@ -14,11 +14,12 @@ from prometheus_client import CollectorRegistry, generate_latest, start_http_ser
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from outbox_core.cli.exposition import families
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import json_option, print_json, say
-from outbox_core.cli.stopping import StopRequested, stop_signals
-from outbox_core.domain.errors import ConfigurationError, OutboxError
+from outbox_core.cli.output import json_option, print_json
+from outbox_core.common.terminal import say
+from outbox_core.dev.stopping import StopRequested, stop_signals
+from outbox_core.errors import ConfigurationError, OutboxError
+from outbox_core.operations.metrics import families
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
 
     from prometheus_client.core import Metric
 
-    from outbox_core.domain.overview import Overview
+    from outbox_core.telemetry.metrics import Overview
 
 _log = logging.getLogger("outbox.metrics")
 _BUSY_SHARE = 10

@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 import contextlib
-import getpass
 import os
-import sys
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 import click
 
-from outbox_core.adapters.logs import set_up_logs
-from outbox_core.api import Outbox
-from outbox_core.bots import load_bots, registry
-from outbox_core.cli.output import say
-from outbox_core.domain.errors import ConfigurationError, UnreachableError
+from outbox_core.common.terminal import say
+from outbox_core.errors import ConfigurationError, UnreachableError
+from outbox_core.handlers import import_from_here, load_bots, registry
+from outbox_core.outbox import Outbox
 from outbox_core.settings import PREFIX, load_settings
+from outbox_core.telemetry.logs import set_up_logs
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from outbox_core.adapters.mongo.store import MongoStore
+    from outbox_core.stores.mongo.store import MongoStore
 
 
 @contextlib.contextmanager
@@ -52,26 +49,11 @@ def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Ou
         outbox.close()
 
 
-def login() -> str:
-    """Return the login name, or "" if it is unknown, in which case --by is required."""
-    try:
-        return getpass.getuser()
-    except (KeyError, OSError, ImportError):
-        return ""
-
-
 def warn_if_unknown_tenant(outbox: Outbox, tenant: str) -> None:
     """Warn if the tenant has no data, since its name may be a typo."""
     store = outbox.tenant(tenant)
     if not (store.log.head().last_seq or store.subscriptions.all() or store.effects.list(limit=1)):
         say(f"tenant {tenant} has no events, subscriptions or effects yet")
-
-
-def import_from_here() -> None:
-    """Make the current directory importable, as Celery does."""
-    here = str(Path.cwd())
-    if here not in sys.path and "" not in sys.path:
-        sys.path.insert(0, here)
 
 
 def checked_environment(changes: Mapping[str, str]) -> dict[str, str]:

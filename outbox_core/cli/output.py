@@ -3,39 +3,30 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import click
+
+from outbox_core.common.durations import parse_duration
+from outbox_core.common.terminal import printable
+from outbox_core.common.terminal import say as say  # noqa: PLC0414 - a released path
+from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from rich.table import Table
 
+
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON document on stdout.")
 tenant_option = click.option("--tenant", required=True, metavar="TENANT", help="Tenant id.")
-
-
-# Control characters, except newline and tab, and those that reorder text.
-_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
-
-
-def printable(text: str) -> str:
-    """Replace characters that a terminal would interpret by their JSON escapes."""
-    return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def echo(text: str) -> None:
     """Print plain text on stdout."""
     click.echo(printable(text))
-
-
-def say(text: str) -> None:
-    """Print plain text on stderr."""
-    click.echo(printable(text), err=True)
 
 
 def counted(count: int, noun: str) -> str:
@@ -111,3 +102,31 @@ def _plain(value: object) -> object:
     if isinstance(value, set | frozenset | tuple):
         return sorted(value)
     return str(value)
+
+
+def parse_time(option: str, text: str | None, now: datetime) -> datetime | None:
+    """Parse a timestamp (`2026-11-30T15:00:00Z`) or an age relative to `now` (`2h`). None returns None.
+
+    The default time zone is UTC. Raises InvalidInputError, naming the option, for an invalid value.
+    """
+    if text is None:
+        return None
+    try:
+        parsed = datetime.fromisoformat(text)
+        if parsed.tzinfo is None:
+            say(f"{option} {text} has no time zone and is read as UTC")
+            parsed = parsed.replace(tzinfo=UTC)
+        return parsed.astimezone(UTC)
+    except (ValueError, OverflowError):
+        pass
+    try:
+        return now - parse_duration(text.strip().removesuffix("ago"))
+    except (ValueError, OverflowError):
+        raise InvalidInputError(
+            f"{option}: {text[:60]!r} is not a valid time; use e.g. 2026-11-30T15:00:00Z, or 2h for two hours ago"
+        ) from None
+
+
+def format_time(moment: datetime) -> str:
+    """Format a time for `parse_time`, with millisecond precision."""
+    return moment.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -8,17 +8,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from outbox_core.cli.opening import login, opened
-from outbox_core.cli.output import counted, echo, json_option, print_json, print_table, say, tenant_option
-from outbox_core.domain.errors import ConsumerNotFoundError, InvalidInputError
-from outbox_core.domain.pause import Paused, Scope, scope_of_bot
+from outbox_core.cli.opening import opened
+from outbox_core.cli.output import counted, echo, json_option, print_json, print_table, tenant_option
+from outbox_core.common.terminal import login, say
+from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
+from outbox_core.errors import ConsumerNotFoundError, InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from outbox_core.api import Outbox
-    from outbox_core.domain.pause import Pause
-    from outbox_core.pausing.operations import Resumed
+    from outbox_core.effects.pauses import Pause
+    from outbox_core.effects.pausing import Resumed
+    from outbox_core.outbox import Outbox
 
 _Command = TypeVar("_Command", bound="Callable[..., Any]")
 _NO_REASON = "no reason given"
@@ -57,7 +58,7 @@ def pause() -> None:
 @_audit_options(needs_why=True)
 def pause_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
     """Pause a tenant's event matching and effects. Events can still be appended, and consumers keep running."""
-    _pause([Scope(Paused.TENANT, tenant)], why, by, as_json=as_json)
+    _pause([Scope(PauseKind.TENANT, tenant)], why, by, as_json=as_json)
 
 
 @pause.command("subscription")
@@ -70,7 +71,7 @@ def pause_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: 
     Its effects are still created but do not run. The pause also applies if the subscription is recreated with the same
     id.
     """
-    _pause([Scope(Paused.SUBSCRIPTION, tenant, sub_id)], why, by, as_json=as_json)
+    _pause([Scope(PauseKind.SUBSCRIPTION, tenant, sub_id)], why, by, as_json=as_json)
 
 
 @pause.command("bot")
@@ -109,7 +110,7 @@ def resume() -> None:
 @_audit_options(needs_why=False)
 def resume_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
     """Resume a tenant's event matching and effects."""
-    _resume([Scope(Paused.TENANT, tenant)], why, by, as_json=as_json)
+    _resume([Scope(PauseKind.TENANT, tenant)], why, by, as_json=as_json)
 
 
 @resume.command("subscription")
@@ -118,7 +119,7 @@ def resume_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
 @_audit_options(needs_why=False)
 def resume_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: bool) -> None:
     """Resume a subscription's effects, earliest due first."""
-    _resume([Scope(Paused.SUBSCRIPTION, tenant, sub_id)], why, by, as_json=as_json)
+    _resume([Scope(PauseKind.SUBSCRIPTION, tenant, sub_id)], why, by, as_json=as_json)
 
 
 @resume.command("bot")
@@ -180,7 +181,7 @@ _Targets = list[Scope] | tuple[str, tuple[str, ...]]
 
 def resumption(scope: Scope) -> str:
     """Return the command that lifts a pause."""
-    if scope.kind is Paused.TENANT:
+    if scope.kind is PauseKind.TENANT:
         return f"outbox resume tenant {scope.tenant_id}"
     tenant = f" --tenant {scope.tenant_id}" if scope.tenant_id else ""
     return f"outbox resume {scope.kind.value}{tenant} {scope.name}"
@@ -255,7 +256,7 @@ def _scopes(outbox: Outbox, targets: _Targets) -> Sequence[Scope]:
     selected = requested or tuple(item.consumer_id for item in consumers.all() if item.retired_at is None)
     if not selected:
         raise ConsumerNotFoundError(f"tenant {tenant} has no consumers")
-    return [Scope(Paused.CONSUMER, tenant, consumer_id) for consumer_id in selected]
+    return [Scope(PauseKind.CONSUMER, tenant, consumer_id) for consumer_id in selected]
 
 
 def _scope_document(scope: Scope) -> Mapping[str, Any]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from outbox_core.domain.errors import ConfigurationError, DefinitiveError
+from outbox_core.errors import ConfigurationError, DefinitiveError
 
 
 @click.command(short_help="Check the worker or beat in this container.")

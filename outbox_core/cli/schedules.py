@@ -10,7 +10,7 @@ import click
 
 from outbox_core.cli.opening import opened
 from outbox_core.cli.output import echo, instant_text, json_option, print_json, print_table, tenant_option
-from outbox_core.domain.errors import DefinitiveError, InvalidInputError
+from outbox_core.errors import DefinitiveError, InvalidInputError
 
 _schedule_id = click.argument("schedule_id", metavar="ID")
 

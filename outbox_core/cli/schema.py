@@ -1,14 +1,18 @@
-"""`outbox schema`: apply or list pending schema migrations."""
+"""`outbox schema` and `outbox restored`: prepare a new, upgraded or restored database."""
 
 from __future__ import annotations
 
 import click
 
-from outbox_core.adapters.mongo.roles import ensure_roles
-from outbox_core.adapters.mongo.sharding import require_router, shard_by_tenant
-from outbox_core.cli.group import Exit
-from outbox_core.cli.opening import mongo_database, opened
-from outbox_core.cli.output import json_option, print_json, say
+from outbox_core.cli.opening import load_handlers, mongo_database, opened
+from outbox_core.cli.output import echo, json_option, print_json
+from outbox_core.common.terminal import Exit, login, say
+from outbox_core.effects.dead_letters import operator_request
+from outbox_core.effects.model import RESTORED
+from outbox_core.operations.restore import declare_restore
+from outbox_core.stores.mongo.restore import MongoRestore
+from outbox_core.stores.mongo.roles import ensure_roles
+from outbox_core.stores.mongo.sharding import require_router, shard_by_tenant
 
 
 @click.command(short_help="Create or update collections, tables and indexes.")
@@ -48,3 +52,28 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
         for what, names in extra.items():
             say(f"{what}: {', '.join(names)}")
     ctx.exit(Exit.REFUSED if pending else Exit.OK)
+
+
+@click.command(short_help="Hold a restored backup's unfinished work for review.")
+@click.option("--why", required=True, metavar="TEXT", help="Reason for the audit log.")
+@click.option("--by", default="", metavar="WHO", help="Your name for the audit log.  [default: login name]")
+@json_option
+def restored(*, why: str, by: str, as_json: bool) -> None:
+    """Declare that MongoDB was restored from a backup. Run this before starting any worker or application.
+
+    Every unfinished effect and task, including those of undrained events, becomes a dead letter with the error class
+    Restored. Counters are raised above the numbers in use, and consumers reconcile. If interrupted, run it again.
+
+    \b
+    JSON: {"effects": N, "counters": N, "consumers": N}
+    """  # noqa: D301 - click's no-wrap marker
+    with opened() as outbox:
+        request = operator_request(by or login(), why, outbox.runtime.entropy.token())
+        load_handlers(outbox)
+        writer = MongoRestore(mongo_database(outbox))
+        counts = declare_restore(outbox.store, writer, outbox.runtime, request)
+    if as_json:
+        print_json(counts)
+        return
+    echo("effects held: {effects}; counters raised: {counters}; consumers to reconcile: {consumers}".format(**counts))
+    echo(f"review them with: outbox dead list --error-class {RESTORED}")

@@ -11,25 +11,18 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.opening import opened, warn_if_unknown_tenant
-from outbox_core.cli.output import (
-    instant_text,
-    json_option,
-    print_json,
-    print_table,
-    say,
-    table_text,
-    tenant_option,
-)
+from outbox_core.cli.output import instant_text, json_option, print_json, print_table, table_text, tenant_option
 from outbox_core.cli.pausing import pause_document
-from outbox_core.domain.errors import TransientError
-from outbox_core.inspection.stats import tenant_stats
+from outbox_core.common.terminal import say
+from outbox_core.errors import TransientError
+from outbox_core.operations.stats import tenant_stats
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from outbox_core.api import Outbox
-    from outbox_core.domain.pause import Pause
-    from outbox_core.inspection.stats import TenantStats
+    from outbox_core.effects.pauses import Pause
+    from outbox_core.operations.stats import TenantStats
+    from outbox_core.outbox import Outbox
 
 
 @click.command(short_help="Show a tenant's backlog and progress.")

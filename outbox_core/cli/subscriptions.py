@@ -3,32 +3,47 @@
 from __future__ import annotations
 
 import dataclasses
+import json
+import sys
+from codecs import BOM_UTF8
+from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import click
+from pydantic import BaseModel, ConfigDict, Field, StrictBool, StrictStr, ValidationError
 
-from outbox_core.bots import registry
 from outbox_core.cli.opening import load_handlers, opened, warn_if_unknown_tenant
 from outbox_core.cli.output import echo, json_option, print_json, print_table, tenant_option
-from outbox_core.cli.subscription_input import from_file, from_options, parse_vars
-from outbox_core.domain.errors import InvalidInputError, SubscriptionNotFoundError
-from outbox_core.domain.limits import duration_text
-from outbox_core.domain.subscription import DIRECT, Match
+from outbox_core.common.durations import as_duration
+from outbox_core.common.limits import duration_text
+from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
+from outbox_core.events.subscribing import (
+    add_subscription,
+    check_handler,
+    enable_subscription,
+    require_storable,
+    update_subscription,
+)
+from outbox_core.events.subscriptions import DIRECT, Match, Subscription
+from outbox_core.handlers import registry
 from outbox_core.sources.reach import unmatchable_terms
-from outbox_core.subscriptions import add_subscription, check_handler, enable_subscription, update_subscription
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
-    from outbox_core.api import Outbox
-    from outbox_core.domain.subscription import Subscription
+    from outbox_core.outbox import Outbox
+
 
 _Command = TypeVar("_Command", bound="Callable[..., Any]")
 
 _EMPTY = {**dict.fromkeys((*Match.__slots__, "consume_labels"), ()), "vars": {}, "args_var": "", "repo": ""}
 
 _sub_id = click.argument("sub_id", metavar="ID")
+
+MAX_FILE_BYTES = 1024 * 1024
+
+_Terms = Annotated[tuple[StrictStr, ...], Field(max_length=1_000)]
 
 
 @click.group(short_help="Manage which events run which bots.")
@@ -318,3 +333,118 @@ def _print_changed(sub_id: str, state: str, *, changed: bool, as_json: bool) -> 
         print_json({"sub_id": sub_id, "changed": changed})
     else:
         echo(f"{sub_id} {'is' if changed else 'was already'} {state}")
+
+
+class _Input(BaseModel):
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+
+class _MatchInput(_Input):
+    sources: _Terms = ()
+    types: _Terms = ()
+    actions: _Terms = ()
+    repos: _Terms = ()
+    authors: _Terms = ()
+    subject_states: _Terms = ()
+    labels: _Terms = ()
+
+
+class _SubscriptionInput(_Input):
+    id: StrictStr
+    bot: StrictStr
+    repo: StrictStr = ""
+    match: _MatchInput = _MatchInput()
+    vars: dict[str, Any] = {}
+    args_var: StrictStr = ""
+    mode: StrictStr = DIRECT
+    consume_labels: _Terms = ()
+    delay: Any = 0
+    enabled: StrictBool = True
+    origin: StrictStr = "cli"
+    created_by: StrictStr = ""
+
+
+def from_options(tenant: str, given: Mapping[str, Any]) -> Subscription:
+    """Build a subscription from the options of `add`, keyed by parameter name.
+
+    Raises InvalidInputError, or UsageError if ID or --bot is missing.
+    """
+    if given["sub_id"] is None or given["bot_id"] is None:
+        raise click.UsageError("give ID and --bot, or --file")
+    match = {name: tuple(given[name]) for name in _MatchInput.model_fields}
+    return _subscription(
+        tenant,
+        _SubscriptionInput(
+            id=given["sub_id"],
+            bot=given["bot_id"],
+            match=_MatchInput(**match),
+            vars=parse_vars(given["pairs"]),
+            consume_labels=given["consume_labels"],
+            enabled=not given["disabled"],
+            **{name: given[name] for name in ("repo", "args_var", "mode", "delay", "origin", "created_by")},
+        ),
+    )
+
+
+def from_file(tenant: str, file: Path) -> Subscription:
+    """Read a subscription from a JSON file (`-` for stdin). Raises InvalidInputError."""
+    try:
+        with sys.stdin.buffer if str(file) == "-" else file.open("rb") as stream:
+            text = stream.read(MAX_FILE_BYTES + 1).removeprefix(BOM_UTF8)
+    except OSError as error:
+        raise InvalidInputError(f"{file} cannot be read: {error.strerror}") from error
+    if len(text) > MAX_FILE_BYTES:
+        raise InvalidInputError(f"{file} is larger than {MAX_FILE_BYTES:,} bytes, the limit for a subscription file")
+    try:
+        given = _SubscriptionInput.model_validate_json(text)
+        json.loads(text, object_pairs_hook=_unique_dict)
+    except ValidationError as error:
+        first = error.errors(include_url=False, include_input=False, include_context=False)[0]
+        location = ".".join(str(part) for part in first["loc"])
+        raise InvalidInputError(f"{file}: {location + ': ' if location else ''}{first['msg']}") from None
+    return _subscription(tenant, given)
+
+
+def parse_vars(pairs: Iterable[str]) -> dict[str, Any]:
+    """Parse the values of --var."""
+    return _unique_dict([_pair(text) for text in pairs])
+
+
+def _subscription(tenant: str, given: _SubscriptionInput) -> Subscription:
+    subscription = Subscription(
+        tenant_id=tenant,
+        sub_id=given.id,
+        bot_id=given.bot,
+        match=Match(**given.match.model_dump()),
+        repo=given.repo,
+        mode=given.mode,
+        consume_labels=given.consume_labels,
+        vars=given.vars,
+        args_var=given.args_var,
+        delay=as_duration(given.delay, "delay"),
+        enabled=given.enabled,
+        origin=given.origin,
+        created_by=given.created_by,
+    )
+    # Validate before connecting to the store.
+    require_storable(subscription)
+    return subscription
+
+
+def _unique_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Reject duplicate names, because the last value would silently win."""
+    duplicates = [name for name, count in Counter(name for name, _ in pairs).items() if count > 1]
+    if duplicates:
+        raise InvalidInputError(f"{', '.join(duplicates)}: given more than once")
+    return dict(pairs)
+
+
+def _pair(text: str) -> tuple[str, Any]:
+    """Parse NAME=VALUE. The value is decoded as JSON if possible, otherwise kept as a string."""
+    name, separator, value = text.partition("=")
+    if not separator:
+        raise InvalidInputError(f"--var {text!r}: use NAME=VALUE")
+    try:
+        return name, json.loads(value)
+    except ValueError:
+        return name, value

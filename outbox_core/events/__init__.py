@@ -1,1 +1,1 @@
-"""Append events to a tenant's log, on their own or in a transaction."""
+"""Events: the log, subscriptions, the drain, bots and schedules."""

@@ -8,22 +8,24 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.errors import EventConflictError, InvalidInputError, OutboxError, TransientError
-from outbox_core.domain.event import APP, Attributes, Event, NewEvent, Snapshot
-from outbox_core.domain.identity import Id, as_id
-from outbox_core.domain.limits import MAX_RULE_ATTRIBUTES_BYTES
-from outbox_core.domain.payload import require_json, to_json
-from outbox_core.hinting import hint_when
-from outbox_core.retry import retry_transient
+from outbox_core.common.ids import Id, as_id
+from outbox_core.common.limits import MAX_RULE_ATTRIBUTES_BYTES
+from outbox_core.common.payload import require_json, to_json
+from outbox_core.common.waiting import retry_transient
+from outbox_core.effects.hints import hint_when
+from outbox_core.effects.model import APP, Attributes, Snapshot
+from outbox_core.errors import EventConflictError, InvalidInputError, OutboxError, TransientError
+from outbox_core.events.model import Event, NewEvent
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.domain.limits import Limits
-    from outbox_core.ports.event_log import Allocation
-    from outbox_core.ports.runtime import Entropy, Runtime
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.common.limits import Limits
+    from outbox_core.common.system import Entropy
+    from outbox_core.events.store import Allocation
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
 
 _log = logging.getLogger("outbox.append")
 

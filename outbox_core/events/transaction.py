@@ -6,8 +6,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from outbox_core.domain.callbacks import is_lazy_view, require_finished, require_synchronous
-from outbox_core.domain.errors import ContentionError, EventConflictError, InvalidInputError
+from outbox_core.common.limits import TRANSACTIONAL_MARGIN
+from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
+from outbox_core.common.waiting import retry_transient
+from outbox_core.effects.outcomes import settlement
+from outbox_core.effects.running import acting_for, assigned, current_transaction
+from outbox_core.errors import ClaimLostError, ContentionError, EventConflictError, InvalidInputError
 from outbox_core.events.append import (
     Appended,
     check_event,
@@ -18,16 +22,18 @@ from outbox_core.events.append import (
     traced,
     warn_if_reused,
 )
-from outbox_core.events.context import acting_for, assigned, current_transaction
-from outbox_core.retry import retry_transient
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
+    from datetime import timedelta
 
-    from outbox_core.domain.event import NewEvent
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
-    from outbox_core.ports.transactions import Transaction
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.job import Job
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.events.model import NewEvent
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
+
 
 _T = TypeVar("_T")
 
@@ -225,3 +231,25 @@ def run_once(
 
     read_result, existing_seq, write_result, transaction = retry_transaction(store, runtime, body)
     return Once(read_result, existing_seq, write_result, transaction.published)
+
+
+@contextmanager
+def claim_transaction(store: TenantStore, runtime: Runtime, job: Job, limit: timedelta) -> Iterator[OutboxTransaction]:
+    """Open the transaction of a transactional bot or task. Raises ClaimLostError."""
+    # A renewal would abort the transaction, so extend the lease for the whole run first.
+    effect_id = job.effect.effect_id
+    if store.effects.renew(job.claim, [effect_id], limit + TRANSACTIONAL_MARGIN) != 1:
+        raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
+    with open_transaction(store, runtime) as transaction:
+        yield transaction
+
+
+def commit_outcome(
+    store: TenantStore, runtime: Runtime, job: Job, transaction: OutboxTransaction, outcome: Outcome
+) -> None:
+    """Commit a transaction with the job's outcome and follow-on tasks. Raises ClaimLostError."""
+    settled = settlement(job.effect, outcome, job.now(), runtime.limits, jitter=1.0)
+    if job.result.follow_ons:
+        store.effects.enqueue(job.result.follow_ons, transaction.transaction)
+    transaction.commit(lambda opened: store.effects.settle_in(opened, job.claim, job.effect.effect_id, settled))
+    job.result.committed = True

@@ -1,135 +1,305 @@
-"""The public API for inspecting and managing a tenant's lifecycle consumers."""
+"""Consumers (durable readers of a tenant's lifecycle stream), their leases, dead letters and poll results."""
 
 from __future__ import annotations
 
-import os
-import socket
+import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from datetime import datetime
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.consumer import Consumer, DeliveryLetter, LetterState, Start, require_consumer_id
-from outbox_core.domain.errors import ConsumerNotFoundError, InvalidInputError
-from outbox_core.domain.observer import forbid_in_observer
-from outbox_core.domain.retention import Floor, floor_of
+from outbox_core.common.ids import require_id
+from outbox_core.common.payload import stored_count, stored_text
+from outbox_core.effects.dead_letters import NEVER, DeadLetter, LetterKind, delivery_letter_id
+from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from datetime import datetime
+    from collections.abc import Iterable, Mapping
+    from datetime import timedelta
 
-    from outbox_core.ports.lifecycle import LifecycleStore
+    from outbox_core.lifecycle.events import LifecycleEvent
 
-_MAX_BY_CHARS = 200
-_MAX_WHY_CHARS = 300
+
+class Start(StrEnum):
+    """Where a consumer without a cursor starts, whether it is new or its record was lost (L05, L12)."""
+
+    BEGINNING = "beginning"
+    """Start at the first event, or reconcile if it has been pruned."""
+
+    LATEST = "latest"
+    """Reconcile, then observe later events."""
+
+
+class LetterState(StrEnum):
+    """The state of a dead-lettered delivery."""
+
+    UNRESOLVED = "unresolved"
+    REPLAYING = "replaying"
+    """An operator requested a replay, which runs at the consumer's next poll."""
+
+    RESOLVED = "resolved"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class StreamState:
-    """A stream's head, lowest stored sequence number, pruning limit and consumer lags.
+class Failing:
+    """The failed attempts at a consumer's next event. The count restarts for each event (L09)."""
 
-    `waiting_since` holds the time of each consumer's oldest unacknowledged event.
+    event_id: str
+    attempts: int
+    next_attempt_at: datetime
+    failure_class: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Consumer:
+    """The stored registration and its cursor.
+
+    `cursor` is the last acknowledged sequence number: None before the consumer starts, -1 if the stored value is
+    invalid. `idle_polls` counts consecutive empty polls. `stopped_for` is why it waits for an operator. If `damaged`,
+    the record could not be decoded and only its ids are reliable.
     """
 
+    tenant_id: str
+    consumer_id: str
+    start: Start
+    cursor: int | None
+    registered_at: datetime
+    must_reconcile: bool = False
+    retired_at: datetime | None = None
+    paused_at: datetime | None = None
+    stopped_for: str = ""
+    damaged: bool = False
+    lease_owner: str = ""
+    lease_until: datetime | None = None
+    heartbeat_at: datetime | None = None
+    fence: int = 0
+    failing: Failing | None = None
+    idle_polls: int = 0
+    next_poll_at: datetime | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsumerSnapshot:
+    """A consumer (None if unregistered), the stream head and the server time, from one read.
+
+    `replays` is true if it has dead letters waiting for replay.
+    """
+
+    consumer: Consumer | None
     head: int
-    floor: int
-    prunable: Floor
-    lags: Mapping[str, int]
-    waiting_since: Mapping[str, datetime]
+    now: datetime
+    replays: bool = False
 
 
-class Consumers:
-    """A tenant's consumers, returned by `Outbox.consumers(tenant)`.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Lease:
+    """A consumer as of taking its lease. Later writes require `fence` and a consumer that is not retired (L07, L14).
 
-    Any call may raise TransientError and is safe to retry. `by` (who) and `why` are written to the audit log. Nothing
-    changes if a call raises InvalidInputError, ConsumerNotFoundError, ConsumerRetiredError or LetterNotFoundError.
+    `taken_at` is server time. Unless renewed, the lease expires `CONSUMER_LEASE` later.
     """
 
-    def __init__(self, store: LifecycleStore) -> None:
-        self._store = store
+    consumer: Consumer
+    fence: int
+    taken_at: datetime
 
-    def register(self, consumer_id: str, *, start: str, by: str = "") -> Consumer:
-        """Register a consumer. The stream then retains the events that it has not acknowledged (L22).
 
-        `start` is "beginning" or "latest". An existing consumer is unchanged, including its start. A retired one is
-        reactivated and reconciles first. The id must be stable across restarts (see `require_consumer_id`).
-        """
-        host, process_id = socket.gethostname(), os.getpid()
-        wanted = require_consumer_id(consumer_id, host=host, process_id=process_id)
-        if start not in set(Start):
-            raise InvalidInputError(f"start: {start!r} must be one of {', '.join(Start)}")
-        forbid_in_observer("register a consumer")
-        return self._store.consumers.register(wanted, Start(start), _text(by, "by", _MAX_BY_CHARS))
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeliveryLetter:
+    """A dead-lettered delivery with a copy of its event. `event` is None if it could not be decoded."""
 
-    def all(self) -> Sequence[Consumer]:
-        """Return all consumers, including retired ones."""
-        return self._store.consumers.all()
+    tenant_id: str
+    consumer_id: str
+    event_id: str
+    sequence: int
+    event: LifecycleEvent | None
+    attempts: int
+    failure_class: str
+    parked_at: datetime
+    state: LetterState = LetterState.UNRESOLVED
+    replays: int = 0
+    settled_at: datetime | None = None
+    settled_by: str = ""
+    settled_why: str = ""
+    traceback: str = ""
 
-    def get(self, consumer_id: str) -> Consumer:
-        """Return a consumer. Raises ConsumerNotFoundError if it is not registered."""
-        found = self._store.consumers.look(consumer_id).consumer
-        if found is None:
-            raise ConsumerNotFoundError(f"tenant {self._store.tenant_id} has no consumer {consumer_id!r}")
-        return found
 
-    def state(self) -> StreamState:
-        """Return the stream's position, its pruning limit and the consumers that hold back pruning."""
-        # Read consumers first, or a cursor that advances in between would be above the head and look invalid.
-        consumers = self.all()
-        head = self._store.stream.head()
-        return StreamState(
-            head=head,
-            floor=self._store.stream.floor(),
-            prunable=floor_of(consumers, head),
-            lags=self._store.consumers.lags(),
-            waiting_since=self._store.consumers.oldest_unacknowledged(),
+class Poll(StrEnum):
+    """The result of a poll."""
+
+    IDLE = "idle"
+    OBSERVED = "observed"
+    RETRYING = "retrying"
+    """The next event failed and its retry is not due yet."""
+
+    BUSY = "busy"
+    """Another process holds the lease."""
+
+    LOST = "lost"
+    """The lease was lost during the poll, and later writes were rejected."""
+
+    UNKNOWN = "unknown"
+    """A newer version wrote a type of event that this process does not know."""
+
+    PAUSED = "paused"
+    STOPPED = "stopped"
+    RETIRED = "retired"
+    UNREGISTERED = "unregistered"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PollReport:
+    """The result and counts of one poll.
+
+    `more` is true if further events are ready. `wait` is the delay until another poll may find work, or None if that
+    depends on a new event.
+    """
+
+    tenant_id: str
+    consumer_id: str
+    poll: Poll
+    observed: int = 0
+    failed: int = 0
+    superseded: int = 0
+    parked: int = 0
+    replayed: int = 0
+    reconciled: bool = False
+    more: bool = False
+    lag: int = 0
+    wait: timedelta | None = None
+
+
+_HEX = re.compile(r"(?=.*\d)[0-9a-f]{8,}")
+
+_MANY_DIGITS = 5
+
+_TOKEN_CHARS = 16
+
+_TOKEN_NUMBERS = 3
+
+_PROCESS_IDS_FROM = 100
+
+_PART = re.compile(r"[._-]")
+
+_DIGITS = re.compile(r"\d+")
+
+
+def resume_after(cursor: int | None) -> int:
+    """Return the sequence number to resume after: 0 if the cursor is missing or invalid."""
+    return max(0, cursor or 0)
+
+
+def lag(cursor: int | None, head: int) -> int:
+    """Return how many events a consumer has not acknowledged."""
+    return max(0, head - resume_after(cursor))
+
+
+def require_consumer_id(text: object, *, host: str, process_id: int) -> str:
+    """Return the consumer id, or raise InvalidInputError if it is invalid or would change on restart (L22).
+
+    A consumer named after a host, a process id or a random id would lose its cursor, and the abandoned cursor would
+    block pruning. An id looks random if it has 5 consecutive digits, or if a part between dots, dashes and underscores
+    is 8 or more hexadecimal characters including a digit, or 16 or more characters with three groups of digits.
+    `deadbeef-role` and `dashboard-2` pass. Process ids below 100 belong to containers and are stable across restarts.
+    """
+    consumer_id = require_id(text, "consumer id")
+    folded = consumer_id.casefold()
+    numbers = _DIGITS.findall(folded)
+    why = ""
+    if any(_contains_name(folded, name) for name in _host_names(host)):
+        why = "contains this host's name"
+    elif process_id >= _PROCESS_IDS_FROM and str(process_id) in numbers:
+        why = "contains a process id"
+    elif any(map(_is_random, _PART.split(folded))) or any(len(number) >= _MANY_DIGITS for number in numbers):
+        why = "looks like a random id"
+    if why:
+        raise InvalidInputError(
+            f"consumer id {consumer_id!r} {why}, so a restart would lose its cursor; name its role, e.g. board-cache"
         )
-
-    def retire(self, consumer_id: str, *, by: str = "", why: str = "") -> bool:
-        """Retire a consumer. Return False if it is already retired (L14)."""
-        forbid_in_observer("retire a consumer")
-        return self._store.consumers.retire(consumer_id, *audit_fields(by, why))
-
-    def reconcile(self, consumer_id: str, *, by: str = "", why: str = "") -> None:
-        """Have the consumer reconcile at its next poll."""
-        forbid_in_observer("have a consumer reconcile")
-        self._store.consumers.require_reconcile(consumer_id, *audit_fields(by, why))
-
-    def skip(self, consumer_id: str, *, by: str = "", why: str = "") -> int:
-        """Move the cursor to the head without reconciling, and return the head. Skipped events are never delivered."""
-        forbid_in_observer("skip events")
-        return self._store.consumers.skip(consumer_id, *audit_fields(by, why))
-
-    def letters(
-        self, *, consumer_id: str | None = None, state: str | None = None, after: str = "", limit: int = 100
-    ) -> Sequence[DeliveryLetter]:
-        """Return dead letters: `state` is "unresolved", "replaying" or "resolved"; `after` is a `letter_key`."""
-        if state is not None and state not in set(LetterState):
-            raise InvalidInputError(f"state: {state!r} must be one of {', '.join(LetterState)}")
-        if limit < 1:
-            raise InvalidInputError(f"limit must be at least 1, not {limit}")
-        wanted = None if state is None else LetterState(state)
-        return self._store.consumers.letters(consumer_id=consumer_id, state=wanted, after=after, limit=limit)
-
-    def letter(self, consumer_id: str, event_id: str) -> DeliveryLetter:
-        """Return one dead letter."""
-        return self._store.consumers.letter(consumer_id, event_id)
-
-    def replay(self, consumer_id: str, event_id: str, *, by: str = "", why: str = "") -> bool:
-        """Redeliver one dead letter at the consumer's next poll. Return False if this is already requested."""
-        forbid_in_observer("replay a dead letter")
-        return self._store.consumers.ask_replay(consumer_id, event_id, *audit_fields(by, why))
-
-    def resolve(self, consumer_id: str, event_id: str, *, by: str = "", why: str = "") -> bool:
-        """Settle a dead letter without delivering it. Return False if it is already settled."""
-        forbid_in_observer("resolve a dead letter")
-        return self._store.consumers.resolve(consumer_id, event_id, *audit_fields(by, why))
+    return consumer_id
 
 
-def audit_fields(by: str, why: str) -> tuple[str, str]:
-    """Validate who makes a change and why."""
-    return _text(by, "by", _MAX_BY_CHARS), _text(why, "why", _MAX_WHY_CHARS)
+def _host_names(host: str) -> set[str]:
+    """Return the full and short host names, excluding localhost."""
+    full_name = host.casefold()
+    return {full_name, full_name.partition(".")[0]} - {"", "localhost", "localhost.localdomain"}
 
 
-def _text(text: object, name: str, max_chars: int) -> str:
-    if not isinstance(text, str) or len(text) > max_chars or not text.isprintable():
-        raise InvalidInputError(f"{name}: must be one line of text, up to {max_chars} characters, not {text!r:.80}")
-    return text
+def _contains_name(consumer_id: str, name: str) -> bool:
+    return re.search(rf"(?:^|[._-]){re.escape(name)}(?:$|[._-])", consumer_id) is not None
+
+
+def _is_random(part: str) -> bool:
+    is_token = len(part) >= _TOKEN_CHARS and len(_DIGITS.findall(part)) >= _TOKEN_NUMBERS
+    return is_token or _HEX.fullmatch(part) is not None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Floor:
+    """The pruning limit: events up to `acknowledged` can be removed once they are old enough.
+
+    `held_by` names the consumers that need later events, and `why` explains this in one line.
+    """
+
+    acknowledged: int
+    held_by: tuple[str, ...]
+    why: str
+
+
+def floor_of(consumers: Iterable[Consumer], head: int) -> Floor:
+    """Return the pruning limit that these consumers allow (L13).
+
+    A consumer with a missing or invalid cursor retains everything, a retired one nothing, and a paused one its unseen
+    events. Without consumers, only age applies.
+    """
+    active = [consumer for consumer in consumers if consumer.retired_at is None]
+    without_cursor = tuple(sorted(consumer.consumer_id for consumer in active if not _valid(consumer.cursor, head)))
+    if without_cursor:
+        return Floor(acknowledged=0, held_by=without_cursor, why=f"{', '.join(without_cursor)} has no cursor yet")
+    reached = min((consumer.cursor for consumer in active if consumer.cursor is not None), default=head)
+    holding = tuple(sorted(consumer.consumer_id for consumer in active if consumer.cursor == reached < head))
+    behind = f"{', '.join(holding)} has acknowledged {reached} of {head}"
+    why = behind if holding else "no consumer needs these events; they are kept for the retention period"
+    return Floor(acknowledged=reached, held_by=holding, why=why)
+
+
+def _valid(cursor: int | None, head: int) -> bool:
+    return cursor is not None and 0 <= cursor <= head
+
+
+def letter_of_delivery(tenant_id: str, letter: Mapping[str, Any]) -> DeadLetter:
+    """Return the dead letter for a stored delivery, whose `parked_at` must be a datetime."""
+    consumer_id, event_id = stored_text(letter, "consumer_id"), stored_text(letter, "event_id")
+    return DeadLetter(
+        kind=LetterKind.DELIVERY,
+        tenant_id=tenant_id,
+        letter_id=delivery_letter_id(tenant_id, consumer_id, event_id),
+        event_id=event_id,
+        seq=stored_count(letter, "sequence"),
+        parked_at=letter["parked_at"],
+        attempts=stored_count(letter, "attempts"),
+        error_class=stored_text(letter, "failure_class"),
+        error="",
+        consumer_id=consumer_id,
+        replays=stored_count(letter, "replays"),
+        key=letter.get("_id"),
+    )
+
+
+def damaged_delivery(tenant_id: str, consumer_id: str, event_id: str, letter: Mapping[str, Any]) -> DeliveryLetter:
+    """Return the readable fields of a damaged dead-lettered delivery. An invalid `parked_at` becomes NEVER."""
+    parked_at, settled_at, state = (letter.get(name) for name in ("parked_at", "settled_at", "state"))
+    return DeliveryLetter(
+        tenant_id=tenant_id,
+        consumer_id=consumer_id,
+        event_id=event_id,
+        sequence=stored_count(letter, "sequence"),
+        event=None,
+        attempts=stored_count(letter, "attempts"),
+        failure_class=stored_text(letter, "failure_class"),
+        parked_at=parked_at if isinstance(parked_at, datetime) else NEVER,
+        state=LetterState(state) if state in set(LetterState) else LetterState.UNRESOLVED,
+        replays=stored_count(letter, "replays"),
+        settled_at=settled_at if isinstance(settled_at, datetime) else None,
+        settled_by=stored_text(letter, "settled_by"),
+        settled_why=stored_text(letter, "settled_why"),
+    )

@@ -6,39 +6,40 @@ import logging
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
-from outbox_core.domain.callbacks import require_finished
-from outbox_core.domain.consumer import Poll, PollReport, resume_after
-from outbox_core.domain.delivery import MAX_ATTEMPTS, failure_class, retry_delay
-from outbox_core.domain.errors import (
+from outbox_core.common.limits import TRANSACTIONAL_MARGIN
+from outbox_core.common.user_code import log_failure, require_finished, reraise_shutdown, stored_traceback
+from outbox_core.errors import (
     EventConflictError,
+    InvalidInputError,
     LeaseLostError,
     TransientError,
     UnclearCommitError,
     UnreadableEventError,
 )
-from outbox_core.domain.failures import log_failure, reraise_shutdown, stored_traceback
-from outbox_core.domain.lifecycle_event import LifecycleEvent, UnreadableEvent
-from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
-from outbox_core.domain.observer import Observation, observing
+from outbox_core.events.transaction import OutboxTransaction, open_transaction
+from outbox_core.lifecycle.consumers import Poll, PollReport, resume_after
+from outbox_core.lifecycle.events import LifecycleEvent, UnreadableEvent
+from outbox_core.lifecycle.observers import Observation, observing
 from outbox_core.lifecycle.reconcile import reconcile_consumer, why_reconcile
-from outbox_core.lifecycle.transaction import ObserverTransaction, observer_transaction
-from outbox_core.ports.telemetry import Alarm
+from outbox_core.lifecycle.states import MAX_ATTEMPTS, failure_class, retry_delay
+from outbox_core.store import TenantStore
+from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from datetime import datetime
 
-    from outbox_core.domain.bot import BotTransaction
-    from outbox_core.domain.consumer import Consumer, Lease
-    from outbox_core.domain.lifecycle_event import StreamEntry
-    from outbox_core.domain.observer import Observer
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.events.bots import BotTransaction
+    from outbox_core.lifecycle.consumers import Consumer, Lease
+    from outbox_core.lifecycle.events import StreamEntry
     from outbox_core.lifecycle.heartbeat import ConsumerHeartbeat
-    from outbox_core.ports.lifecycle import LifecycleStore
-    from outbox_core.ports.lifecycle_stream import Page
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.transactions import Transaction
+    from outbox_core.lifecycle.observers import Observer
+    from outbox_core.lifecycle.store import LifecycleStore, StreamPage
+    from outbox_core.runtime import Runtime
+
 
 CONTENDED = timedelta(seconds=1)
 """Delay after a transaction conflict, which does not count as a failed attempt."""
@@ -121,7 +122,7 @@ class ConsumerPoll:
             self.report = replace(self.report, more=True)
         return proceed
 
-    def _read(self) -> Page:
+    def _read(self) -> StreamPage:
         """Read the page after the cursor.
 
         A gap means that events were pruned before or during the read. A second read confirms it (L12).
@@ -133,7 +134,7 @@ class ConsumerPoll:
             else self.store.stream.read_after(self._after, self.runtime.limits.observe_batch)
         )
 
-    def _is_contiguous(self, page: Page) -> bool:
+    def _is_contiguous(self, page: StreamPage) -> bool:
         last = min(page.head, self._after + self.runtime.limits.observe_batch)
         return [entry.sequence for entry in page.entries] == list(range(self._after + 1, last + 1))
 
@@ -155,7 +156,7 @@ class ConsumerPoll:
 
     # Delivering events.
 
-    def _deliver_page(self, page: Page) -> bool:
+    def _deliver_page(self, page: StreamPage) -> bool:
         """Deliver the page's entries. Return False if the poll must end."""
         while entries := [entry for entry in page.entries if entry.sequence > self._after]:
             self.report = replace(self.report, lag=page.head - self._after)
@@ -270,7 +271,7 @@ class ConsumerPoll:
             return self._failed(entry, UnreadableEventError(entry.why))
         message = f"{self.named}: {entry.why}"
         self.runtime.meters.alarm(Alarm.UNKNOWN_LIFECYCLE_EVENT, self.named, entry.why)
-        if self.runtime.said.is_time(message, self.runtime.clock.monotonic()):
+        if self.runtime.log_throttle.is_time(message, self.runtime.clock.monotonic()):
             _log.error("%s; waiting for a process of the version that wrote it", message)
         self.ended(Poll.UNKNOWN, wait=self.runtime.limits.consumer_idle_cap)
         return False
@@ -356,3 +357,35 @@ def _readable(entries: Sequence[StreamEntry]) -> list[LifecycleEvent]:
             break
         events.append(entry)
     return events
+
+
+class PlainTransaction:
+    """A transaction in a database that has no event log."""
+
+    def __init__(self, transaction: Transaction) -> None:
+        self.transaction = transaction
+        self.session = transaction.session
+        self.database = transaction.database
+
+    def append(self, **_event: object) -> str:
+        """Raise InvalidInputError."""
+        raise InvalidInputError("events are stored in MongoDB and cannot join a PostgreSQL transaction")
+
+    def commit(self, last_write: Callable[[Transaction], None]) -> None:
+        """Make a last write and commit."""
+        last_write(self.transaction)
+        self.transaction.commit()
+
+
+ObserverTransaction: TypeAlias = OutboxTransaction | PlainTransaction
+
+
+@contextmanager
+def observer_transaction(store: LifecycleStore, runtime: Runtime) -> Iterator[ObserverTransaction]:
+    """Open a transaction, which can also append events and enqueue tasks if the store has them."""
+    if not isinstance(store, TenantStore):
+        with store.transactions.begin() as plain:
+            yield PlainTransaction(plain)
+        return
+    with open_transaction(store, runtime) as transaction:
+        yield transaction

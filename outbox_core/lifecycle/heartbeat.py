@@ -7,15 +7,15 @@ import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from outbox_core.heartbeat import Heartbeat
+from outbox_core.common.waiting import Heartbeat
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from datetime import timedelta
 
-    from outbox_core.domain.consumer import Lease
-    from outbox_core.ports.lifecycle import LifecycleStore
-    from outbox_core.ports.runtime import Runtime
+    from outbox_core.lifecycle.consumers import Lease
+    from outbox_core.lifecycle.store import LifecycleStore
+    from outbox_core.runtime import Runtime
 
 _log = logging.getLogger("outbox.lifecycle")
 

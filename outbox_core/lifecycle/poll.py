@@ -11,28 +11,28 @@ import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.consumer import LetterState, Poll, PollReport, lag
-from outbox_core.domain.delivery import failure_class
-from outbox_core.domain.errors import (
+from outbox_core.common.user_code import log_failure, reraise_shutdown, stored_traceback
+from outbox_core.errors import (
     EventConflictError,
     LeaseLostError,
     TransientError,
     UnclearCommitError,
     UnreadableEventError,
 )
-from outbox_core.domain.failures import log_failure, reraise_shutdown, stored_traceback
+from outbox_core.lifecycle.consumers import LetterState, Poll, PollReport, lag
 from outbox_core.lifecycle.delivery import CONTENDED, ConsumerPoll, retry_wait
 from outbox_core.lifecycle.heartbeat import ConsumerHeartbeat
 from outbox_core.lifecycle.reconcile import why_reconcile
-from outbox_core.ports.log_context import bound
-from outbox_core.ports.telemetry import Alarm
+from outbox_core.lifecycle.states import failure_class
+from outbox_core.telemetry.context import bound
+from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
-    from outbox_core.domain.consumer import Consumer, ConsumerSnapshot, DeliveryLetter
-    from outbox_core.domain.lifecycle_event import LifecycleEvent
-    from outbox_core.domain.observer import Observer
-    from outbox_core.ports.lifecycle import LifecycleStore
-    from outbox_core.ports.runtime import Runtime
+    from outbox_core.lifecycle.consumers import Consumer, ConsumerSnapshot, DeliveryLetter
+    from outbox_core.lifecycle.events import LifecycleEvent
+    from outbox_core.lifecycle.observers import Observer
+    from outbox_core.lifecycle.store import LifecycleStore
+    from outbox_core.runtime import Runtime
 
 _log = logging.getLogger("outbox.lifecycle")
 
@@ -45,7 +45,7 @@ def observe_lifecycle(store: LifecycleStore, runtime: Runtime, observer: Observe
     """
     with bound(tenant=store.tenant_id, consumer=observer.consumer_id, worker=runtime.worker):
         report = _poll(store, runtime, observer)
-        runtime.outlets.polled(report)
+        runtime.listeners.polled(report)
     return report
 
 
@@ -103,7 +103,7 @@ def _alarm(store: LifecycleStore, runtime: Runtime, consumer: Consumer) -> None:
     )
     prefix = f"tenant {store.tenant_id}: consumer {consumer.consumer_id}"
     runtime.meters.alarm(Alarm.CONSUMER_STOPPED, prefix, consumer.stopped_for)
-    if runtime.said.is_time(message, runtime.clock.monotonic()):
+    if runtime.log_throttle.is_time(message, runtime.clock.monotonic()):
         _log.error(message)
 
 

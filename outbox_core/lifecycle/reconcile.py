@@ -5,21 +5,20 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.callbacks import require_finished
-from outbox_core.domain.consumer import Poll, Start
-from outbox_core.domain.delivery import failure_class, retry_delay
-from outbox_core.domain.failures import log_failure, reraise_shutdown
-from outbox_core.domain.observer import Reconciliation, observing
-from outbox_core.ports.telemetry import Alarm
+from outbox_core.common.user_code import log_failure, require_finished, reraise_shutdown
+from outbox_core.lifecycle.consumers import Poll, Start
+from outbox_core.lifecycle.observers import Reconciliation, observing
+from outbox_core.lifecycle.states import failure_class, retry_delay
+from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
     from datetime import timedelta
 
-    from outbox_core.domain.consumer import Consumer, Lease
-    from outbox_core.domain.observer import Observer
+    from outbox_core.lifecycle.consumers import Consumer, Lease
     from outbox_core.lifecycle.heartbeat import ConsumerHeartbeat
-    from outbox_core.ports.lifecycle import LifecycleStore
-    from outbox_core.ports.runtime import Runtime
+    from outbox_core.lifecycle.observers import Observer
+    from outbox_core.lifecycle.store import LifecycleStore
+    from outbox_core.runtime import Runtime
 
 RECONCILING = "#reconcile"
 """Placeholder event id for a failed reconciliation."""

@@ -7,13 +7,13 @@ import logging
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.limits import TICK_SHARE
-from outbox_core.domain.retention import floor_of
-from outbox_core.pruning import Pass, prune_tenants
+from outbox_core.common.limits import TICK_SHARE
+from outbox_core.effects.retention import Pass, prune_tenants
+from outbox_core.lifecycle.consumers import floor_of
 
 if TYPE_CHECKING:
-    from outbox_core.ports.lifecycle import LifecycleDatabase, LifecycleStore
-    from outbox_core.ports.runtime import Runtime
+    from outbox_core.lifecycle.store import LifecycleDatabase, LifecycleStore
+    from outbox_core.runtime import Runtime
 
 _MAX_POLLS = 1_000
 

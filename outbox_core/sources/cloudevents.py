@@ -3,6 +3,8 @@
 The event has the source `cloudevents` and the CloudEvent's type and subject. Its `data` is the whole CloudEvent in JSON
 format: all attributes and extensions, and `data` or `data_base64`. Subscriptions can match the extensions `action`,
 `state`, `repo`, `author` and `labels` (comma-separated). `traceparent` and `tracestate` become the trace context.
+
+JSON Lines are streamed. The other formats are read into memory, up to a size limit.
 """
 
 from __future__ import annotations
@@ -13,22 +15,26 @@ import hashlib
 import re
 from datetime import UTC, datetime
 from email.message import Message
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO
 from urllib.parse import unquote_to_bytes
 
 from cloudevents.core.exceptions import CloudEventValidationError
 from cloudevents.core.v1.event import OPTIONAL_ATTRIBUTES, REQUIRED_ATTRIBUTES, CloudEvent
 from pydantic_core import from_json
 
-from outbox_core.domain.errors import InvalidInputError
-from outbox_core.domain.event import CLOUDEVENTS, Attributes, NewEvent, Snapshot
+from outbox_core.effects.model import CLOUDEVENTS, Attributes, Snapshot
+from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import check_event
-from outbox_core.sources.request import named_headers
+from outbox_core.events.model import NewEvent
+from outbox_core.sources.deliveries import named_headers
+from outbox_core.sources.files import BYTE_ORDER_MARK, Line, first_byte, raw_lines, read_array, tally
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
-    from outbox_core.domain.limits import Limits
+    from outbox_core.common.limits import Limits
+    from outbox_core.sources.files import Checked
+
 
 MAX_BODY_BYTES = 10 * 1024 * 1024
 """Maximum size of a request body or a line. Sized for batches; the limit per event is much lower."""
@@ -293,3 +299,47 @@ def _unquoted(name: str, value: str) -> str:
         return unquote_to_bytes(text.encode()).decode()
     except ValueError:
         raise InvalidInputError(f"the header {name[:40]} is not percent-encoded UTF-8") from None
+
+
+def check_file(stream: BinaryIO, limits: Limits, *, max_bytes: int = MAX_BODY_BYTES) -> Checked:
+    """Validate a file without ingesting it. Return counts and the first errors."""
+    return tally(read_file(stream, limits, max_bytes=max_bytes))
+
+
+def read_file(stream: BinaryIO, limits: Limits, *, max_bytes: int = MAX_BODY_BYTES) -> Iterator[Line]:
+    """Yield each CloudEvent or its error, in order, from the start of a seekable stream.
+
+    A file that starts with `[` is a batch, numbered from 1. Otherwise each line is an event, unless the whole file is
+    one multi-line JSON object.
+    """
+    start = first_byte(stream)
+    if start == b"[":
+        yield from read_array(stream, max_bytes, lambda number, raw: _line(number, f"event {number}", raw, limits))
+    elif start == b"{" and (document := _multiline_document(stream, max_bytes)) is not None:
+        yield _line(1, "the event", document, limits)
+    else:
+        stream.seek(0)
+        for number, raw, size in raw_lines(stream, max_bytes):
+            if size > max_bytes:
+                message = f"line {number}: {size:,} bytes, the limit is {max_bytes:,}"
+                yield Line(number, InvalidInputError(message))
+            elif raw.strip():
+                yield _line(number, f"line {number}", raw, limits)
+
+
+def _multiline_document(stream: BinaryIO, max_bytes: int) -> object | None:
+    """Parse a file that is a single multi-line JSON value. Return None for any other file."""
+    raw = stream.read(max_bytes + 1).removeprefix(BYTE_ORDER_MARK)
+    if len(raw) > max_bytes or b"\n" not in raw.strip():
+        return None
+    try:
+        return parse(raw)
+    except InvalidInputError:
+        return None
+
+
+def _line(number: int, location: str, value: object, limits: Limits) -> Line:
+    try:
+        return Line(number, read_json(parse(value) if isinstance(value, bytes) else value, limits))
+    except InvalidInputError as error:
+        return Line(number, InvalidInputError(f"{location}: {error}"))

@@ -10,13 +10,19 @@ from urllib.parse import unquote_to_bytes
 
 from pydantic_core import from_json
 
-from outbox_core.domain.errors import ConfigurationError, InvalidInputError
-from outbox_core.domain.forge_delivery import Delivery, Ignored
-from outbox_core.domain.identity import fitting_id
+from outbox_core.common.ids import fitting_id
+from outbox_core.errors import ConfigurationError, InvalidInputError
+from outbox_core.sources.deliveries import (
+    CARD_KINDS,
+    COMMENT_KINDS,
+    CONCERNS_NO_CARD,
+    ITEM_KINDS,
+    Delivery,
+    Ignored,
+    named_headers,
+)
 from outbox_core.sources.github_items import read_item
-from outbox_core.sources.github_kinds import CARD_KINDS, COMMENT_KINDS, CONCERNS_NO_CARD, ITEM_KINDS
 from outbox_core.sources.github_payloads import read_payload
-from outbox_core.sources.request import named_headers
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

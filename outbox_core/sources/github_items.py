@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from outbox_core.domain.board import CardChange
-from outbox_core.domain.errors import InvalidInputError
-from outbox_core.domain.event import DELETION_ACTIONS, Snapshot
-from outbox_core.domain.forge_delivery import Delivery
-from outbox_core.domain.identity import fitting_id
+from outbox_core.boards.model import CardChange
+from outbox_core.common.ids import fitting_id
+from outbox_core.effects.model import DELETION_ACTIONS, Snapshot
+from outbox_core.errors import InvalidInputError
+from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.github_payloads import (
     MAX_BODY_CHARS,
     MAX_EXCERPT_CHARS,

@@ -11,10 +11,10 @@ from typing import Annotated, Any
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
-from outbox_core.domain.board import CardChange
-from outbox_core.domain.errors import InvalidInputError
-from outbox_core.domain.event import DELETION_ACTIONS, Snapshot
-from outbox_core.domain.forge_delivery import Delivery
+from outbox_core.boards.model import CardChange
+from outbox_core.effects.model import DELETION_ACTIONS, Snapshot
+from outbox_core.errors import InvalidInputError
+from outbox_core.sources.deliveries import Delivery
 
 MAX_TITLE_CHARS = 300
 MAX_BODY_CHARS = 65_536

@@ -6,17 +6,18 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from outbox_core.boards.changes import LifecycleRecorder, deletion_time, snapshot_after, stored_card
-from outbox_core.domain.board import apply_change
-from outbox_core.domain.event import Attributes, NewEvent, Snapshot
+from outbox_core.boards.model import apply_change
+from outbox_core.effects.model import Attributes, Snapshot
+from outbox_core.events.model import NewEvent
 from outbox_core.events.transaction import run_once
 
 if TYPE_CHECKING:
-    from outbox_core.domain.board import Card, CardChange
-    from outbox_core.domain.forge_delivery import Delivery
+    from outbox_core.boards.model import Card, CardChange
+    from outbox_core.common.transactions import Transaction
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
-    from outbox_core.ports.transactions import Transaction
+    from outbox_core.runtime import Runtime
+    from outbox_core.sources.deliveries import Delivery
+    from outbox_core.store import TenantStore
 
 
 @dataclass(frozen=True, slots=True)

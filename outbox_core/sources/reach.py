@@ -6,14 +6,14 @@ from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
 from outbox_core.boards.changes import CARD_TYPE
-from outbox_core.domain.event import APP, BOARD, CLOUDEVENTS, FORGE, SCHEDULE
-from outbox_core.domain.subscription import BOARD_MODE, DIRECT
-from outbox_core.sources.github_kinds import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
+from outbox_core.effects.model import APP, BOARD, CLOUDEVENTS, FORGE, SCHEDULE
+from outbox_core.events.subscriptions import BOARD_MODE, DIRECT
+from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from outbox_core.domain.subscription import Match, Subscription
+    from outbox_core.events.subscriptions import Match, Subscription
 
 SOURCES = (BOARD, FORGE, APP, CLOUDEVENTS, SCHEDULE)
 _UNRESTRICTED = {APP, CLOUDEVENTS, SCHEDULE}

@@ -16,17 +16,16 @@ import json
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.bots import bot
-from outbox_core.domain.bot import event_argument
-from outbox_core.domain.errors import DefinitiveError
+from outbox_core.errors import DefinitiveError
+from outbox_core.events.bots import event_argument
+from outbox_core.handlers import bot
 from outbox_core.settings import load_settings
-from outbox_core.webhook.sending import Target, send
-from outbox_core.webhook.signing import signed_headers
-from outbox_core.webhook.verdict import NotDeliveredError, judge
+from outbox_core.webhook.responses import NotDeliveredError, judge
+from outbox_core.webhook.sending import Target, send, signed_headers
 
 if TYPE_CHECKING:
-    from outbox_core.domain.bot import Run
-    from outbox_core.domain.event import Event
+    from outbox_core.events.bots import Run
+    from outbox_core.events.model import Event
 
 __all__ = ["STANDARD_BACKOFF", "NotDeliveredError", "webhook"]
 

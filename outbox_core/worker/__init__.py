@@ -1,1 +1,1 @@
-"""A worker's dispatcher, which finds, claims and settles work in the main process. Start with `dispatcher`."""
+"""What runs in a Celery worker: `install`, the dispatcher, its requests, the ticks and the health file."""

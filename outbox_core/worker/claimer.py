@@ -3,29 +3,30 @@
 from __future__ import annotations
 
 import sys
+import threading
 import time
 from datetime import timedelta
+from itertools import islice
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.limits import MAX_SHARED_TENANTS
-from outbox_core.domain.pause import holds_tenant
-from outbox_core.domain.queues import broker_queue
-from outbox_core.execution.admission import Admission
-from outbox_core.execution.claiming import accept_claim
-from outbox_core.worker.due import DueWork
+from outbox_core.common.limits import MAX_SHARED_TENANTS
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.limits import Admission
+from outbox_core.effects.pauses import holds_tenant
+from outbox_core.worker.jobs import accept_claim
 from outbox_core.worker.loop import POLL_S, Loop, Rate, Spacing
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
-    from outbox_core.domain.effect import Claim
-    from outbox_core.domain.pause import Scope
-    from outbox_core.execution.held import HeldJobs
-    from outbox_core.ports.finding import WorkFinder
-    from outbox_core.ports.group import TenantGroup
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import Store
+    from outbox_core.effects.held import HeldJobs
+    from outbox_core.effects.model import Claim
+    from outbox_core.effects.pauses import Scope
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantGroup
+    from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.worker.pool import Duties, Pool
+
 
 _HORIZON = timedelta(seconds=POLL_S)
 _BUSY_CHECK_S = 0.05
@@ -182,7 +183,7 @@ class Claimer:
         if claim.lost:
             self._crowded_until = time.monotonic() + POLL_S
         self._backlog = claim.more
-        if claim.more or claim.parked:
+        if claim.more or claim.dead_lettered:
             served = dict.fromkeys(effect.tenant_id for effect in claim.effects)
             self.due.add(queue, [tenant_id for tenant_id in active if tenant_id not in served], this_round=True)
             self.due.add(queue, served)
@@ -212,3 +213,53 @@ class Claimer:
             self._job_s *= len(jobs) / len(claim.effects)  # The others took no time.
             self._finished.note(len(claim.effects) - len(jobs))
             self._on_outcomes()
+
+
+class _Rounds:
+    """One queue's tenants. Each is served once before any is served again."""
+
+    def __init__(self) -> None:
+        self.this_round: dict[str, None] = {}
+        self.next_round: dict[str, None] = {}
+
+
+class DueWork:
+    """A wrong entry costs one empty claim, and a missing one waits for the next poll. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._queues: dict[str, _Rounds] = {}
+        self._lock = threading.Lock()
+
+    def __bool__(self) -> bool:
+        return bool(self._queues)
+
+    def add(self, queue: str, tenant_ids: Iterable[str], *, this_round: bool = False) -> None:
+        """Add tenants to the end of a stored queue's next round or, if a claim passed them over, to this one."""
+        with self._lock:
+            for tenant_id in tenant_ids:
+                rounds = self._queues.get(queue) or self._queues.setdefault(queue, _Rounds())
+                if this_round:
+                    rounds.next_round.pop(tenant_id, None)
+                    rounds.this_round[tenant_id] = None
+                elif tenant_id not in rounds.this_round:
+                    rounds.next_round[tenant_id] = None
+
+    def take(self, duties: Duties, group_size: Callable[[str], int]) -> tuple[str, list[str]] | None:
+        """Remove and return the next stored queue and its next tenants. Queues that are not consumed are forgotten."""
+        with self._lock:
+            for queue in [queue for queue in self._queues if broker_queue(queue) not in duties.queues]:
+                del self._queues[queue]
+            if not self._queues:
+                return None
+            queue = next(iter(self._queues))
+            if duties.in_order:
+                queue = min(self._queues, key=lambda one: duties.queues.index(broker_queue(one)))
+            rounds = self._queues.pop(queue)
+            if not rounds.this_round:
+                rounds.this_round, rounds.next_round = rounds.next_round, {}
+            tenant_ids = list(islice(rounds.this_round, group_size(queue)))
+            for tenant_id in tenant_ids:
+                del rounds.this_round[tenant_id]
+            if rounds.this_round or rounds.next_round:
+                self._queues[queue] = rounds  # It is now the last.
+            return queue, tenant_ids

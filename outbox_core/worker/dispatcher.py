@@ -1,6 +1,6 @@
 """The dispatcher: one per worker, in its main process.
 
-    wake-up, poll or tick -> claim for the free processes -> one request per effect -> outcomes, written in groups
+wake-up, poll or tick -> claim for the free processes -> one request per effect -> outcomes, written in groups
 
 Its threads make every MongoDB call, so the worker's event loop never waits for one, and a busy pool process cannot
 delay the renewal of its own lease.
@@ -11,30 +11,33 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.errors import OutboxError
-from outbox_core.execution.held import HeldJobs
-from outbox_core.hinting import unblock
-from outbox_core.ports.finding import Watched
-from outbox_core.retry import retry_transient
+from outbox_core.common.waiting import retry_transient
+from outbox_core.effects.held import HeldJobs
+from outbox_core.effects.hints import unblock
+from outbox_core.errors import OutboxError
+from outbox_core.stores.mongo.finding import Watched
 from outbox_core.worker.claimer import Claimer
 from outbox_core.worker.drainer import Drainer
 from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
-from outbox_core.worker.recovery import Recovery
 from outbox_core.worker.settler import Settler
 from outbox_core.worker.watcher import Watcher
 
 if TYPE_CHECKING:
-    from outbox_core.domain.effect import Settlement
-    from outbox_core.execution.job import Job, Result
-    from outbox_core.ports.finding import Inserted, WorkFinder
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import Store
+    from collections.abc import Callable
+
+    from outbox_core.effects.job import Job, Result
+    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.stores.mongo.finding import Inserted, WorkFinder
     from outbox_core.worker.pool import Pool
+
 
 _log = logging.getLogger("outbox.dispatcher")
 
 _UPKEEP_S = 0.2
-_TENANTS_PER_STEP = 100
+
+_INTERVAL_S = 2.0
 
 
 class Dispatcher:
@@ -48,7 +51,6 @@ class Dispatcher:
         self._pool = pool
         self.held = HeldJobs(store.tenant, runtime, lambda tenant_ids: store.group(tenant_ids).effects)
         self._to_unblock = TenantQueue()
-        self._unblock_spacing = Spacing()
         self._settler = Settler(self.held, runtime, pool)
         self._unblocker = Loop("unblocking ordered effects", self._unblock)
         self.claimer = Claimer(store, finder, runtime, self.held, pool, self._settler.write_soon)
@@ -119,11 +121,7 @@ class Dispatcher:
             self._find_blocked = False
             for tenant_id in self._store.maintenance.tenants_to_unblock():
                 self._to_unblock.add(tenant_id)
-        self._unblock_spacing.wait()
-        tenant_ids = self._to_unblock.take(_TENANTS_PER_STEP)
-        for tenant_id in tenant_ids:
-            unblock(self._store.tenant(tenant_id), self._runtime)
-        self._unblock_spacing.note(len(tenant_ids))
+        self._to_unblock.serve(lambda tenant_id: unblock(self._store.tenant(tenant_id), self._runtime))
         return 0.0 if self._to_unblock else POLL_S
 
     def flush(self, patience_s: float) -> None:
@@ -139,3 +137,40 @@ class Dispatcher:
         except OutboxError as error:
             _log.warning("the last outcomes could not be stored, so their effects will run again: %s", error)
         self._settler.join_separate_writes(deadline)
+
+
+class Recovery:
+    """Reclaims only after this worker has reached MongoDB for a whole renewal interval.
+
+    After an outage, every lease may have expired, and live workers need that long to renew theirs. A worker that has
+    just started cannot know whether there was one.
+    """
+
+    def __init__(self, store: Store, finder: WorkFinder, runtime: Runtime, on_reclaimed: Callable[[], None]) -> None:
+        self._store = store
+        self._finder = finder
+        self._runtime = runtime
+        self._on_reclaimed = on_reclaimed
+        self._reachable_since = 0.0
+        self._reached_at = float("-inf")
+        self.loop = Loop("reclaiming expired leases", self._step)
+
+    def _step(self) -> float:
+        if self._runtime.stopping():
+            return _INTERVAL_S
+        tenant_ids = self._finder.expired_tenants()  # Also shows that MongoDB can be reached.
+        grace_s = self._runtime.limits.renew_interval.total_seconds()
+        now = self._runtime.clock.monotonic()
+        if now - self._reached_at > grace_s:  # A shorter outage cannot have expired a live worker's lease.
+            self._reachable_since = now
+        self._reached_at = now
+        if now - self._reachable_since < grace_s:
+            return min(_INTERVAL_S, grace_s / 4)
+        reclaimed = 0
+        for tenant_id in tenant_ids:
+            if self._runtime.clock.monotonic() - now > grace_s / 2:
+                return 0.0  # Check the connection again before continuing.
+            if count := self._store.tenant(tenant_id).effects.reclaim(except_worker=self._runtime.worker):
+                reclaimed += count
+                self._on_reclaimed()
+        return 0.0 if reclaimed else min(_INTERVAL_S, grace_s / 4)

@@ -5,11 +5,10 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from outbox_core.bots import registry
-from outbox_core.domain.limits import MAX_SHARED_TENANTS
-from outbox_core.drain.group import drain_group
-from outbox_core.drain.tenant import Step
-from outbox_core.ports.finding import Watched
+from outbox_core.common.limits import MAX_SHARED_TENANTS
+from outbox_core.events.drain import Step, drain_group
+from outbox_core.handlers import registry
+from outbox_core.stores.mongo.finding import Watched
 from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
 from outbox_core.worker.pool import PoolCall
 from outbox_core.worker.ticks import hint_undrained
@@ -18,9 +17,9 @@ from outbox_core.worker.watcher import Watcher
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from outbox_core.ports.finding import WorkFinder
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import Store
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.worker.pool import Pool
 
 _YIELD_S = 0.5

@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.errors import OutboxError
+from outbox_core.errors import OutboxError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 POLL_S = 1.0
 
 _RETRY_S = 0.5
+_TENANTS_PER_STEP = 100
 _WARNING_INTERVAL_S = 60
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -82,6 +83,7 @@ class TenantQueue:
     def __init__(self) -> None:
         self._tenants: dict[str, None] = {}
         self._lock = threading.Lock()
+        self._spacing = Spacing()
 
     def __bool__(self) -> bool:
         return bool(self._tenants)
@@ -98,6 +100,14 @@ class TenantQueue:
             for tenant_id in taken:
                 del self._tenants[tenant_id]
         return taken
+
+    def serve(self, action: Callable[[str], object]) -> None:
+        """Call `action` for the first tenants, after a delay if they arrive very frequently."""
+        self._spacing.wait()
+        tenant_ids = self.take(_TENANTS_PER_STEP)
+        for tenant_id in tenant_ids:
+            action(tenant_id)
+        self._spacing.note(len(tenant_ids))
 
 
 class Rate:
@@ -164,4 +174,4 @@ class Spacing:
         if self.is_frequent():
             gap_s = self._CONTENDED_GAP_S if self.is_contended() else self._GAP_S
             gap_s *= random.uniform(0.6, 1.4)  # noqa: S311 - not used for security
-            time.sleep(max(0.0, self._ran_at + gap_s - time.monotonic()))  # noqa: TID251 - it paces a real thread
+            time.sleep(max(0.0, self._ran_at + gap_s - time.monotonic()))

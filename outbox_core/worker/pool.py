@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.execution.job import Job
+    from outbox_core.effects.job import Job
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,23 +1,38 @@
-"""Everything that the outbox runs in a worker's main process."""
+"""Everything that the outbox runs in a worker's main process: the dispatcher, the ticks and consumers' polls."""
 
 from __future__ import annotations
 
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
-from outbox_core.bots import observers
-from outbox_core.ports.finding import Watched
+from outbox_core.errors import OutboxError
+from outbox_core.handlers import observers
+from outbox_core.stores.mongo.finding import Watched
 from outbox_core.worker.dispatcher import Dispatcher
-from outbox_core.worker.loop import Loop, Spacing
-from outbox_core.worker.polls import ConsumerPolls
-from outbox_core.worker.ticker import Ticker
+from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
+from outbox_core.worker.pool import PoolCall
 from outbox_core.worker.watcher import Watcher
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from datetime import timedelta
 
-    from outbox_core.pruning import Pass
-    from outbox_core.worker.entry_points import WorkerEntryPoints
+    from outbox_core.effects.retention import Pass
+    from outbox_core.worker.api import WorkerMethods
     from outbox_core.worker.pool import Pool
+
+
+_OVERDUE_SHARE = 0.4
+"""A tick is overdue this fraction of its interval after it is due. Until then it is left to beat."""
+
+_MAX_CHECK_S = 60.0
+
+_IDLE_S = 60.0
 
 
 class WorkerService:
@@ -27,7 +42,7 @@ class WorkerService:
     """
 
     def __init__(
-        self, create_outbox: Callable[[WorkerService], WorkerEntryPoints], pool: Pool, *, drain_in_pool: bool
+        self, create_outbox: Callable[[WorkerService], WorkerMethods], pool: Pool, *, drain_in_pool: bool
     ) -> None:
         self.outbox = outbox = create_outbox(self)
         self._pool = pool
@@ -122,3 +137,116 @@ class WorkerService:
     def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
         """See the port."""
         return self._pool.unconsumed(queues)
+
+
+@dataclass(slots=True)
+class _Tick:
+    run: Callable[[], None]
+    interval: timedelta
+    stored_name: str = ""
+    received: bool = False
+    check_at: float = 0.0
+
+
+class Ticker:
+    """Ticks never wait for a pool process. The stored time of each removes duplicates between workers and beats."""
+
+    def __init__(self, outbox: WorkerMethods, pool: Pool) -> None:
+        self._outbox = outbox
+        self._pool = pool
+        limits = outbox.settings.limits
+        self._ticks = {
+            "drain_tick": _Tick(outbox.drain_tick, limits.drain_tick, "drain"),
+            "sweep_tick": _Tick(outbox.sweep_tick, limits.sweep_tick, "sweep"),
+            "repair_undrained": _Tick(outbox.repair_undrained, limits.repair_tick),
+            "consumers_tick": _Tick(self._consumers_tick, limits.consumer_poll),
+            "prune": _Tick(outbox.prune, limits.prune_tick),
+        }
+        self._passes: deque[Pass] = deque()
+        self.loop = Loop("running ticks", self._step)
+
+    def receive(self, name: str) -> None:
+        """Note a tick from beat. Other names are ignored."""
+        if tick := self._ticks.get(name):
+            tick.received = True
+            self.loop.wake()
+
+    def continue_pruning(self, position: Pass) -> None:
+        """Continue a pass after the ticks that are due."""
+        self._passes.append(position)
+
+    def _consumers_tick(self) -> None:
+        if self._pool.duties().consumers:  # It reserves the consumers for this worker.
+            self._outbox.consumers_tick()
+
+    def _step(self) -> float:
+        if self._pool.is_stopping():
+            return POLL_S
+        for tick in self._ticks.values():
+            if self._is_due(tick):
+                with suppress(OutboxError):  # It has been logged.
+                    tick.run()
+        if self._passes:
+            with suppress(OutboxError):
+                self._outbox.prune_more(*self._passes.popleft())
+            return 0.0
+        return min(tick.check_at for tick in self._ticks.values()) - time.monotonic()
+
+    def _is_due(self, tick: _Tick) -> bool:
+        now = time.monotonic()
+        received, tick.received = tick.received, False
+        if not received and now < tick.check_at:
+            return False
+        finder = self._outbox.finder
+        if received or not tick.stored_name or finder is None:
+            tick.check_at = now + min(tick.interval.total_seconds(), _MAX_CHECK_S)
+            return True
+        tick.check_at = now + min(tick.interval.total_seconds() / 2, _MAX_CHECK_S)
+        return finder.is_tick_overdue(tick.stored_name, tick.interval * _OVERDUE_SHARE)
+
+
+class ConsumerPolls:
+    """Keeps at most one poll of each consumer in this worker's pool."""
+
+    def __init__(self, outbox: WorkerMethods, pool: Pool) -> None:
+        self._outbox = outbox
+        self._pool = pool
+        self._woken = TenantQueue()
+        self._lock = threading.RLock()
+        self._again: dict[tuple[str, str], bool] = {}
+        self.loop = Loop("waking consumers", self._step)
+
+    def is_wanted(self) -> bool:
+        """Return whether this worker runs any consumer."""
+        return bool(observers.ids()) and self._pool.duties().consumers and not self._pool.is_stopping()
+
+    def wake(self, tenant_id: str | None) -> None:
+        """Note that a tenant has new lifecycle events. For None, the next tick finds them."""
+        if tenant_id and self.is_wanted():
+            self._woken.add(tenant_id)
+            self.loop.wake()
+
+    def _step(self) -> float:
+        self._woken.serve(self._wake_consumers)
+        return 0.0 if self._woken else _IDLE_S
+
+    def _wake_consumers(self, tenant_id: str) -> None:
+        with suppress(OutboxError):  # It has been logged, and the next tick finds the consumers.
+            self._outbox.wake_consumers(tenant_id)
+
+    def poll(self, tenant_id: str, consumer_id: str) -> None:
+        """Submit a poll or, if one is in the pool already, repeat that one when it ends."""
+        key = (tenant_id, consumer_id)
+        with self._lock:
+            submitted = key in self._again
+            self._again[key] = submitted
+        if not submitted:
+            limits = self._outbox.settings.limits
+            time_limit = observers.longest_limit(limits) + limits.slice_time + limits.kill_grace
+            self._pool.submit([PoolCall("poll_consumer", key, time_limit.total_seconds(), partial(self._finish, key))])
+
+    def _finish(self, key: tuple[str, str], more: object) -> None:
+        with self._lock:
+            again = self._again.pop(key)
+        if (more or again) and self.is_wanted():
+            self.poll(*key)

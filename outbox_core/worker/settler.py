@@ -6,18 +6,18 @@ import math
 import threading
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.effect import Crashed
-from outbox_core.domain.effect_lifecycle import DONE
-from outbox_core.execution.settling import frees_permit
-from outbox_core.retry import retry_transient
+from outbox_core.common.waiting import retry_transient
+from outbox_core.effects.outcomes import Crashed
+from outbox_core.effects.settling import frees_permit
+from outbox_core.effects.states import DONE
 from outbox_core.worker.loop import Loop
 
 if TYPE_CHECKING:
-    from outbox_core.domain.effect import Settlement
-    from outbox_core.execution.held import HeldJobs
-    from outbox_core.execution.job import Job, Result
-    from outbox_core.execution.settling import Finished
-    from outbox_core.ports.runtime import Runtime
+    from outbox_core.effects.held import HeldJobs
+    from outbox_core.effects.job import Job, Result
+    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.effects.settling import Finished
+    from outbox_core.runtime import Runtime
     from outbox_core.worker.pool import Pool
 
 _IDLE_S = 60.0

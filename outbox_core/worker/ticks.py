@@ -5,16 +5,16 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.limits import TICK_SHARE
-from outbox_core.domain.queues import broker_queue
-from outbox_core.hinting import hint_queue, hint_unblock, unblock
-from outbox_core.pausing.release import free_rules, release_paused, sweep_lifted
-from outbox_core.ports.telemetry import Alarm
-from outbox_core.schedules.firing import fire_schedules
+from outbox_core.common.limits import TICK_SHARE
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.hints import hint_queue, hint_unblock, unblock
+from outbox_core.effects.pausing import release_paused, resumable_subscriptions, sweep_lifted
+from outbox_core.events.schedules import fire_schedules
+from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import Store
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
 
 _PAGE = 1_000
 _QUEUE_CHECK_S = 60
@@ -78,12 +78,12 @@ def _check_consumers(store: Store, runtime: Runtime) -> None:
     """Raise an alarm for each named queue that has overdue effects and no worker. A process asks once a minute."""
     unconsumed, now = getattr(runtime.hints, "unconsumed", None), runtime.clock.monotonic()
     overdue = sorted(set(map(broker_queue, store.maintenance.due_queues(_QUEUE_CHECK_S))) - {""})
-    if not (unconsumed and overdue and runtime.said.is_time(f"queue check {now // _QUEUE_CHECK_S}", now)):
+    if not (unconsumed and overdue and runtime.log_throttle.is_time(f"queue check {now // _QUEUE_CHECK_S}", now)):
         return
     for queue in unconsumed(overdue):
         text = f"queue {queue} has due effects, but no worker consumes it; start a worker with -Q {queue}"
         runtime.meters.alarm(Alarm.UNCONSUMED_QUEUE, queue, text)
-        if runtime.said.is_time(text, now):
+        if runtime.log_throttle.is_time(text, now):
             _log.error(text)
 
 
@@ -115,6 +115,6 @@ def _repair_flags(store: Store) -> int:
 def _repair_pauses(store: Store, runtime: Runtime) -> None:
     if completed := store.pauses.complete():
         _log.warning("repaired %d mismatches between subscriptions and active pauses", completed)
-    released = release_paused(store, runtime, free_rules(store, runtime), within=runtime.limits.slice_time)
+    released = release_paused(store, runtime, resumable_subscriptions(store, runtime), within=runtime.limits.slice_time)
     if released.rows:
         _log.info("resumed %d effects with no active pause", released.rows)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.errors import AccessDeniedError, ConfigurationError, OutboxError
+from outbox_core.errors import AccessDeniedError, ConfigurationError, OutboxError
 from outbox_core.worker.loop import POLL_S, Loop, Spacing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Sequence
 
-    from outbox_core.ports.finding import Inserted, Watched, WorkFinder
+    from outbox_core.stores.mongo.finding import Inserted, Watched, WorkFinder
 
 _log = logging.getLogger("outbox.dispatcher")
 

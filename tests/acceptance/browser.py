@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from tornado.websocket import websocket_connect
 
-from outbox_core.embedded import Supervisor
+from outbox_core.dev import Supervisor
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.embedded import EmbeddedRedis
+from outbox_core.dev import EmbeddedRedis
 from tests.acceptance.stack import Stack, running_stack
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from outbox_core.embedded import EmbeddedMongo
+    from outbox_core.dev import EmbeddedMongo
 
 
 @pytest.fixture

@@ -33,7 +33,7 @@ IMPORTED = (
     "celery.concurrency.prefork",
     "celery.worker.consumer",
     "kombu.transport.redis",
-    "outbox_core.api",
+    "outbox_core.outbox",
     "outbox_core.cli",
 )
 """Nothing of ours that reads the environment: `tasks` does so at its import."""

@@ -18,11 +18,11 @@ import psutil
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
-from outbox_core.api import Outbox
-from outbox_core.domain.effect import DELIVERED
-from outbox_core.domain.subscription import Match, Subscription
-from outbox_core.embedded import Process, Supervisor
-from outbox_core.subscriptions import add_subscription
+from outbox_core.dev import Process, Supervisor
+from outbox_core.effects.outcomes import DELIVERED
+from outbox_core.events.subscribing import add_subscription
+from outbox_core.events.subscriptions import Match, Subscription
+from outbox_core.outbox import Outbox
 from tests.acceptance.nursery import nursery
 from tests.waiting import patiently, wait_until
 

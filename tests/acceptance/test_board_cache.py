@@ -16,8 +16,8 @@ import httpx
 import pytest
 from pymongo import MongoClient
 
-from outbox_core.api import Outbox
-from outbox_core.embedded import Supervisor
+from outbox_core.dev import Supervisor
+from outbox_core.outbox import Outbox
 from tests.acceptance import browser
 from tests.harness.on_mongo import MongoHarness
 from tests.waiting import wait_until
@@ -25,7 +25,7 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.embedded import EmbeddedMongo, Process
+    from outbox_core.dev import EmbeddedMongo, Process
 
 pytestmark = pytest.mark.long
 

@@ -13,7 +13,7 @@ import psutil
 import pytest
 import redis
 
-from outbox_core.embedded import EmbeddedMongo
+from outbox_core.dev import EmbeddedMongo
 from tests.acceptance.stack import children, refusing_port, running_stack, ticks
 from tests.waiting import wait_until
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from outbox_core.embedded import EmbeddedRedis, Process
+    from outbox_core.dev import EmbeddedRedis, Process
     from tests.acceptance.stack import Stack
 
 pytestmark = pytest.mark.long

@@ -15,9 +15,9 @@ from celery import Celery
 from pymongo import MongoClient
 from pymongo.errors import AutoReconnect
 
-from outbox_core.domain.errors import TransientError
-from outbox_core.domain.lifecycle_event import LifecycleEvent
-from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
+from outbox_core.common.limits import TRANSACTIONAL_MARGIN
+from outbox_core.errors import TransientError
+from outbox_core.lifecycle.events import LifecycleEvent
 from tests.acceptance.stack import READY_WITHIN, ROOT, STOP_GRACE, Stack, await_ticks, children, received, running_stack
 from tests.harness.on_mongo import MongoHarness
 from tests.waiting import wait_until
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, Process
+    from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, Process
 
 pytestmark = pytest.mark.long
 

@@ -14,15 +14,15 @@ import pytest
 import redis
 from pymongo.write_concern import WriteConcern
 
-from outbox_core.adapters.mongo.client import connect
-from outbox_core.domain.bot import Bot
-from outbox_core.domain.errors import TransientError
-from outbox_core.domain.limits import Limits
-from outbox_core.drain.tenant import drain_tenant
+from outbox_core.common.limits import Limits
+from outbox_core.errors import TransientError
 from outbox_core.events.append import append_events
+from outbox_core.events.bots import Bot
+from outbox_core.events.drain import drain_tenant
+from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.execution.slice import run_slice
-from outbox_core.subscriptions import add_subscription
+from outbox_core.stores.mongo.client import connect
+from outbox_core.worker.slice import run_slice
 from tests.acceptance.stack import running_stack
 from tests.cluster.failpoints import failing, write_concern_error
 from tests.cluster.proxy import Side
@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from outbox_core.domain.bot import Run
-    from outbox_core.domain.event import Event
-    from outbox_core.embedded import EmbeddedRedis
+    from outbox_core.dev import EmbeddedRedis
+    from outbox_core.events.bots import Run
+    from outbox_core.events.model import Event
     from outbox_core.events.transaction import OutboxTransaction
     from tests.acceptance.stack import Stack
     from tests.cluster.replica_set import Member, ReplicaSet
@@ -172,7 +172,7 @@ def test_no_cursor_passes_an_event_that_a_failover_rolls_back_and_its_number_hea
 @pytest.mark.promise("O04")
 def test_no_count_is_shown_that_dies_with_the_primary(replica_set: ReplicaSet, on_three: MongoHarness) -> None:
     """Prometheus takes a counter that went back for one that began anew, and counts all of it again."""
-    figures = on_three.store.figures
+    figures = on_three.store.metrics
     settled = ("settled", "done")
     figures.add({settled: 100})
     with replica_set.unreplicated() as primary:

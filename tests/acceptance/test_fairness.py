@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Self
 import pytest
 import redis
 
-from outbox_core.adapters.mongo.client import connect
-from outbox_core.domain.limits import Limits
+from outbox_core.common.limits import Limits
+from outbox_core.stores.mongo.client import connect
 from tests.acceptance.stack import children
 from tests.harness.examples import event, new_effect
 from tests.harness.on_mongo import MongoHarness

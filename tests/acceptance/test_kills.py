@@ -12,12 +12,12 @@ import pytest
 import redis
 from celery import Celery
 
-from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
+from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from tests.acceptance.stack import BOTS, children
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
-    from outbox_core.embedded import EmbeddedRedis
+    from outbox_core.dev import EmbeddedRedis
     from tests.acceptance.stack import Stack
 
 pytestmark = pytest.mark.long

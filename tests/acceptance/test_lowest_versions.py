@@ -7,7 +7,7 @@ import tomllib
 
 import pytest
 
-from outbox_core.embedded import find_mongod, find_redis
+from outbox_core.dev import find_mongod, find_redis
 from tests.acceptance.stack import ROOT
 from tests.deliveries import EXAMPLES
 
@@ -36,7 +36,7 @@ def test_commands_and_workers_run_on_the_lowest_versions(tmp_path, monkeypatch, 
     for command in ("stats", "audit", "dead list", "effects list", "subscriptions list", "explain event 1"):
         run(outbox, *command.split(), "--tenant", "acme")
     files = [f"tests/acceptance/test_{name}.py" for name in ("end_to_end", "broker_urls", "host_application")]
-    files += ["tests/monitoring/test_routes.py", "tests/monitoring/test_events.py"]
-    files += ["tests/durable/test_calls.py", "tests/durable/test_behaviour.py", "-k", "not rabbitmq and not plain"]
+    files += ["tests/flower/test_routes.py", "tests/worker/test_task_events.py"]
+    files += ["tests/tasks/test_calls.py", "tests/tasks/test_behaviour.py", "-k", "not rabbitmq and not plain"]
     run(python, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", *files)
     run(python, "-m", "examples.demo")

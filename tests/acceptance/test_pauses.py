@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.domain.effect import DELIVERED
-from outbox_core.domain.pause import Paused, Scope
+from outbox_core.effects.outcomes import DELIVERED
+from outbox_core.effects.pauses import PauseKind, Scope
 from tests.acceptance.stack import await_ticks, received
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from outbox_core.embedded import Process
+    from outbox_core.dev import Process
     from tests.acceptance.stack import Stack
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("O09")]
@@ -71,9 +71,9 @@ def test_a_paused_tenant_costs_no_request_and_all_of_it_runs_once_when_it_goes_o
 @pytest.mark.parametrize(
     "scope",
     [
-        Scope(Paused.SUBSCRIPTION, "acme", "rule"),
-        Scope(Paused.BOT, "acme", "note-it"),
-        Scope(Paused.BOT, "", "note-it"),
+        Scope(PauseKind.SUBSCRIPTION, "acme", "rule"),
+        Scope(PauseKind.BOT, "acme", "note-it"),
+        Scope(PauseKind.BOT, "", "note-it"),
     ],
     ids=str,
 )

@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from outbox_core import Outbox
-from outbox_core.embedded import Supervisor
+from outbox_core.dev import Supervisor
 from tests.acceptance.stack import READY_WITHIN, ROOT, children
 from tests.waiting import wait_until
 

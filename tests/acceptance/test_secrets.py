@@ -23,8 +23,8 @@ from click.testing import CliRunner
 from pymongo import MongoClient
 
 from outbox_core.cli import outbox as commands
-from outbox_core.embedded.server import HOST
-from outbox_core.subscriptions import add_subscription
+from outbox_core.dev.server import HOST
+from outbox_core.events.subscribing import add_subscription
 from tests.acceptance.collector import Collector, collecting
 from tests.acceptance.stack import ROOT, children, running_stack
 from tests.harness.examples import subscription
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis, Process
+    from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, Process
     from tests.acceptance.stack import Stack
 
 pytestmark = [pytest.mark.long, pytest.mark.promise("O07")]

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.embedded import EmbeddedMongo
+from outbox_core.dev import EmbeddedMongo
 from tests.acceptance.stack import running_stack
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from outbox_core.embedded import EmbeddedRedis, Process
+    from outbox_core.dev import EmbeddedRedis, Process
     from tests.acceptance.stack import Stack
 
 pytestmark = pytest.mark.long

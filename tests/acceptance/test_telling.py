@@ -13,7 +13,7 @@ from tests.acceptance.stack import children
 from tests.waiting import patiently, wait_until
 
 if TYPE_CHECKING:
-    from outbox_core.embedded import Process
+    from outbox_core.dev import Process
     from tests.acceptance.stack import Stack
 
 pytestmark = pytest.mark.long

@@ -16,7 +16,7 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from outbox_core.embedded import EmbeddedMongo, EmbeddedRedis
+    from outbox_core.dev import EmbeddedMongo, EmbeddedRedis
     from tests.acceptance.stack import Stack
 
 pytestmark = pytest.mark.long

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from outbox_core.cli.exposition import COUNTERS, families
-from outbox_core.domain.overview import Overview
-from outbox_core.ports.telemetry import Alarm
+from outbox_core.operations.metrics import COUNTERS, families
+from outbox_core.telemetry.meters import Alarm
+from outbox_core.telemetry.metrics import Overview
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "compose" / "prometheus"

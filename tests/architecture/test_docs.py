@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 import outbox_core
-from outbox_core.adapters.mongo.schema import STEPS
 from outbox_core.cli.group import outbox
-from outbox_core.domain.effect_lifecycle import diagram
-from outbox_core.domain.limits import Limits
-from outbox_core.settings import Settings, parse_count, parse_duration, variable_names
+from outbox_core.common.durations import parse_duration
+from outbox_core.common.limits import Limits
+from outbox_core.effects.states import diagram
+from outbox_core.settings import Settings, parse_count, variable_names
+from outbox_core.stores.mongo.schema import STEPS
 from outbox_core.testing import OutboxTest
 from tasks.app import app
 

@@ -9,13 +9,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.ports.finding import WorkFinder
-from outbox_core.ports.group import TenantGroup
-from outbox_core.ports.maintenance import Maintenance
-from outbox_core.ports.metrics import MetricsStore
-from outbox_core.ports.pauses import Pauses
-from outbox_core.ports.search import Search
-from outbox_core.ports.store import Store
+from outbox_core.effects.pauses import PauseStore
+from outbox_core.store import Maintenance, Search, Store, TenantGroup
+from outbox_core.stores.mongo.finding import WorkFinder
+from outbox_core.telemetry.metrics import MetricsStore
 from tests.harness.faults import port_methods
 
 if TYPE_CHECKING:
@@ -25,11 +22,12 @@ ROOT = Path(__file__).parents[2]
 ANYTHING = {"Exception", "BaseException"}
 
 NAMED_EDGES = {
-    "outbox_core/adapters/postgres/listener.py": (1, "a failing callback must not end the shared thread"),
-    "outbox_core/execution/handlers.py": (4, "a bot, a transactional bot, a projector, and str() of their errors"),
-    "outbox_core/drain/planning.py": (2, "matching one event, and a bot's ordering_key function"),
-    "outbox_core/execution/effect.py": (1, "a bot's ordering_key function"),
-    "outbox_core/execution/slice.py": (1, "the thread that renews leases survives a failed renewal"),
+    "outbox_core/stores/postgres/listener.py": (1, "a failing callback must not end the shared thread"),
+    "outbox_core/events/launching.py": (3, "a bot, a transactional bot, and a bot's ordering_key function"),
+    "outbox_core/boards/projectors.py": (1, "a projector"),
+    "outbox_core/effects/running.py": (1, "str() of an error from user code"),
+    "outbox_core/events/planning.py": (2, "matching one event, and a bot's ordering_key function"),
+    "outbox_core/worker/slice.py": (1, "the thread that renews leases survives a failed renewal"),
     "outbox_core/worker/loop.py": (1, "the dispatcher's threads survive a failed step"),
     "outbox_core/lifecycle/delivery.py": (2, "an observer's call, in a transaction and not: counted, parked"),
     "outbox_core/lifecycle/reconcile.py": (1, "an observer's reconcile: tried again"),
@@ -38,33 +36,33 @@ NAMED_EDGES = {
         1,
         "the heart of a consumer's lease: a beat that fails must not stop it",
     ),
-    "outbox_core/adapters/listeners.py": (2, "a listener, and a notice or a sink: foreign code, after the commit"),
-    "outbox_core/adapters/otel.py": (
+    "outbox_core/lifecycle/listeners.py": (2, "a listener, and a notice or a sink: foreign code, after the commit"),
+    "outbox_core/telemetry/otel.py": (
         1,
         "tracers, processors and exporters: foreign code; the work goes on without them",
     ),
     "outbox_core/cli/metrics.py": (1, "a look of the exporter: it is down for the moment, and looks again"),
-    "outbox_core/adapters/otel_provider.py": (1, "exporters that OTEL_* variables describe: foreign code, told once"),
-    "outbox_core/lifecycle/hosting.py": (1, "a thread that hosts a consumer: it goes on polling"),
-    "outbox_core/bots.py": (1, "importing a module of bots: the worker ends with one line that names it"),
-    "outbox_core/embedded/installer.py": (1, "rattler's errors have no common base class"),
-    "outbox_core/domain/payload.py": (1, "converting a bot's result: the bot has succeeded"),
-    "outbox_core/cli/host_app.py": (1, "importing the application: the command ends with one line"),
-    "outbox_core/execution/event_loop.py": (1, "a coroutine's error is passed to the thread that waits for it"),
-    "outbox_core/integrations/celery/running.py": (3, "a task's routers, decoders and result backend"),
-    "outbox_core/integrations/celery/attempt.py": (3, "a task's handlers and result backend"),
-    "outbox_core/integrations/celery/ticks.py": (1, "a look into a queue: beat sends as it would without one"),
-    "outbox_core/integrations/flower/background.py": (1, "an operator's action: its page shows the error"),
-    "outbox_core/integrations/celery/health.py": (1, "any broker error makes the process not ready"),
+    "outbox_core/telemetry/otel_provider.py": (1, "exporters that OTEL_* variables describe: foreign code, told once"),
+    "outbox_core/worker/lifecycle_consumer.py": (1, "a thread that hosts a consumer: it goes on polling"),
+    "outbox_core/handlers.py": (1, "importing a module of bots: the worker ends with one line that names it"),
+    "outbox_core/dev/installer.py": (1, "rattler's errors have no common base class"),
+    "outbox_core/common/payload.py": (1, "converting a bot's result: the bot has succeeded"),
+    "outbox_core/dev/host_app.py": (1, "importing the application: the command ends with one line"),
+    "outbox_core/effects/event_loop.py": (1, "a coroutine's error is passed to the thread that waits for it"),
+    "outbox_core/tasks/handler.py": (3, "a task's routers, decoders and result backend"),
+    "outbox_core/tasks/attempt.py": (3, "a task's handlers and result backend"),
+    "outbox_core/worker/beat.py": (1, "a look into a queue: beat sends as it would without one"),
+    "outbox_core/flower/background.py": (1, "an operator's action: its page shows the error"),
+    "outbox_core/worker/health.py": (1, "any broker error makes the process not ready"),
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
-    "outbox_core/integrations/celery/control.py": (1, "a thread's error is passed to the thread that waits for it"),
-    "outbox_core/integrations/celery/feeder.py": (1, "publishing a task event"),
-    "outbox_core/integrations/celery/installation.py": (1, "each transport has its own errors"),
-    "outbox_core/integrations/celery/outage.py": (1, "a connection error is passed to the worker's thread"),
-    "outbox_core/integrations/celery/pool_process.py": (1, "pickling a task's exception"),
-    "outbox_core/integrations/celery/receiving.py": (1, "a custom request class"),
-    "outbox_core/integrations/celery/request.py": (3, "request hooks, and unpickling or wrapping an exception"),
-    "outbox_core/integrations/celery/step.py": (1, "trimming a queue that may not exist"),
+    "outbox_core/worker/control.py": (1, "a thread's error is passed to the thread that waits for it"),
+    "outbox_core/worker/feeder.py": (1, "publishing a task event"),
+    "outbox_core/worker/installation.py": (1, "each transport has its own errors"),
+    "outbox_core/worker/outage.py": (1, "a connection error is passed to the worker's thread"),
+    "outbox_core/worker/pool_process.py": (1, "pickling a task's exception"),
+    "outbox_core/worker/receiving.py": (1, "a custom request class"),
+    "outbox_core/worker/request.py": (3, "request hooks, and unpickling or wrapping an exception"),
+    "outbox_core/worker/step.py": (1, "trimming a queue that may not exist"),
 }
 """Foreign code and threads, where an error of any kind must be seen to. How often each file catches, and why."""
 
@@ -79,7 +77,7 @@ READ_THE_DRIVERS_ERRORS = {
     "metrics.py": "a duplicate of the upsert that makes a counter or an alarm: another process made it",
     "replica_set.py": "a member that changes its state refuses anything; it is asked again until a deadline",
 }
-"""Modules of adapters/mongo that name an error of pymongo or bson, and what for."""
+"""Modules of stores/mongo that name an error of pymongo or bson, and what for."""
 
 
 def handlers_of_anything(tree: ast.AST) -> Iterator[ast.ExceptHandler | ast.Call]:
@@ -138,14 +136,14 @@ def test_the_drivers_errors_are_named_only_where_a_reason_is_given() -> None:
         or (isinstance(node, ast.Import) and any(alias.name in drivers for alias in node.names))
         or (isinstance(node, ast.Attribute) and node.attr == "errors" and names_in(node) & {"pymongo", "bson"})
     }
-    assert naming == {f"outbox_core/adapters/mongo/{name}" for name in READ_THE_DRIVERS_ERRORS}
+    assert naming == {f"outbox_core/stores/mongo/{name}" for name in READ_THE_DRIVERS_ERRORS}
 
 
 @pytest.mark.promise("L21")
 def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
     assert [name for name in vars(Store) if not name.startswith("_")] == [
         "maintenance",
-        "figures",
+        "metrics",
         "pauses",
         "search",
         "limiters",
@@ -163,7 +161,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "read",  # Numbers alone.
     }
     assert port_methods(Search) == ("heads", "locate", "owners")  # Names and times only.
-    assert set(port_methods(Pauses)) == {
+    assert set(port_methods(PauseStore)) == {
         "pause",  # What its scope names: of all tenants, a bot alone.
         "resume",  # As above.
         "all",  # What operators named, who and why.

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from outbox_core._aliases import ALIASES
+import outbox_core
+from outbox_core._compat.paths import MOVED
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("outbox_core", "tasks")
@@ -21,32 +22,27 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
 CONTRACTS = [contract["id"] for contract in PYPROJECT["tool"]["importlinter"]["contracts"]]
 
 VIOLATIONS = [
-    ("postgres-in-one-place", "outbox_core/lifecycle/violation.py", "import psycopg"),
-    ("layers", "outbox_core/domain/violation.py", "import outbox_core.ports"),
-    ("layers", "outbox_core/domain/violation.py", "import outbox_core.adapters"),
-    ("layers", "outbox_core/ports/violation.py", "import outbox_core.execution"),
-    ("layers", "outbox_core/execution/violation.py", "import outbox_core.drain"),
-    ("features-use-ports", "outbox_core/execution/violation.py", "import outbox_core.adapters.mongo"),
-    ("layers", "outbox_core/adapters/violation.py", "import outbox_core.embedded"),
-    ("layers", "outbox_core/adapters/violation.py", "import outbox_core.webhook"),
-    ("layers", "outbox_core/webhook/violation.py", "import outbox_core.cli"),
+    ("layers", "outbox_core/common/violation.py", "import outbox_core.effects"),
+    ("layers", "outbox_core/events/violation.py", "import outbox_core.stores.mongo"),
+    ("layers", "outbox_core/tasks/violation.py", "import outbox_core.worker"),
+    ("layers", "outbox_core/stores/violation.py", "import outbox_core.dev"),
+    ("layers", "outbox_core/worker/violation.py", "import outbox_core.cli"),
+    ("layers", "outbox_core/flower/violation.py", "import outbox_core.cli"),
     ("layers", "outbox_core/unplaced.py", ""),
-    ("core-without-celery", "outbox_core/adapters/violation.py", "import celery"),
-    ("core-without-celery", "outbox_core/embedded/violation.py", "import redis"),
-    ("core-without-celery", "outbox_core/execution/violation.py", "from kombu import Queue"),
-    ("core-without-celery", "outbox_core/execution/violation.py", "def late():\n    import tasks"),
-    ("pure-domain", "outbox_core/domain/violation.py", "import pydantic"),
-    (
-        "observers-only-observe",
-        "outbox_core/lifecycle/heartbeat.py",
-        "from outbox_core.boards.cards import delete_card",
-    ),
-    ("mongo-in-one-place", "outbox_core/execution/violation.py", "import pymongo"),
-    ("mongo-in-one-place", "outbox_core/embedded/violation.py", "from bson import ObjectId"),
-    ("core-without-celery", "outbox_core/adapters/violation.py", "import beat_schedule"),
-    ("pure-domain", "outbox_core/domain/violation.py", "import structlog"),
-    ("tracing-in-one-place", "outbox_core/execution/violation.py", "from opentelemetry import trace"),
-    ("tracing-in-one-place", "outbox_core/adapters/violation.py", "import opentelemetry.sdk"),
+    ("effects-below-features", "outbox_core/effects/violation.py", "import outbox_core.events.model"),
+    ("outbox-without-celery", "outbox_core/stores/violation.py", "import celery"),
+    ("outbox-without-celery", "outbox_core/worker/slice.py", "from kombu import Queue"),
+    ("library-without-app", "outbox_core/dev/violation.py", "import redis"),
+    ("library-without-app", "outbox_core/effects/violation.py", "def late():\n    import tasks"),
+    ("library-without-app", "outbox_core/stores/violation.py", "import beat_schedule"),
+    ("plain-features", "outbox_core/effects/violation.py", "import pydantic"),
+    ("plain-features", "outbox_core/events/violation.py", "import structlog"),
+    ("observers-only-observe", "outbox_core/lifecycle/poll.py", "from outbox_core.boards.cards import delete_card"),
+    ("mongo-in-one-place", "outbox_core/worker/violation.py", "import pymongo"),
+    ("mongo-in-one-place", "outbox_core/dev/violation.py", "from bson import ObjectId"),
+    ("tracing-in-one-place", "outbox_core/effects/violation.py", "from opentelemetry import trace"),
+    ("tracing-in-one-place", "outbox_core/telemetry/violation.py", "import opentelemetry.sdk"),
+    ("postgres-in-one-place", "outbox_core/lifecycle/violation.py", "import psycopg"),
 ]
 
 
@@ -103,8 +99,21 @@ def test_the_beat_schedule_is_data_and_imports_nothing_of_ours() -> None:
     assert imported(ROOT / "beat_schedule.py") & set(PACKAGES) == set()
 
 
-@pytest.mark.parametrize("former", ALIASES)
-def test_a_former_module_path_gives_the_current_module(former):
-    module = importlib.import_module(former)
-    assert module is importlib.import_module(ALIASES[former])
-    assert module.__spec__.name == ALIASES[former]
+@pytest.mark.parametrize("former", MOVED)
+def test_a_former_module_has_the_current_modules_names(former):
+    module = importlib.import_module(f"outbox_core.{former}")
+    for path in MOVED[former].split():
+        current = vars(importlib.import_module(f"outbox_core.{path}"))
+        own = [name for name, value in current.items() if getattr(value, "__module__", "").startswith("outbox_core")]
+        assert own
+        assert all(getattr(module, name) is current[name] for name in own if not name.startswith("_"))
+
+
+@pytest.mark.parametrize("name", outbox_core.__all__)
+def test_every_public_name_can_be_imported(name):
+    assert getattr(outbox_core, name)
+
+
+def test_the_former_command_that_finds_the_servers_still_runs():
+    done = subprocess.run([sys.executable, "-m", "outbox_core.embedded"], capture_output=True, text=True, check=True)
+    assert "mongod" in done.stdout

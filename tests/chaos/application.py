@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from celery import Celery
 
-from outbox_core.integrations.celery import DurableTask, install
+from outbox_core import DurableTask, install
 from tests.chaos.journal import TRANSACTIONAL_LIMIT, first_time, note
 from tests.chaos.tasks import COMMITTED, TENANT
 

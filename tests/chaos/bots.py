@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from outbox_core import bot, projector
-from outbox_core.domain.errors import DefinitiveError, RetryLater
+from outbox_core.errors import DefinitiveError, RetryLater
 from tests.chaos.journal import (
     CONCURRENCY,
     COUNTED,

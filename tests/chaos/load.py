@@ -17,9 +17,9 @@ from pymongo.errors import PyMongoError
 from pymongo.read_concern import ReadConcern
 from pymongo.write_concern import WriteConcern
 
-from outbox_core.domain.errors import TransientError
-from outbox_core.domain.forge_delivery import Ignored
-from outbox_core.domain.subscription import BOARD_MODE
+from outbox_core.errors import TransientError
+from outbox_core.events.subscriptions import BOARD_MODE
+from outbox_core.sources.deliveries import Ignored
 from tests.chaos.journal import HOSTED_BY_WORKERS
 from tests.deliveries import EXAMPLES, deliveries_of
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from pymongo.client_session import ClientSession
 
-    from outbox_core.api import Outbox
+    from outbox_core.outbox import Outbox
 
 SHOPS = ("shop-a", "shop-b")
 BOARD = "board"

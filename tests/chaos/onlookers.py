@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.api import Outbox
+    from outbox_core.outbox import Outbox
 
 _COMMAND = [sys.executable, "-c", "from outbox_core.cli import main; main()"]
 _LISTENS = re.compile(r"http://127\.0\.0\.1:(\d+)/metrics")

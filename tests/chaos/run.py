@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.domain.limits import TRANSACTIONAL_MARGIN
-from outbox_core.embedded import EmbeddedRedis
+from outbox_core.common.limits import TRANSACTIONAL_MARGIN
+from outbox_core.dev import EmbeddedRedis
 from tests.acceptance.stack import children, running_stack
 from tests.chaos.calls import Struck
 from tests.chaos.faults import THROW, heal
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from celery import Celery
     from pymongo.database import Database
 
-    from outbox_core.api import Outbox
+    from outbox_core.outbox import Outbox
 
 MAX_ATTEMPTS = 200
 """Faults must never cause a dead letter. With only kills, they interrupt the slow bot about twice a minute."""

@@ -4,7 +4,7 @@ import threading
 from collections import Counter
 from itertools import cycle
 
-from outbox_core.domain.errors import TransientError
+from outbox_core.errors import TransientError
 from tests.chaos.calls import paired
 
 TENANT = "default"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 from pymongo import MongoClient
 
-from outbox_core.domain.errors import BotOverstayedError
+from outbox_core.errors import BotOverstayedError
 from tests.chaos.calls import Struck, paired
 from tests.chaos.journal import CONSUMERS, COUNTING, SEEN_ONCE, SHAKY, WATCHING, noted
 from tests.chaos.load import LIFE
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core import Observation
-    from outbox_core.embedded import EmbeddedMongo
+    from outbox_core.dev import EmbeddedMongo
     from tests.chaos.world import Line
 
 pytestmark = pytest.mark.long

@@ -20,8 +20,8 @@ import redis
 from celery import Celery
 from kombu.exceptions import OperationalError
 
-from outbox_core.embedded import EmbeddedServerError
-from outbox_core.embedded.supervisor import wait_for
+from outbox_core.dev import EmbeddedServerError
+from outbox_core.dev.supervisor import wait_for
 from tests.acceptance.stack import READY_WITHIN, Stack, children
 from tests.chaos.journal import EXECUTIONS, OBSERVATIONS
 from tests.chaos.plan import BEAT_LANES, WATCHER, WORKER_LANES
@@ -29,7 +29,7 @@ from tests.chaos.plan import BEAT_LANES, WATCHER, WORKER_LANES
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.embedded import EmbeddedRedis, Process
+    from outbox_core.dev import EmbeddedRedis, Process
     from tests.cluster.replica_set import ReplicaSet
 
 Line = tuple[str, str, int, int, float]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from pymongo import MongoClient
 from pymongo.monitoring import CommandListener
 
-from outbox_core.adapters.mongo.client import database_of
+from outbox_core.stores.mongo.client import database_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from pymongo.database import Database
     from pymongo.monitoring import CommandFailedEvent, CommandStartedEvent, CommandSucceededEvent
 
-    from outbox_core.domain.limits import Limits
+    from outbox_core.common.limits import Limits
 
 
 def _nothing(command: str) -> None:

@@ -4,8 +4,7 @@ import os
 
 from celery import Celery
 
-from outbox_core import bot, observer
-from outbox_core.integrations.celery import install
+from outbox_core import bot, install, observer
 from tests.acceptance.bots import FOLDER, count_it
 from tests.deploy.site import add_tally
 

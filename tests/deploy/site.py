@@ -16,8 +16,8 @@ from pathlib import Path
 from celery import Celery
 from pymongo import MongoClient
 
-from outbox_core.embedded import Supervisor
-from outbox_core.integrations.celery import DurableTask, install
+from outbox_core import DurableTask, install
+from outbox_core.dev import Supervisor
 from outbox_core.settings import Settings
 from tests.acceptance.stack import BOTS, ROOT, SHORT
 from tests.waiting import patiently, wait_until

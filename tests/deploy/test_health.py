@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from outbox_core.embedded import EmbeddedMongo
+from outbox_core.dev import EmbeddedMongo
 from tests.deploy.site import HOSTED
-from tests.durable.deployment import deployment, free_ports
+from tests.tasks.deployment import deployment, free_ports
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.promise("O17")]

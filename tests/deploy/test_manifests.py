@@ -9,9 +9,9 @@ import httpx
 import pytest
 from ruamel.yaml import YAML
 
-from outbox_core.embedded import EmbeddedMongo
+from outbox_core.dev import EmbeddedMongo
 from tests.acceptance.stack import ROOT
-from tests.durable.deployment import free_ports
+from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

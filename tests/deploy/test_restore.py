@@ -4,8 +4,8 @@ import shutil
 
 import pytest
 
-from outbox_core.embedded import EmbeddedMongo
-from outbox_core.embedded.download import cached_package
+from outbox_core.dev import EmbeddedMongo
+from outbox_core.dev.programs import cached_package
 from tests.deploy.site import HOSTED
 from tests.waiting import wait_until
 

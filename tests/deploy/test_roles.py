@@ -5,9 +5,9 @@ from pymongo import MongoClient
 from pymongo.errors import OperationFailure, ServerSelectionTimeoutError
 
 from outbox_core import AccessDeniedError
-from outbox_core.embedded import EmbeddedMongo
+from outbox_core.dev import EmbeddedMongo
 from tests.deploy.site import HOSTED
-from tests.integration.test_database_access import AuthenticatedMongo
+from tests.stores.mongo.test_database_access import AuthenticatedMongo
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.promise("O11")]

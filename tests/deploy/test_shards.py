@@ -5,12 +5,12 @@ import re
 import pytest
 from pymongo import MongoClient
 
-from outbox_core.adapters.mongo.sharding import SHARD_KEYS
-from outbox_core.embedded import EmbeddedMongo
-from outbox_core.embedded.programs import find_mongod
+from outbox_core.dev import EmbeddedMongo
+from outbox_core.dev.programs import find_mongod
+from outbox_core.stores.mongo.sharding import SHARD_KEYS
 from tests.deploy.site import HOSTED
-from tests.durable.deployment import free_ports
-from tests.integration.test_query_plans import profiled
+from tests.stores.mongo.test_query_plans import profiled
+from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.promise("O16")]
@@ -94,6 +94,8 @@ def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
     site.outbox.tenant("z").subscriptions.remove("ordered")  # Its limit spans tenants.
     site.outbox.append("a", type="order", event_id="last")
     site.assert_once(expected := [*early, *expected, "a|last|s", "a|last|ordered"])
+    unfinished = {"$or": [{"state": {"$ne": "done"}}, {"key_changed": True}]}
+    wait_until(lambda: not site.database.trigger_effects.find_one(unfinished), 90, "the other tenants' last writes")
     site.run("outbox", "stats", "--tenant=z")
     other, own = [], []
     with profiled(shards[0], other), profiled(shards[1], own):

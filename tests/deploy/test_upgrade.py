@@ -7,9 +7,8 @@ import pytest
 import redis
 from pymongo import MongoClient
 
-from outbox_core.embedded import EmbeddedMongo
-from outbox_core.embedded.download import cached_package
-from outbox_core.embedded.programs import MONGODB_BUILDS
+from outbox_core.dev import EmbeddedMongo
+from outbox_core.dev.programs import MONGODB_BUILDS, cached_package
 from tests.deploy.site import HOSTED
 from tests.waiting import wait_until
 
@@ -137,11 +136,15 @@ def test_old_and_new_workers_share_the_load_through_the_schema_change(site):
         site.progress()
         assert site.run("outbox", "schema", "--json")["applied"] == ["queues", "activity", "flow"]
         site.progress()
-        site.worker()
+        new_worker = psutil.Process(site.worker().pid)
         site.beat()
-        mixed = site.outbox.store.maintenance.now()
         site.progress(100)
+        mixed = site.outbox.store.maintenance.now()
+        wait_until(lambda: True in versions_since(mixed), 60, "work by the new version")
+        # The new worker finds events sooner, so the old ones are certain to get some only while it is suspended.
+        new_worker.suspend()
         wait_until(lambda: versions_since(mixed) == {True, False}, 60, "work by both versions")
+        new_worker.resume()
         old_workers[0].kill()
         site.progress()
         old_workers[1].stop()

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import SecretStr
 
-from outbox_core.adapters.meters import StoredMeters
-from outbox_core.adapters.mongo.schema import STEPS
-from outbox_core.api import Outbox
-from outbox_core.domain.errors import OutboxError
-from outbox_core.ports.hints import NoHints
+from outbox_core.effects.hints import NoHints
+from outbox_core.errors import OutboxError
+from outbox_core.events.subscribing import add_subscription
+from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings
-from outbox_core.subscriptions import add_subscription
+from outbox_core.stores.mongo.schema import STEPS
+from outbox_core.telemetry.meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 from tests.fuzz.hostile import require_one_clear_line
 from tests.fuzz.profile import tried
@@ -24,7 +24,7 @@ from tests.simulation.play import append, cursor_of, drain_whole, run_whole
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from outbox_core.domain.bot import Run
+    from outbox_core.events.bots import Run
     from tests.harness.base import Document, Harness
 
 COLLECTIONS = sorted({one.name for step in STEPS for one in step.collections} | {"schema_versions"})
@@ -45,7 +45,7 @@ class Door:
         self.runtime = harness.runtime({"bot": self._bot})
         self.outbox = Outbox(settings, hints=NoHints(), offers=harness.hints, stopping=lambda: False)
         self.outbox._opened = ProcessResources(
-            harness.store, self.runtime, StoredMeters(harness.store.figures, harness.clock), lambda: None
+            harness.store, self.runtime, StoredMeters(harness.store.metrics, harness.clock), lambda: None
         )
         for store in (harness.acme, harness.other):
             add_subscription(store, subscription("all", tenant=store.tenant_id))

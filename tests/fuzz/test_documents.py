@@ -15,20 +15,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pymongo.errors import WriteError
 
-from outbox_core.domain.consumer import Start
-from outbox_core.domain.effect_lifecycle import State
-from outbox_core.domain.errors import OutboxError
-from outbox_core.domain.flow import OrderingKey
-from outbox_core.domain.observer import Observer
-from outbox_core.domain.overview import Failure, Raised
-from outbox_core.domain.pause import Paused, Scope
-from outbox_core.domain.task import NewTask
-from outbox_core.inspection.explain import explain
-from outbox_core.inspection.listing import list_effects
+from outbox_core.effects.flow import OrderingKey
+from outbox_core.effects.model import NewTask
+from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.effects.states import State
+from outbox_core.errors import OutboxError
+from outbox_core.lifecycle.consumers import Start
+from outbox_core.lifecycle.observers import Observer
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import prune_lifecycle
-from outbox_core.ports.telemetry import Alarm
-from tests.flow.world import use_limiter
+from outbox_core.operations.explain.targets import explain
+from outbox_core.operations.listing import list_effects
+from outbox_core.telemetry.meters import Alarm
+from outbox_core.telemetry.metrics import Failure, Raised
+from tests.effects.world import use_limiter
 from tests.fuzz.door import COLLECTIONS, Door
 from tests.fuzz.hostile import damaged, require_one_clear_line, servers_values
 from tests.fuzz.profile import inputs, tried
@@ -101,11 +101,11 @@ class World:
             assert store.consumers.park(lease, entry, read=None, attempts=10, failure_class="ValueError")
             assert store.consumers.rest(lease, idle=False, delay=timedelta(0))
         for bot_id in ("idle", "resting"):
-            harness.store.pauses.pause(Scope(Paused.BOT, ACME, bot_id), said())
-        harness.store.pauses.resume(Scope(Paused.BOT, ACME, "resting"), said())
-        harness.store.figures.add({("settled", "done"): 3.0, ("fenced_out", ""): 1.0})
-        harness.store.figures.raised([Raised(alarm=Alarm.DEAD_EVENT, subject=ACME, text="it broke")])
-        harness.store.figures.add_activity(1, 1, [Failure("acme|first|all", "bot", "it broke")])
+            harness.store.pauses.pause(Scope(PauseKind.BOT, ACME, bot_id), said())
+        harness.store.pauses.resume(Scope(PauseKind.BOT, ACME, "resting"), said())
+        harness.store.metrics.add({("settled", "done"): 3.0, ("fenced_out", ""): 1.0})
+        harness.store.metrics.raised([Raised(alarm=Alarm.DEAD_EVENT, subject=ACME, text="it broke")])
+        harness.store.metrics.add_activity(1, 1, [Failure("acme|first|all", "bot", "it broke")])
         harness.store.maintenance.remember_revoked(["task"])
         harness.acme.effects.mark_shutdown("stopped-worker")
         use_limiter(harness.store, "bot")
@@ -176,7 +176,7 @@ class World:
             lambda: store.log.of_card("c"),
             self.outbox.overview,
             self.outbox.activity,
-            lambda: self.harness.store.figures.add({("settled", "done"): 1.0}),
+            lambda: self.harness.store.metrics.add({("settled", "done"): 1.0}),
             *(
                 lambda one=asked: explain(store, self.harness.limits, [], **one)
                 for asked in (

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_core.domain.errors import OutboxError
+from outbox_core.errors import OutboxError
 from tests.deliveries import deliveries_of, delivery_files
 from tests.fuzz.door import Door, same_on_both
 from tests.fuzz.hostile import SECRET, as_json, damaged, garbled, json_values, texts
@@ -23,7 +23,7 @@ from tests.harness.twin import TwinHarness
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from outbox_core.api import Outbox
+    from outbox_core.outbox import Outbox
     from tests.harness.on_mongo import MongoDatabases
 
 pytestmark = [

@@ -16,7 +16,7 @@ from celery import signals
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_core.domain.identity import is_id
+from outbox_core.common.ids import is_id
 from tasks.transport import Channel
 from tests.fuzz.door import Door
 from tests.fuzz.forged import TASKS, Forged, forgeries, honest

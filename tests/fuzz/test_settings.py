@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from outbox_core.domain.errors import ConfigurationError
-from outbox_core.domain.limits import Limits
+from outbox_core.common.limits import Limits
+from outbox_core.errors import ConfigurationError
 from outbox_core.settings import load_settings, variable_names
 from tests.fuzz.hostile import SECRET, TEXTS, require_one_clear_line
 from tests.fuzz.profile import inputs, tried

@@ -8,17 +8,17 @@ from datetime import timedelta
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.limits import Limits
-from outbox_core.ports.runtime import Runtime
+from outbox_core.common.limits import Limits
+from outbox_core.runtime import Runtime
 from tests.harness.surroundings import CountingEntropy, KnownBots, KnownProjectors, RecordingHints, SkewedClock
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from datetime import datetime
 
-    from outbox_core.domain.bot import Bot
-    from outbox_core.ports.runtime import Clock, Entropy
-    from outbox_core.ports.store import Store, TenantStore
+    from outbox_core.common.system import Clock, Entropy
+    from outbox_core.events.bots import Bot
+    from outbox_core.store import Store, TenantStore
 
 ACME, OTHER = "acme", "other"
 

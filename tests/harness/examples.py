@@ -6,20 +6,21 @@ import itertools
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain import effect_lifecycle as lifecycle
-from outbox_core.domain.dead_letter import OperatorRequest
-from outbox_core.domain.effect import DEAD_EVENT, DELIVERED, LAUNCH, NewEffect, RunRecord, Settlement
-from outbox_core.domain.event import Attributes, Event, NewEvent, Snapshot
-from outbox_core.domain.subscription import Match, Subscription
+from outbox_core.effects import states as lifecycle
+from outbox_core.effects.dead_letters import OperatorRequest
+from outbox_core.effects.model import DEAD_EVENT, LAUNCH, Attributes, NewEffect, Snapshot
+from outbox_core.effects.outcomes import DELIVERED, RunRecord, Settlement
+from outbox_core.events.model import Event, NewEvent
+from outbox_core.events.subscriptions import Match, Subscription
 from tests.harness.base import ACME
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
 
-    from outbox_core.domain.effect import Claim
-    from outbox_core.domain.effect_lifecycle import Edge
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.effects.model import Claim
+    from outbox_core.effects.states import Edge
+    from outbox_core.store import TenantStore
 
 _OPERATIONS = itertools.count(1)
 

@@ -8,40 +8,33 @@ from dataclasses import dataclass, fields, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.errors import TransientError
-from outbox_core.ports.audit import AuditLog
-from outbox_core.ports.boards import Boards
-from outbox_core.ports.cards import Cards
-from outbox_core.ports.consumers import Consumers
-from outbox_core.ports.drain_progress import DrainProgress
-from outbox_core.ports.effect_outbox import EffectOutbox
-from outbox_core.ports.event_log import EventLog
-from outbox_core.ports.group import EffectWriter, TenantGroup
-from outbox_core.ports.lifecycle_stream import LifecycleStream
-from outbox_core.ports.limiters import Limiters
-from outbox_core.ports.maintenance import Maintenance
-from outbox_core.ports.metrics import MetricsStore
-from outbox_core.ports.pauses import Pauses
-from outbox_core.ports.schedules import Schedules
-from outbox_core.ports.store import TenantStore
-from outbox_core.ports.subscriptions import Subscriptions
-from outbox_core.ports.transactions import Transactions
+from outbox_core.boards.model import BoardStore, CardStore
+from outbox_core.common.transactions import Transactions
+from outbox_core.effects.limits import LimiterStore
+from outbox_core.effects.pauses import PauseStore
+from outbox_core.effects.store import EffectStore, EffectWriter
+from outbox_core.errors import TransientError
+from outbox_core.events.schedules import ScheduleStore
+from outbox_core.events.store import DrainProgress, EventLog, SubscriptionStore
+from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
+from outbox_core.store import AuditLog, Maintenance, TenantGroup, TenantStore
+from outbox_core.telemetry.metrics import MetricsStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from outbox_core.ports.store import Store
-    from outbox_core.ports.transactions import Transaction
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.store import Store
 
 PORTS: dict[str, type] = {
     "log": EventLog,
     "progress": DrainProgress,
-    "effects": EffectOutbox,
-    "subscriptions": Subscriptions,
-    "boards": Boards,
-    "cards": Cards,
+    "effects": EffectStore,
+    "subscriptions": SubscriptionStore,
+    "boards": BoardStore,
+    "cards": CardStore,
     "stream": LifecycleStream,
-    "consumers": Consumers,
+    "consumers": ConsumerStore,
     "audit": AuditLog,
     "transactions": Transactions,
 }
@@ -115,22 +108,22 @@ class FaultyStore:
         return proxy
 
     @property
-    def figures(self) -> MetricsStore:
-        proxy: MetricsStore = self._proxy("figures", MetricsStore, self._store.figures)
+    def metrics(self) -> MetricsStore:
+        proxy: MetricsStore = self._proxy("metrics", MetricsStore, self._store.metrics)
         return proxy
 
     @property
-    def pauses(self) -> Pauses:
-        proxy: Pauses = self._proxy("pauses", Pauses, self._store.pauses)
+    def pauses(self) -> PauseStore:
+        proxy: PauseStore = self._proxy("pauses", PauseStore, self._store.pauses)
         return proxy
 
     @property
     def limiters(self):
-        return self._proxy("limiters", Limiters, self._store.limiters)
+        return self._proxy("limiters", LimiterStore, self._store.limiters)
 
     @property
     def schedules(self):
-        return self._proxy("schedules", Schedules, self._store.schedules)
+        return self._proxy("schedules", ScheduleStore, self._store.schedules)
 
     def tenant(self, tenant_id: str) -> TenantStore:
         store = self._store.tenant(tenant_id)

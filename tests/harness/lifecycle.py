@@ -5,13 +5,13 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.consumer import Start
-from outbox_core.domain.errors import ContentionError
-from outbox_core.domain.lifecycle_event import CARD_DELETED, LifecycleChange, LifecycleEvent, Standing
+from outbox_core.errors import ContentionError
+from outbox_core.lifecycle.consumers import Start
+from outbox_core.lifecycle.events import CARD_DELETED, LifecycleChange, LifecycleEvent, Standing
 
 if TYPE_CHECKING:
-    from outbox_core.domain.consumer import Consumer, Lease
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.lifecycle.consumers import Consumer, Lease
+    from outbox_core.store import TenantStore
 
 FIRST_DELETION = datetime(2026, 11, 30, 15, 0, tzinfo=UTC)
 LEASE = timedelta(seconds=15)

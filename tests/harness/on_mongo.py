@@ -10,10 +10,10 @@ import pymongo
 from pymongo.read_concern import ReadConcern
 from pymongo.write_concern import WriteConcern
 
-from outbox_core.adapters.mongo.client import connect
-from outbox_core.adapters.mongo.schema import apply_steps
-from outbox_core.adapters.mongo.store import MongoStore
-from outbox_core.domain.limits import Limits
+from outbox_core.common.limits import Limits
+from outbox_core.stores.mongo.client import connect
+from outbox_core.stores.mongo.schema import apply_steps
+from outbox_core.stores.mongo.store import MongoStore
 from tests.harness.base import Document, Harness
 from tests.harness.surroundings import CountingEntropy, MovableClock
 from tests.waiting import wait_until
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.ports.runtime import Clock, Entropy
-    from outbox_core.ports.store import Store
+    from outbox_core.common.system import Clock, Entropy
+    from outbox_core.store import Store
 
 _LOCAL = ReadConcern("local")
 _EMPTY_WITHIN_S = 100.0

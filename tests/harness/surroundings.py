@@ -7,14 +7,14 @@ import time
 from threading import Lock
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.bot import Bot
-from outbox_core.domain.projector import Projector
+from outbox_core.boards.projectors import Projector
+from outbox_core.events.bots import Bot
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from datetime import timedelta
 
-    from outbox_core.ports.runtime import Clock
+    from outbox_core.common.system import Clock
 
 
 class MovableClock:

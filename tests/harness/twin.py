@@ -5,18 +5,18 @@ from __future__ import annotations
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.adapters.memory.clock import MemoryClock
-from outbox_core.adapters.memory.database import UNIQUE
-from outbox_core.adapters.memory.documents import storable_document
-from outbox_core.adapters.memory.store import MemoryStore
+from outbox_core.stores.memory.clock import MemoryClock
+from outbox_core.stores.memory.database import UNIQUE
+from outbox_core.stores.memory.documents import storable_document
+from outbox_core.stores.memory.store import MemoryStore
 from tests.harness.base import Document, Harness
 
 if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
-    from outbox_core.domain.limits import Limits
-    from outbox_core.ports.runtime import Clock, Entropy
-    from outbox_core.ports.store import Store
+    from outbox_core.common.limits import Limits
+    from outbox_core.common.system import Clock, Entropy
+    from outbox_core.store import Store
 
 
 class TwinHarness(Harness):

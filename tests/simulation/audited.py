@@ -5,19 +5,19 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.board import Binding, Board, Card
-from outbox_core.domain.errors import DefinitiveError
-from outbox_core.domain.identity import join_key
-from outbox_core.drain.tenant import Step, drain_tenant
-from outbox_core.subscriptions import add_subscription, enable_subscription
+from outbox_core.boards.model import Binding, Board, Card
+from outbox_core.common.ids import join_key
+from outbox_core.errors import DefinitiveError
+from outbox_core.events.drain import Step, drain_tenant
+from outbox_core.events.subscribing import add_subscription, enable_subscription
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness
 from tests.simulation.play import append, drain_whole, run_whole
 
 if TYPE_CHECKING:
-    from outbox_core.domain.bot import Run
-    from outbox_core.ports.runtime import Runtime
+    from outbox_core.events.bots import Run
+    from outbox_core.runtime import Runtime
     from tests.harness.base import Document, Harness
 
 OVERSIZED = ["x" * 1_000] * 20

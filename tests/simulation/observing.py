@@ -6,17 +6,17 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.cards import delete_card, restore_card
+from outbox_core.boards.model import Card
 from outbox_core.boards.validation import Cause
-from outbox_core.domain.board import Card
-from outbox_core.domain.consumer import Poll, PollReport, Start
-from outbox_core.domain.observer import Observation, Observer, Reconciliation
+from outbox_core.lifecycle.consumers import Poll, PollReport, Start
+from outbox_core.lifecycle.observers import Observation, Observer, Reconciliation
 from outbox_core.lifecycle.poll import observe_lifecycle
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
     from tests.harness.base import Harness
 
 

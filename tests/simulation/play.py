@@ -5,18 +5,18 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.drain.tenant import Step, drain_tenant
 from outbox_core.events.append import append_events
-from outbox_core.execution.slice import run_slice
+from outbox_core.events.drain import Step, drain_tenant
+from outbox_core.worker.slice import run_slice
 from tests.harness.examples import new_event
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.drain.tenant import DrainReport
     from outbox_core.events.append import Appended
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.events.drain import DrainReport
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
     from tests.harness.base import Document, Harness
 
 

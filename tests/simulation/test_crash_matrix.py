@@ -12,11 +12,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.ports.group import TenantGroup
-from outbox_core.ports.limiters import Limiters
-from outbox_core.ports.maintenance import Maintenance
-from outbox_core.ports.pauses import Pauses
-from outbox_core.ports.schedules import Schedules
+from outbox_core.effects.limits import LimiterStore
+from outbox_core.effects.pauses import PauseStore
+from outbox_core.events.schedules import ScheduleStore
+from outbox_core.store import Maintenance, TenantGroup
 from tests.harness.faults import PORTS, When, port_methods
 from tests.simulation.crash.every_play import PLAYS
 from tests.simulation.crash.matrix import READS, Covered, Mode, MongoStage, Point, TwinStage, chosen, points_of, strike
@@ -164,7 +163,9 @@ def test_every_call_of_every_port_is_struck_or_says_why_not(
     calls |= {f"maintenance.{name}" for name in port_methods(Maintenance)} | {"transaction.commit"}
     calls |= {f"group.{name}" for name in port_methods(TenantGroup)}
     calls |= {
-        f"{port.__name__.lower()}.{name}" for port in (Pauses, Limiters, Schedules) for name in port_methods(port)
+        f"{port.__name__.lower()}.{name}"
+        for port in (PauseStore, LimiterStore, ScheduleStore)
+        for name in port_methods(port)
     }
     if store == MEMORY:
         calls -= {"transactions.adopt"}  # The twin has no sessions.

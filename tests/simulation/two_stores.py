@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
-from outbox_core.domain.consumer import Consumer
-from outbox_core.domain.effect import Claim
-from outbox_core.domain.errors import EventConflictError, OutboxError
-from outbox_core.domain.limits import Limits
-from outbox_core.ports.event_log import Allocation, Head
+from outbox_core.common.limits import Limits
+from outbox_core.effects.model import Claim
+from outbox_core.errors import EventConflictError, OutboxError
+from outbox_core.events.store import Allocation, Head
+from outbox_core.lifecycle.consumers import Consumer
 from tests.harness.on_mongo import MongoHarness
 from tests.harness.twin import TwinHarness
 from tests.tiers import LONG
@@ -123,7 +123,7 @@ def comparable(value: Any, now: datetime) -> Any:  # noqa: PLR0911 - any answer;
         case str() if value.startswith("malformed: "):
             return "malformed"
         case Claim():
-            return comparable((value.claim_id, value.worker, value.effects, value.more, value.parked), now)
+            return comparable((value.claim_id, value.worker, value.effects, value.more, value.dead_lettered), now)
         case Consumer() if value.stopped_for.startswith("its row does not decode"):
             return ("it does not decode", value.consumer_id, value.cursor, value.retired_at is None)
         case Allocation() | Head():

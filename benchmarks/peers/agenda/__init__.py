@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks.contestant import Facts
 from benchmarks.peers.node import NodePeer, versions
-from outbox_core.embedded import EmbeddedMongo
+from outbox_core.dev import EmbeddedMongo
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.embedded.server import EmbeddedServer
+    from outbox_core.dev.server import EmbeddedServer
 
 _HOME = Path(__file__).parent
 

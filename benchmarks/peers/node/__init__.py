@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any, Self
 
 from benchmarks.contestant import Facts, Unavailable
 from benchmarks.peers.peer import Published
-from outbox_core.embedded import EmbeddedServerError, Supervisor
+from outbox_core.dev import EmbeddedServerError, Supervisor
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from types import TracebackType
 
-    from outbox_core.embedded.server import EmbeddedServer
+    from outbox_core.dev.server import EmbeddedServer
 
 _HERE = Path(__file__).parent
 _OLDEST_NODE = 20

@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.limits import Limits
-from outbox_core.embedded import EmbeddedMongo
+from outbox_core.common.limits import Limits
+from outbox_core.dev import EmbeddedMongo
 from tests.harness.on_mongo import MongoDatabases, MongoHarness
 from tests.simulation.crash.every_play import PLAYS
 from tests.simulation.crash.matrix import Covered, MongoStage, TwinStage, points_of, strike

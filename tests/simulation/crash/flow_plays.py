@@ -2,10 +2,9 @@
 
 from datetime import UTC, datetime
 
-from outbox_core.domain.flow import Flow
-from outbox_core.schedules.cron import Schedule
-from outbox_core.schedules.firing import fire_schedules
-from tests.flow.world import first_letter, run_queues
+from outbox_core.effects.flow import Flow
+from outbox_core.events.schedules import Schedule, fire_schedules
+from tests.effects.world import first_letter, run_queues
 from tests.simulation.crash.plays import THING, Play, logged, nothing, rules, says
 from tests.simulation.play import run_turn
 

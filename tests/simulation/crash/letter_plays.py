@@ -6,10 +6,10 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.dead_letters.api import DeadLetters, dead_filter
-from outbox_core.domain.errors import DefinitiveError
-from outbox_core.domain.identity import join_key
-from outbox_core.domain.settling import Settling
+from outbox_core.common.ids import join_key
+from outbox_core.effects.dead_letters import Settling
+from outbox_core.errors import DefinitiveError
+from outbox_core.operations.dead_letters.api import DeadLetters, dead_filter
 from tests.oracle import Rest
 from tests.simulation.crash.lifecycle_plays import LETTERS
 from tests.simulation.crash.plays import THING, Play, drained, logged, nothing, rules, says

@@ -10,7 +10,7 @@ from datetime import timedelta
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Self
 
-from outbox_core.domain.errors import OutboxError
+from outbox_core.errors import OutboxError
 from tests.harness.faults import Death, Fault, When
 from tests.harness.twin import TwinHarness
 from tests.simulation.crash.every_play import PLAYS
@@ -21,7 +21,7 @@ from tests.simulation.crash.watching import CURSORS, OBSERVE, REBUILD
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.ports.transactions import Transaction
+    from outbox_core.common.transactions import Transaction
     from tests.harness.on_mongo import MongoHarness
     from tests.oracle import Figures
 

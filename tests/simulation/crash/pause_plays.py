@@ -6,11 +6,10 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.domain.pause import AUDIT_PAUSED, AUDIT_RESUMED, Paused, Scope
-from outbox_core.drain.tenant import drain_tenant
-from outbox_core.execution.slice import run_slice
-from outbox_core.pausing.operations import pause_work, resume_work
-from outbox_core.pausing.release import sweep_lifted
+from outbox_core.effects.pauses import AUDIT_PAUSED, AUDIT_RESUMED, PauseKind, Scope
+from outbox_core.effects.pausing import pause_work, resume_work, sweep_lifted
+from outbox_core.events.drain import drain_tenant
+from outbox_core.worker.slice import run_slice
 from outbox_core.worker.ticks import repair_undrained
 from tests.harness.examples import said
 from tests.simulation.crash.plays import THING, Play, logged, nothing, owed, rules, says
@@ -22,15 +21,15 @@ if TYPE_CHECKING:
 
 
 def _rule(scene: Scene) -> Scope:
-    return Scope(Paused.SUBSCRIPTION, scene.tenant, "s")
+    return Scope(PauseKind.SUBSCRIPTION, scene.tenant, "s")
 
 
 def _bot(scene: Scene) -> Scope:
-    return Scope(Paused.BOT, scene.tenant, "bot")
+    return Scope(PauseKind.BOT, scene.tenant, "bot")
 
 
 def _tenant(scene: Scene) -> Scope:
-    return Scope(Paused.TENANT, scene.tenant)
+    return Scope(PauseKind.TENANT, scene.tenant)
 
 
 def _paused(scope: Callable[[Scene], Scope], before: Callable[[Scene], None]) -> Callable[[Scene], None]:

@@ -14,12 +14,13 @@ from unittest.mock import patch
 import pytest
 from pymongo.errors import PyMongoError
 
-from outbox_core.audit.repair import repair_tenant
 from outbox_core.boards.api import Boards
-from outbox_core.domain.board import Binding, Board, Card, CardChange
-from outbox_core.domain.bot import Bot
-from outbox_core.domain.dead_letter import OperatorRequest
-from outbox_core.domain.errors import (
+from outbox_core.boards.model import Binding, Board, Card, CardChange
+from outbox_core.common.ids import join_key
+from outbox_core.effects.dead_letters import OperatorRequest
+from outbox_core.effects.held import HeldJobs
+from outbox_core.effects.limits import Admission
+from outbox_core.errors import (
     BoardNotFoundError,
     CardNotFoundError,
     ContentionError,
@@ -27,20 +28,17 @@ from outbox_core.domain.errors import (
     InvalidInputError,
     RetryLater,
 )
-from outbox_core.domain.forge_delivery import Delivery
-from outbox_core.domain.identity import join_key
-from outbox_core.drain.group import drain_group
-from outbox_core.drain.tenant import drain_tenant
 from outbox_core.events.append import append_events, append_in_session
+from outbox_core.events.bots import Bot
+from outbox_core.events.drain import drain_group, drain_tenant
+from outbox_core.events.subscribing import add_subscription, enable_subscription
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.execution import slice as slices
-from outbox_core.execution.admission import Admission
-from outbox_core.execution.claiming import accept_claim
-from outbox_core.execution.effect import run_effect
-from outbox_core.execution.held import HeldJobs
-from outbox_core.execution.slice import run_slice
+from outbox_core.operations.audit.tenant import repair_tenant
+from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.ingest import ingest_delivery
-from outbox_core.subscriptions import add_subscription, enable_subscription
+from outbox_core.worker import slice as slices
+from outbox_core.worker.jobs import accept_claim, run_effect
+from outbox_core.worker.slice import run_slice
 from outbox_core.worker.ticks import repair_undrained
 from tests.harness.examples import new_event, subscription
 from tests.harness.faults import Death
@@ -52,10 +50,10 @@ from tests.waiting import wait_until
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from outbox_core.domain.bot import Run
-    from outbox_core.domain.observer import Observer
+    from outbox_core.events.bots import Run
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.lifecycle.observers import Observer
+    from outbox_core.store import TenantStore
     from tests.oracle import Watcher
     from tests.simulation.crash.scene import Actor, Scene
 

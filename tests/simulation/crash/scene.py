@@ -7,12 +7,12 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast
 
-from outbox_core.audit.tenant import audit_tenant
-from outbox_core.domain.bot import Bot
-from outbox_core.drain.tenant import drain_tenant
-from outbox_core.execution.slice import run_slice
+from outbox_core.events.bots import Bot
+from outbox_core.events.drain import drain_tenant
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import dispatch_polls, wake_consumers
+from outbox_core.operations.audit.tenant import audit_tenant
+from outbox_core.worker.slice import run_slice
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices
 from tests.harness.faults import FaultyStore
 from tests.harness.on_mongo import MongoHarness
@@ -25,8 +25,8 @@ from tests.simulation.play import WORK
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
     from tests.harness.base import Document, Harness
     from tests.harness.faults import Fault
     from tests.oracle import Figures
@@ -238,7 +238,7 @@ class Actor:
             bots=KnownBots(bots),
             projectors=KnownProjectors(projectors),
             observers=self.observers,
-            outlets=Notices(scene.journal, self.faulty),
+            listeners=Notices(scene.journal, self.faulty),
             hints=self.hints,
             tasks=scene.play.tasks(self) if scene.play.tasks else {},
         )

@@ -7,16 +7,15 @@ from types import SimpleNamespace
 
 from celery import Celery
 
-from outbox_core import Outbox
-from outbox_core.domain.board import Card
-from outbox_core.domain.flow import NO_FLOW
-from outbox_core.events.context import assigned
-from outbox_core.events.enqueue import enqueue_tasks
+from outbox_core import DurableTask, Outbox
+from outbox_core.boards.model import Card
+from outbox_core.effects.flow import NO_FLOW
+from outbox_core.effects.running import assigned
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
-from outbox_core.integrations.celery import DurableTask
-from outbox_core.integrations.celery.calls import build_call
-from outbox_core.integrations.celery.running import AppTasks
-from outbox_core.integrations.celery.sending import send_task
+from outbox_core.tasks.api import enqueue_tasks
+from outbox_core.tasks.calls import build_call
+from outbox_core.tasks.handler import AppTasks
+from outbox_core.tasks.sending import send_task
 from tests.harness.examples import said
 from tests.simulation.crash.plays import CLAIM, Play, shared_claims
 

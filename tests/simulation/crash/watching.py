@@ -14,11 +14,11 @@ from tests.oracle import REBUILDING, Change, Rebuilt, Told, Watch
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from outbox_core.domain.consumer import PollReport
-    from outbox_core.domain.lifecycle_event import LifecycleEvent
-    from outbox_core.domain.observer import Observation, Observer, Reconciliation
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.lifecycle.consumers import PollReport
+    from outbox_core.lifecycle.events import LifecycleEvent
+    from outbox_core.lifecycle.observers import Observation, Observer, Reconciliation
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
     from tests.harness.base import Document
     from tests.harness.faults import FaultyStore
     from tests.oracle import Watcher

@@ -6,14 +6,14 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.domain.limits import Limits
+from outbox_core.common.limits import Limits
 from tests.simulation.interleave.scheduler import Budget
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
     from tests.simulation.interleave.stage import Stage
 
     Judge = Callable[[], None]

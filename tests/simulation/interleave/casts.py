@@ -6,16 +6,15 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.cards import label_card
+from outbox_core.boards.model import Card
 from outbox_core.boards.validation import Cause
-from outbox_core.domain.board import Card
-from outbox_core.domain.bot import Bot
-from outbox_core.drain.group import drain_group
-from outbox_core.drain.tenant import Step, drain_tenant
+from outbox_core.effects.limits import Admission
 from outbox_core.events.append import append_events
+from outbox_core.events.bots import Bot
+from outbox_core.events.drain import Step, drain_group, drain_tenant
+from outbox_core.events.subscribing import add_subscription, enable_subscription
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.execution.admission import Admission
-from outbox_core.execution.slice import run_slice
-from outbox_core.subscriptions import add_subscription, enable_subscription
+from outbox_core.worker.slice import run_slice
 from outbox_core.worker.ticks import repair_undrained
 from tests.harness.base import ACME
 from tests.harness.examples import new_event, subscription
@@ -28,10 +27,10 @@ from tests.simulation.play import append, drain_whole, run_turn
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from outbox_core.domain.bot import Run
+    from outbox_core.events.bots import Run
     from outbox_core.events.transaction import OutboxTransaction
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.cards import delete_card
 from outbox_core.boards.validation import Cause
-from outbox_core.domain.consumer import Poll, Start
-from outbox_core.domain.observer import Observer
+from outbox_core.lifecycle.consumers import Poll, Start
+from outbox_core.lifecycle.observers import Observer
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import prune_lifecycle
-from outbox_core.ports.runtime import NoListeners
+from outbox_core.runtime import NoListeners
 from tests.harness.base import ACME
 from tests.harness.examples import said
 from tests.harness.lifecycle import tell_many
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import datetime
 
-    from outbox_core.domain.consumer import PollReport
-    from outbox_core.domain.lifecycle_event import LifecycleEvent
-    from outbox_core.domain.observer import Observation, Reconciliation
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.lifecycle.consumers import PollReport
+    from outbox_core.lifecycle.events import LifecycleEvent
+    from outbox_core.lifecycle.observers import Observation, Reconciliation
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
     from tests.harness.base import Document
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage
@@ -288,7 +288,7 @@ def two_deleters_of_one_card_and_a_poller(stage: Stage) -> Judge:
 
     def delete_it(store: TenantStore, runtime: Runtime) -> None:
         stage.unclear.add("c1")
-        changed = delete_card(store, replace(runtime, outlets=Outlets()), "c1", Cause())
+        changed = delete_card(store, replace(runtime, listeners=Outlets()), "c1", Cause())
         told.append(changed.card.deleted_at)
 
     stage.actor("writer-1", delete_it)

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
-from outbox_core import heartbeat as heart
-from outbox_core.domain.errors import TransientError
+from outbox_core.common import waiting as heart
+from outbox_core.errors import TransientError
 from outbox_core.lifecycle import heartbeat as lease_heart
 from outbox_core.lifecycle import poll as observe_lifecycle
 from tests.simulation.interleave import casts, consumer_casts, letter_casts

@@ -6,11 +6,10 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from outbox_core.dead_letters.resolve import RateLimiter, settle_dead_letters
-from outbox_core.domain.dead_letter import DeadFilter, OperatorRequest
-from outbox_core.domain.errors import DefinitiveError
-from outbox_core.domain.settling import Settling
-from outbox_core.execution.slice import run_slice
+from outbox_core.effects.dead_letters import DeadFilter, OperatorRequest, Settling
+from outbox_core.errors import DefinitiveError
+from outbox_core.operations.dead_letters.resolve import RateLimiter, settle_dead_letters
+from outbox_core.worker.slice import run_slice
 from tests.oracle import DELIVERED, Rest, Rule
 from tests.simulation.interleave.cast import LEASE, cast
 from tests.simulation.interleave.casts import materialized, rule
@@ -20,8 +19,8 @@ from tests.simulation.play import run_whole
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from outbox_core.ports.runtime import Runtime
-    from outbox_core.ports.store import TenantStore
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
     from tests.simulation.interleave.cast import Judge, Play
     from tests.simulation.interleave.stage import Stage
 

@@ -7,14 +7,14 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.adapters.memory.group import MemoryGroup
-from outbox_core.adapters.memory.store import MemoryStore
-from outbox_core.domain.errors import EventConflictError, TransientError, UnclearCommitError
-from outbox_core.drain.tenant import drain_tenant
-from outbox_core.execution.slice import run_slice
-from outbox_core.ports.effect_outbox import Settled
-from outbox_core.ports.lifecycle_stream import Page
-from outbox_core.ports.runtime import Runtime
+from outbox_core.effects.store import Settled
+from outbox_core.errors import EventConflictError, TransientError, UnclearCommitError
+from outbox_core.events.drain import drain_tenant
+from outbox_core.lifecycle.store import StreamPage
+from outbox_core.runtime import Runtime
+from outbox_core.stores.memory.group import MemoryGroup
+from outbox_core.stores.memory.store import MemoryStore
+from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.faults import FaultyStore, When
 from tests.harness.surroundings import CountingEntropy, KnownBots
@@ -26,13 +26,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.adapters.memory.clock import MemoryClock
-    from outbox_core.domain.bot import Bot, Run
-    from outbox_core.domain.effect import Claim, NewEffect, Settlement
-    from outbox_core.domain.event import Event
-    from outbox_core.domain.limits import Limits
-    from outbox_core.ports.store import Store, TenantStore
-    from outbox_core.ports.transactions import Transaction
+    from outbox_core.common.limits import Limits
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.model import Claim, NewEffect
+    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.events.bots import Bot, Run
+    from outbox_core.events.model import Event
+    from outbox_core.store import Store, TenantStore
+    from outbox_core.stores.memory.clock import MemoryClock
     from tests.harness.base import Document
     from tests.simulation.interleave.scheduler import Actor, Scheduler
 
@@ -231,12 +232,12 @@ def _insert_each(call: Callable[..., Any], events: Sequence[Event], transaction:
         raise EventConflictError(duplicates=duplicates, taken=taken)
 
 
-def _head_then_rows(head: Callable[[], int], call: Callable[..., Any], sequence: int, limit: int) -> Page:
+def _head_then_rows(head: Callable[[], int], call: Callable[..., Any], sequence: int, limit: int) -> StreamPage:
     """Read as MongoDB does: the head, then the rows up to it; what happens between the two is seen in the rows."""
     found = head()
     if found <= sequence:
-        return Page(found, ())
-    return Page(found, tuple(entry for entry in call(sequence, limit).entries if entry.sequence <= found))
+        return StreamPage(found, ())
+    return StreamPage(found, tuple(entry for entry in call(sequence, limit).entries if entry.sequence <= found))
 
 
 def _prune_each(call: Callable[..., Any], up_to: int, older_than: timedelta, limit: int) -> int:

@@ -1,0 +1,1 @@
+"""Released import paths and methods that nothing else in the project uses."""

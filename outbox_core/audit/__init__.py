@@ -1,1 +1,0 @@
-"""Check that every drained event has its effects, and recreate missing ones."""

@@ -1,0 +1,43 @@
+"""What the features' methods of `Outbox` can rely on. `Wiring` provides it."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, TypeVar
+
+from outbox_core.common.ids import Id, as_id
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantStore
+
+_T = TypeVar("_T")
+
+
+class OutboxBase(ABC):
+    """Gives a feature the store and the runtime of this process, without importing any database driver."""
+
+    @property
+    @abstractmethod
+    def store(self) -> Store:
+        """The store of tasks, events and cards. Raises ConfigurationError if there is none."""
+
+    @property
+    @abstractmethod
+    def runtime(self) -> Runtime:
+        """This process's clock, hints, handler registries and limits."""
+
+    @property
+    @abstractmethod
+    def _has_store(self) -> bool:
+        """False if only PostgreSQL is configured."""
+
+    @abstractmethod
+    async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
+        """Run `call` in a thread. It receives a session that it can use, even if `session` is asynchronous."""
+
+    def tenant(self, tenant: Id) -> TenantStore:
+        """Return one tenant's store. Raises InvalidInputError for an invalid id."""
+        return self.store.tenant(as_id(tenant))

@@ -1,0 +1,1 @@
+"""Ids, limits, JSON, redaction and time: what every package uses."""

@@ -1,0 +1,257 @@
+"""Fixed and configurable limits, and the constraints between them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import timedelta
+
+from outbox_core.errors import ConfigurationError
+
+FAILOVER = timedelta(seconds=12)
+"""How long a replica set may take to elect a new primary (its election time-out and the catch-up)."""
+
+DEFAULT_LEASE = timedelta(seconds=30)
+"""The lease, unless it is set or the other limits need a longer one."""
+
+DONE_TTL = timedelta(days=7)
+"""Retention of done effects. It is fixed by the schema's TTL index."""
+
+RUN_TTL = timedelta(days=90)
+"""Retention of run records. They outlive effects to distinguish a finished launch from one that never ran."""
+
+ALARM_TTL = timedelta(days=7)
+"""Retention of an alarm condition after it last occurred."""
+
+TICK_SHARE = 0.8
+"""A tick is due again after this fraction of its interval, so a slightly early one is not lost."""
+
+MAX_SHARED_TENANTS = 32
+"""How many tenants share the commands of one claim or drain."""
+
+MAX_STOPPED_WORKERS = 500
+"""How many workers that were asked to stop are remembered for each tenant."""
+
+MAX_MARKS = 8
+MARKS_PER_GRACE = 6
+MAX_ID_CHARS = 64
+MAX_EVENT_ID_CHARS = 128
+MAX_TRACEBACK_CHARS = 8_000
+MAX_ERROR_CHARS = 2_000
+MAX_ERROR_CLASS_CHARS = 100
+MAX_HISTORY = 20
+MAX_HISTORY_ERROR_CHARS = 500
+MAX_RULE_ATTRIBUTES_BYTES = 8 * 1024
+MAX_JSON_DEPTH = 64
+MAX_RESULT_BYTES = 64 * 1024
+MAX_VARS_BYTES = 64 * 1024
+MAX_RULE_BYTES = 1024 * 1024
+"""Maximum size of a subscription. A drain reads all subscriptions of its tenant."""
+
+TRANSACTIONAL_MARGIN = timedelta(seconds=15)
+"""How far a transactional run's lease extends past its time limit, to leave time for the commit."""
+
+CLAIM_WRITE_TIME = timedelta(seconds=2)
+"""Server-side time limit for writing a claim."""
+
+CLAIM_ARRIVAL = timedelta(seconds=3)
+"""A claim's write has no effect if it starts more than this long after its candidates were read."""
+
+MAX_CLAIM_BATCH = 200  # Larger claims would save only a few commands per 500 effects.
+MAX_COMMAND_ROWS = 1_000
+MAX_EVENT_BATCH = 1_000
+"""Also bounds journal lookups, because entries are indexed by their last sequence number."""
+
+EVENT_BYTES_CEILING = 2 * 1024 * 1024
+"""Stored JSON takes less than seven times its text size, and a document is limited to 16 MB."""
+
+MAX_COLUMN_CARDS = 1_000
+"""Maximum cards in a column being renamed or removed, because they all move in one transaction."""
+
+FILL_TIME = timedelta(milliseconds=500)
+"""How long filling gaps may wait for an open transaction."""
+
+
+_UNITS = (("d", timedelta(days=1)), ("h", timedelta(hours=1)), ("m", timedelta(minutes=1)), ("s", timedelta(seconds=1)))
+
+
+def duration_text(duration: timedelta) -> str:
+    """Return a duration in the notation of the settings, in its largest whole unit: 500ms, 30s, 10m, 2h, 1d."""
+    for unit, length in _UNITS:
+        if duration and not duration % length:
+            return f"{duration // length}{unit}"
+    return f"{duration / timedelta(milliseconds=1):g}ms" if duration else "0s"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limits:
+    """The limits of one deployment; each is the setting OUTBOX_<NAME>.
+
+    Raises ConfigurationError, naming the settings involved, if a constraint is violated. See docs/decisions/0001.
+    """
+
+    op_timeout: timedelta = timedelta(seconds=10)
+    gap_grace: timedelta = timedelta(seconds=30)
+    poison_ticks: int = 20
+    poison_interval: timedelta = timedelta(seconds=5)
+    drain_tick: timedelta = timedelta(seconds=3)
+    sweep_tick: timedelta = timedelta(seconds=5)
+    repair_tick: timedelta = timedelta(minutes=10)
+    tick_expiry: timedelta = timedelta(minutes=10)
+    event_batch: int = 200
+    batch_rows: int = 5_000
+    command_rows: int = 1_000
+    claim_batch: int = 200
+    claim_ahead: timedelta = timedelta(milliseconds=50)
+    settle_interval: timedelta = timedelta(milliseconds=25)
+    slice_time: timedelta = timedelta(seconds=1)
+    effect_lease: timedelta = DEFAULT_LEASE
+    effect_time_limit: timedelta = timedelta(seconds=60)
+    max_time_limit: timedelta = timedelta(hours=1)
+    kill_grace: timedelta = timedelta(seconds=30)
+    transactional_time_limit: timedelta = timedelta(seconds=45)
+    tenant_slots: int = 0
+    slot_hold: timedelta = timedelta(seconds=30)
+    max_effect_attempts: int = 5
+    backoff_base: timedelta = timedelta(seconds=15)
+    backoff_cap: timedelta = timedelta(minutes=10)
+    retry_later_max: timedelta = timedelta(hours=24)
+    max_event_bytes: int = 256 * 1024
+    unknown_kind_alarm: timedelta = timedelta(minutes=10)
+    consumer_lease: timedelta = timedelta(seconds=15)
+    consumer_poll: timedelta = timedelta(seconds=5)
+    consumer_idle_step: timedelta = timedelta(seconds=10)
+    consumer_idle_cap: timedelta = timedelta(seconds=60)
+    observe_batch: int = 100
+    lifecycle_retention: timedelta = timedelta(days=30)
+    prune_tick: timedelta = timedelta(hours=6)
+    prune_batch: int = 5_000
+    schedule_grace: timedelta = timedelta(minutes=5)
+    audit_bound: timedelta = timedelta(seconds=2)
+
+    def __post_init__(self) -> None:
+        if self.effect_lease is DEFAULT_LEASE:
+            needed = max(FAILOVER + self.op_timeout, 3 * self.slice_time)
+            if needed >= DEFAULT_LEASE:
+                object.__setattr__(self, "effect_lease", needed + FAILOVER)
+        broken = [text for text, holds in self._relations() if not holds]
+        if broken:
+            raise ConfigurationError("limits: " + "; ".join(broken))
+
+    def _relations(self) -> list[tuple[str, bool]]:
+        zero = timedelta(0)
+        durations = {name: v for name in self.__slots__ if isinstance(v := getattr(self, name), timedelta)}
+        counts = {name: v for name in self.__slots__ if isinstance(v := getattr(self, name), int)}
+        del counts["tenant_slots"]
+        shown = {name: duration_text(value) for name, value in durations.items()}
+        return [
+            *((f"{name.upper()} must be above 0", value > zero) for name, value in durations.items()),
+            *((f"{name.upper()} must be at least 1", value >= 1) for name, value in counts.items()),
+            ("TENANT_SLOTS must be at least 1, or 0 for no limit", self.tenant_slots >= 0),
+            (
+                f"OP_TIMEOUT ({shown['op_timeout']}) must be shorter than GAP_GRACE ({shown['gap_grace']})",
+                self.op_timeout < self.gap_grace,
+            ),
+            (
+                (
+                    f"EFFECT_LEASE ({shown['effect_lease']}) must exceed {duration_text(FAILOVER)} "
+                    f"plus OP_TIMEOUT ({shown['op_timeout']})"
+                ),
+                self.effect_lease > FAILOVER + self.op_timeout,
+            ),
+            (
+                (
+                    f"SLICE_TIME ({shown['slice_time']}) must be shorter than a third of "
+                    f"EFFECT_LEASE ({shown['effect_lease']})"
+                ),
+                self.slice_time < self.effect_lease / 3,
+            ),
+            (
+                f"SLICE_TIME ({shown['slice_time']}) must be shorter than SLOT_HOLD ({shown['slot_hold']})",
+                self.slice_time < self.slot_hold,
+            ),
+            (
+                f"TICK_EXPIRY ({shown['tick_expiry']}) must be longer than DRAIN_TICK and SWEEP_TICK",
+                self.tick_expiry > max(self.drain_tick, self.sweep_tick),
+            ),
+            (
+                f"CLAIM_BATCH ({self.claim_batch}) must be at most {MAX_CLAIM_BATCH}",
+                self.claim_batch <= MAX_CLAIM_BATCH,
+            ),
+            (
+                f"EVENT_BATCH ({self.event_batch}) must be at most {MAX_EVENT_BATCH}",
+                self.event_batch <= MAX_EVENT_BATCH,
+            ),
+            (
+                f"COMMAND_ROWS ({self.command_rows}) must be at most {MAX_COMMAND_ROWS}",
+                self.command_rows <= MAX_COMMAND_ROWS,
+            ),
+            (
+                f"MAX_EVENT_BYTES ({self.max_event_bytes}) must be at most {EVENT_BYTES_CEILING}",
+                self.max_event_bytes <= EVENT_BYTES_CEILING,
+            ),
+            (
+                (
+                    f"TRANSACTIONAL_TIME_LIMIT ({shown['transactional_time_limit']}) must be at most 45s: "
+                    "MongoDB aborts transactions after 60s"
+                ),
+                self.transactional_time_limit <= timedelta(seconds=45),
+            ),
+            (
+                (
+                    f"EFFECT_TIME_LIMIT ({shown['effect_time_limit']}) must be at most "
+                    f"MAX_TIME_LIMIT ({shown['max_time_limit']})"
+                ),
+                self.effect_time_limit <= self.max_time_limit,
+            ),
+            (
+                f"KILL_GRACE ({shown['kill_grace']}) must be longer than OP_TIMEOUT ({shown['op_timeout']})",
+                self.kill_grace > self.op_timeout,
+            ),
+            (
+                f"BACKOFF_BASE ({shown['backoff_base']}) must be at most BACKOFF_CAP ({shown['backoff_cap']})",
+                self.backoff_base <= self.backoff_cap,
+            ),
+            (
+                f"MAX_TIME_LIMIT ({shown['max_time_limit']}) must be at most 1h",
+                self.max_time_limit <= timedelta(hours=1),
+            ),
+            (
+                f"CONSUMER_LEASE ({shown['consumer_lease']}) must be longer than OP_TIMEOUT ({shown['op_timeout']})",
+                self.consumer_lease > self.op_timeout,
+            ),
+            (
+                (
+                    f"CONSUMER_POLL ({shown['consumer_poll']}) must be at most "
+                    f"CONSUMER_IDLE_CAP ({shown['consumer_idle_cap']})"
+                ),
+                self.consumer_poll <= self.consumer_idle_cap,
+            ),
+        ]
+
+    def queue_hold(self, others: int) -> timedelta:
+        """Unused; kept for programs written for earlier releases."""
+        return max(self.slot_hold, min(2 * others * self.slice_time, self.tick_expiry))
+
+    @property
+    def longest_hold(self) -> timedelta:
+        """The longest time for which a dispatched consumer poll is not dispatched again."""
+        return max(self.slot_hold, self.tick_expiry)
+
+    def idle_delay(self, idle_polls: int) -> timedelta:
+        """Return a consumer's delay, before jitter, after this many consecutive empty polls (L15)."""
+        return min(self.consumer_poll + idle_polls * self.consumer_idle_step, self.consumer_idle_cap)
+
+    @property
+    def longest_consumer_lease(self) -> timedelta:
+        """The maximum consumer lease. Leases are not renewed while a transactional observer runs."""
+        return max(self.consumer_lease, self.transactional_time_limit + TRANSACTIONAL_MARGIN)
+
+    @property
+    def mark_interval(self) -> timedelta:
+        """How often a waiting drain records the highest allocated sequence number."""
+        return self.gap_grace / MARKS_PER_GRACE
+
+    @property
+    def renew_interval(self) -> timedelta:
+        """How often an effect's lease is renewed."""
+        return self.effect_lease / 3

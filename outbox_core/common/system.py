@@ -1,0 +1,196 @@
+"""The clock, randomness and time limits of a process. Tests and local mode replace them."""
+
+from __future__ import annotations
+
+import os
+import random
+import secrets
+import signal
+import threading
+import time
+import weakref
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+
+from outbox_core.errors import BotOverstayedError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from datetime import timedelta
+    from types import FrameType
+
+
+_CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""BOOTTIME advances during suspend, so leases that expire then are detected."""
+
+_REPEAT_S = 1.0
+"""Interval between interrupts if the code keeps running."""
+
+_DEFER_S = 0.002
+"""Retry delay if the current frame cannot be interrupted safely."""
+
+_MIN_DELAY_S = 1e-6
+
+
+_writer = secrets.token_hex(16)
+
+
+class Clock(Protocol):
+    """The local clock. It only bounds local work; server time decides what is due."""
+
+    def monotonic(self) -> float:
+        """Return monotonic seconds, including time during which the machine was suspended."""
+        ...
+
+    def sleep(self, seconds: float) -> None:
+        """Wait."""
+        ...
+
+
+class Entropy(Protocol):
+    """A source of randomness."""
+
+    def token(self) -> str:
+        """Return a globally unique id."""
+        ...
+
+    def jitter(self) -> float:
+        """Return a number from 0.8 to 1.2."""
+        ...
+
+
+SoftLimit: TypeAlias = "tuple[timedelta, type[Exception]]"
+"""A duration, and the exception that is raised once when it has passed."""
+
+
+class Interrupt(Protocol):
+    """Enforce time limits on user code."""
+
+    def limit(self, duration: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
+        """Return a context manager that raises BotOverstayedError in code that runs longer than `duration`.
+
+        The error is raised only inside the block, and repeatedly until it exits. Code that the process cannot interrupt
+        keeps running.
+        """
+        ...
+
+
+class NoInterrupt:
+    """Never interrupt. The lease expires and the fence rejects late writes."""
+
+    def limit(self, duration: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:  # noqa: ARG002 - the port's name
+        """Return a no-op context manager."""
+        return nullcontext()
+
+
+def writer_id() -> str:
+    """Return the random id that identifies this process as an event's writer. It changes after a fork."""
+    return _writer
+
+
+def _reset_writer_id() -> None:
+    global _writer  # noqa: PLW0603 - a forked child needs its own id
+    _writer = secrets.token_hex(16)
+
+
+os.register_at_fork(after_in_child=_reset_writer_id)
+
+
+def call_after_fork(method: Callable[[], object]) -> None:
+    """Call a bound method in each forked child, without keeping its instance alive."""
+    reference = weakref.WeakMethod(method)
+    os.register_at_fork(after_in_child=lambda: (alive := reference()) and alive())
+
+
+class SystemClock:
+    """Implements ports.runtime.Clock."""
+
+    def monotonic(self) -> float:
+        """See the port."""
+        return time.clock_gettime(_CLOCK_ID)
+
+    def sleep(self, seconds: float) -> None:
+        """See the port."""
+        time.sleep(seconds)
+
+
+class SystemEntropy:
+    """Implements ports.runtime.Entropy; fork-safe, because tokens come from the operating system."""
+
+    def token(self) -> str:
+        """See the port: 128 random bits in hexadecimal."""
+        return secrets.token_hex(16)
+
+    def jitter(self) -> float:
+        """See the port."""
+        return random.uniform(0.8, 1.2)  # noqa: S311 - retry jitter only; reseeded after a fork
+
+
+class SignalInterrupt:
+    """Implements ports.runtime.Interrupt with the real-time timer (SIGALRM).
+
+    Works only in the main thread, where prefork workers run tasks. Does nothing in other threads or without
+    `setitimer`. It interrupts sleeps, socket waits and Python code, but not C code that never checks for signals. The
+    interrupt is deferred while `may_interrupt` returns False for the current frame.
+    """
+
+    def __init__(self, may_interrupt: Callable[[FrameType | None], bool] = lambda _: True) -> None:
+        self._may_interrupt = may_interrupt
+
+    def limit(self, duration: timedelta | None, soft: SoftLimit | None = None) -> _AlarmBlock:
+        """See the port."""
+        return _AlarmBlock(duration, soft, self._may_interrupt)
+
+
+class _AlarmBlock:
+    """Applies a time limit, and restores the previous timer and signal handler on exit."""
+
+    def __init__(
+        self, duration: timedelta | None, soft: SoftLimit | None, may_interrupt: Callable[[FrameType | None], bool]
+    ) -> None:
+        self._duration = duration
+        self._soft = soft
+        self._may_interrupt = may_interrupt
+        self._usable = hasattr(signal, "setitimer") and threading.current_thread() is threading.main_thread()
+        self._previous_handler: Any = None
+        self._previous_timer = (0.0, 0.0)
+        self._started_at = 0.0
+
+    def __enter__(self) -> None:
+        if self._usable:
+            self._started_at = time.monotonic()
+            self._previous_handler = signal.signal(signal.SIGALRM, self._on_timeout)
+            first = self._soft[0] if self._soft else self._duration
+            self._previous_timer = signal.setitimer(
+                signal.ITIMER_REAL, first.total_seconds() if first else 0, _REPEAT_S
+            )
+
+    def __exit__(self, *exc: object) -> None:
+        if not self._usable:
+            return
+        signal.setitimer(signal.ITIMER_REAL, 0.0)
+        # A handler that was set outside of Python cannot be restored.
+        handler = signal.SIG_DFL if self._previous_handler is None else self._previous_handler
+        signal.signal(signal.SIGALRM, handler)
+        remaining, interval = self._previous_timer
+        if remaining:
+            elapsed = time.monotonic() - self._started_at
+            signal.setitimer(signal.ITIMER_REAL, max(remaining - elapsed, _MIN_DELAY_S), interval)
+
+    def _on_timeout(self, _number: int, frame: FrameType | None) -> None:
+        # Raising inside __enter__ or __exit__ would leave the timer running.
+        if frame is not None and frame.f_code in _OWN_CODE:
+            return
+        if not self._may_interrupt(frame):
+            signal.setitimer(signal.ITIMER_REAL, _DEFER_S, _REPEAT_S)
+            return
+        soft, self._soft, hard = self._soft, None, self._duration
+        if soft is not None:
+            remaining = max(self._started_at + hard.total_seconds() - time.monotonic(), _DEFER_S) if hard else 0
+            signal.setitimer(signal.ITIMER_REAL, remaining, _REPEAT_S)
+            raise soft[1]
+        if hard is not None:
+            raise BotOverstayedError(hard)
+
+
+_OWN_CODE = frozenset({_AlarmBlock.__enter__.__code__, _AlarmBlock.__exit__.__code__})

@@ -1,0 +1,109 @@
+"""Check the functions that applications pass in, and interpret their exceptions."""
+
+from __future__ import annotations
+
+import inspect
+import signal
+import sys
+import traceback
+from itertools import pairwise
+from typing import TYPE_CHECKING
+
+from outbox_core.common.limits import MAX_ERROR_CHARS, MAX_TRACEBACK_CHARS
+from outbox_core.common.redaction import redact
+from outbox_core.errors import BotOverstayedError, DefinitiveError, InvalidInputError
+
+if TYPE_CHECKING:
+    import logging
+
+
+_REMEDY = "do the work before returning, with asyncio.run() for async code"
+
+_FRAMES = 30
+
+
+def is_async(function: object) -> bool:
+    """Return whether calling `function` creates a coroutine."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+
+
+def require_synchronous(function: object, what: str, error: type[DefinitiveError] = InvalidInputError) -> None:
+    """Raise `error` unless calling `function` executes its body."""
+    if not callable(function):
+        raise error(f"{what} must be a function, not a {type(function).__name__}")
+    checks = (inspect.iscoroutinefunction, inspect.isasyncgenfunction, inspect.isgeneratorfunction)
+    if any(check(code) for check in checks for code in (function, type(function).__call__)):
+        raise error(f"{what} must be neither async nor a generator; {_REMEDY}")
+
+
+def require_callbacks(**optional: object) -> None:
+    """Raise InvalidInputError for a named argument that is neither None nor a synchronous function."""
+    for name, function in optional.items():
+        if function is not None:
+            require_synchronous(function, name)
+
+
+def is_lazy_view(value: object) -> bool:
+    """Return whether `value` computes its items on demand. Files and cursors are iterators too, but defer no work."""
+    if inspect.isgenerator(value):
+        return value.__name__ == "<genexpr>"
+    return isinstance(value, map | filter | zip | enumerate) or type(value).__module__ == "itertools"
+
+
+def require_finished(result: object, what: str, error: type[DefinitiveError] = DefinitiveError) -> None:
+    """Raise `error` if a function returned work that has not run: an awaitable, a generator or a lazy view."""
+    if result is None or (inspect.isgenerator(result) and inspect.getgeneratorstate(result) == inspect.GEN_CLOSED):
+        return
+    if inspect.iscoroutine(result):
+        result.close()  # The error below replaces Python's "never awaited" warning.
+    if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result) or is_lazy_view(result):
+        raise error(f"{what} returned a {type(result).__name__} that never ran; {_REMEDY}")
+
+
+def reraise_shutdown(error: BaseException) -> None:
+    """Raise `error` again if a signal caused it to stop the process. A plain `sys.exit()` is an ordinary failure."""
+    if isinstance(error, Exception | BotOverstayedError):
+        return
+    ctrl_c = isinstance(error, KeyboardInterrupt) and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    if ctrl_c or _stops_greenlet(error) or _raised_by_signal_handler(error):
+        raise error
+
+
+def _stops_greenlet(error: BaseException) -> bool:
+    """Recognise how the gevent pool ends a task: at its time limit, or when it is terminated."""
+    gevent = sys.modules.get("gevent")
+    return gevent is not None and isinstance(error, gevent.Timeout | gevent.GreenletExit)
+
+
+def _raised_by_signal_handler(error: BaseException) -> bool:
+    """Recognise a handler by its argument, the frame it interrupted. Some uninstall themselves before raising."""
+    for (outer, _), (inner, _) in pairwise(traceback.walk_tb(error.__traceback__)):
+        names, varargs, _, values = inspect.getargvalues(inner)
+        extra = values.get(varargs or "")
+        if any(value is outer for value in (*map(values.get, names), *(extra if isinstance(extra, tuple) else ()))):
+            return True
+    return False
+
+
+def log_failure(logger: logging.Logger, error: BaseException, message: str, *args: object) -> None:
+    """Log a failed attempt with its traceback, and report it to Sentry if the application has imported its SDK."""
+    logger.error(message, *args, exc_info=error, stacklevel=2)
+    # Version 3 of the SDK does not capture log records by default. Version 2 does, and discards this duplicate.
+    if capture := getattr(sys.modules.get("sentry_sdk"), "capture_exception", None):
+        capture(error)
+
+
+def stored_traceback(error: BaseException, *, messages: bool = True) -> str:
+    """Return the end of the traceback, without secrets or local variables.
+
+    With `messages=False` it holds only code locations and the exception's class, as an observer's dead letter must.
+    """
+    if messages:
+        parts = traceback.format_exception(error, limit=-_FRAMES)
+    else:
+        frames = traceback.extract_tb(error.__traceback__, limit=-_FRAMES)
+        parts = [*(f'  File "{f.filename}", line {f.lineno}, in {f.name}\n' for f in frames), type(error).__name__]
+    # Redact before cutting, which could split a secret. Each part is cut so that a long message leaves room for frames.
+    redacted = (redact(part.encode("utf-8", "backslashreplace").decode()) for part in parts)
+    text = "\n".join(part[:MAX_ERROR_CHARS].rstrip("\n") for part in redacted)
+    return text if len(text) <= MAX_TRACEBACK_CHARS else "…" + text[1 - MAX_TRACEBACK_CHARS :]

@@ -1,1 +1,0 @@
-"""Pure domain logic: standard library only, with no I/O, clock or logging."""

@@ -1,0 +1,311 @@
+"""Dead letters of effects, events and deliveries: their ids, filters and the options for settling them.
+
+For an effect or event, the dead letter is the failed effect itself; a delivery has a separate record. An operator can
+replay a dead letter, which resets its attempts and keeps its history, or discard it. Both are audited.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import is_text, join_key, require_id, split_key
+from outbox_core.common.payload import stored_count, stored_text
+from outbox_core.effects.model import DEAD_EVENT
+from outbox_core.effects.states import REPLAY
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+DELIVERY = "#delivery"
+REPAIRED = "audit:repaired"
+"""Audit code for an effect recreated by a repair."""
+
+AUDIT_REPLAYED = "dead-letter:replayed"
+AUDIT_DISCARDED = "dead-letter:discarded"
+AUDIT_REMATCHED = "dead-letter:rematched"
+"""Audit codes for operator actions on failed effects. Those for deliveries are in `domain.delivery`."""
+
+AUDIT_CANCELLED = "effect:cancelled"
+AUDIT_MADE_DUE = "effect:made-due"
+
+SETTLED_BY_OPERATORS = (AUDIT_CANCELLED, AUDIT_DISCARDED, AUDIT_REMATCHED)
+"""Audit codes after which an effect needs no more work."""
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MS = timedelta(milliseconds=1)
+_CURSOR_PATTERN = re.compile(r"(-?[0-9]{1,18})@(.*)", re.ASCII | re.DOTALL)
+_MAX_BY_CHARS = 200
+_MAX_WHY_CHARS = 300
+MAX_DETAIL_CHARS = 300
+
+DEFAULT_RATE = 50
+MAX_RATE = 100_000
+"""Dead letters per second. Workers run replays at full speed, so a low rate protects a recovering service."""
+
+MAX_REPORTED_FAILURES = 1_000
+
+
+NEVER = datetime(1, 1, 1, tzinfo=UTC)
+"""Placeholder for an unreadable `parked_at`."""
+
+
+class LetterKind(StrEnum):
+    """What was dead-lettered."""
+
+    EFFECT = "effect"
+    """A launch or projection that failed or was malformed."""
+
+    EVENT = "event"
+    """An event that could not be read, normalized or matched."""
+
+    DELIVERY = "delivery"
+    """A lifecycle event on which an observer failed."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LetterPosition:
+    """A pagination cursor over dead letters: the time of dead-lettering, then the store's key."""
+
+    parked_at: datetime
+    key: Any
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeadLetter:
+    """A summary of a dead letter. `letter_id` is stable; `key` is the store's own key.
+
+    For an effect, `replays` counts only replays within its last 20 history entries. `bot_id` and `sub_id` apply to
+    effects, `consumer_id` to deliveries. Inapplicable or unreadable fields are empty or 0. `seq` is the event's
+    sequence number in the log or lifecycle stream.
+    """
+
+    kind: LetterKind
+    tenant_id: str
+    letter_id: str
+    event_id: str
+    seq: int
+    parked_at: datetime
+    attempts: int
+    error_class: str
+    error: str
+    bot_id: str = ""
+    sub_id: str = ""
+    consumer_id: str = ""
+    replays: int = 0
+    key: Any = field(default="", repr=False)
+
+    @property
+    def place(self) -> LetterPosition:
+        """The pagination cursor at this dead letter."""
+        return LetterPosition(parked_at=self.parked_at, key=self.key)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeadFilter:
+    """A filter on dead letters. Empty fields match everything.
+
+    `since` (inclusive) and `until` (exclusive) bound the time of dead-lettering. `bot_id` and `sub_id` exclude
+    deliveries; `consumer_id` selects only deliveries.
+    """
+
+    kinds: frozenset[LetterKind] = field(default_factory=frozenset)
+    bot_id: str = ""
+    sub_id: str = ""
+    consumer_id: str = ""
+    error_class: str = ""
+    since: datetime | None = None
+    until: datetime | None = None
+
+    def asks_for(self, kind: LetterKind) -> bool:
+        """Return whether the filter can match this kind."""
+        if self.kinds and kind not in self.kinds:
+            return False
+        if kind is LetterKind.DELIVERY:
+            return not (self.bot_id or self.sub_id)
+        return not self.consumer_id
+
+    def covers(self, parked_at: datetime) -> bool:
+        """Return whether `parked_at` is within the time range."""
+        return (self.since is None or self.since <= parked_at) and (self.until is None or parked_at < self.until)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LetterGroup:
+    """The key for counting dead letters. `name` is the bot, or the consumer for deliveries."""
+
+    kind: LetterKind
+    name: str
+    error_class: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OperatorRequest:
+    """Who requested an action and why, for the audit log. `operation` identifies one command across its retries."""
+
+    by: str
+    why: str
+    operation: str
+
+
+def operator_request(by: object, why: object, operation: str) -> OperatorRequest:
+    """Build a request. Raises InvalidInputError unless `by` and `why` are each one non-empty line."""
+    return OperatorRequest(
+        by=_require_line(by, "by", _MAX_BY_CHARS, "the operator's name"),
+        why=_require_line(why, "why", _MAX_WHY_CHARS, "the reason"),
+        operation=require_id(operation, "operation"),
+    )
+
+
+def _require_line(text: object, name: str, max_chars: int, description: str) -> str:
+    if not isinstance(text, str) or not text.strip() or len(text) > max_chars or not text.isprintable():
+        raise InvalidInputError(
+            f"{name}: give {description} in one line of up to {max_chars} characters for the audit log"
+        )
+    return text
+
+
+def order_of(parked_at: datetime, key: object) -> tuple[datetime, int, str]:
+    """Return the sort key of a dead letter: time, then key. Numbers sort before strings, other types last."""
+    number = isinstance(key, int | float) and not isinstance(key, bool)
+    return parked_at, 0 if number else 1 if isinstance(key, str) else 2, key if isinstance(key, str) else repr(key)
+
+
+def letter_position_text(place: LetterPosition) -> str:
+    """Serialize a pagination cursor.
+
+    Only damaged documents have non-string keys. After a numeric key the cursor points before all string keys; after any
+    other it points to the next millisecond.
+    """
+    number, rank = (place.parked_at - _EPOCH) // _MS, order_of(place.parked_at, place.key)[1]
+    return f"{number}@{place.key}" if isinstance(place.key, str) else f"{number + rank // 2}@"
+
+
+def parse_letter_position(text: str) -> LetterPosition:
+    """Parse a pagination cursor. Raises InvalidInputError if it is invalid."""
+    parsed = _CURSOR_PATTERN.fullmatch(text)
+    try:
+        if parsed is not None and is_text(text):
+            return LetterPosition(parked_at=_EPOCH + int(parsed[1]) * _MS, key=parsed[2])
+    except OverflowError:
+        pass
+    raise InvalidInputError(
+        f"after: {text[:100]!r} is not a valid pagination cursor; use next_after from the previous page"
+    )
+
+
+def delivery_letter_id(tenant_id: str, consumer_id: str, event_id: str) -> str:
+    """Return the dead letter id of a delivery. Effects and events use their effect id."""
+    return join_key(tenant_id, DELIVERY, consumer_id, event_id)
+
+
+def delivery_of(letter_id: str) -> tuple[str, str] | None:
+    """Return the consumer and event ids in a delivery's dead letter id, or None for other kinds."""
+    parts = split_key(letter_id)
+    return (parts[2], join_key(*parts[3:])) if len(parts) > 3 and parts[1] == DELIVERY else None  # noqa: PLR2004
+
+
+def tenant_of(letter_id: str) -> str:
+    """Return the tenant in a dead letter id. Raises InvalidInputError if the id is invalid."""
+    parts = split_key(letter_id)
+    if len(parts) < 3 or not is_text(letter_id):  # noqa: PLR2004 - the tenant and at least two more parts
+        raise InvalidInputError(
+            f"{letter_id[:200]!r} is not a dead letter id; copy one from `outbox dead list` and quote it for the shell"
+        )
+    return require_id(parts[0], "tenant")
+
+
+def kind_of_effect(row: Mapping[str, Any]) -> LetterKind:
+    """Return the dead letter kind of a failed effect."""
+    return LetterKind.EVENT if row.get("kind") == DEAD_EVENT else LetterKind.EFFECT
+
+
+def settled_detail(row: Mapping[str, Any]) -> dict[str, str | int]:
+    """Return the audit details that identify a settled effect after it has expired."""
+    counts = {name: row.get(name) for name in ("seq", "attempts")}
+    strings = {name: row.get(name) for name in ("event_id", "kind", "error_class")}
+    return {
+        **{name: value for name, value in counts.items() if isinstance(value, int) and not isinstance(value, bool)},
+        **{name: value[:MAX_DETAIL_CHARS] for name, value in strings.items() if isinstance(value, str) and value},
+    }
+
+
+class Settling(StrEnum):
+    """The action to take on a dead letter."""
+
+    REPLAY = "replay"
+    """Make an effect due with its attempts reset, rematch a dead event, or repeat a delivery."""
+
+    DISCARD = "discard"
+    """Settle the dead letter without running it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SettleReport:
+    """The result of one replay or discard operation.
+
+    `settled` counts dead letters replayed or discarded, `taken` those that another operation settled first, and
+    `failed` those that remain. `failures` gives the first 1,000 reasons by id. `rows` counts effects created for
+    rematched events. Dead letters from `until` onwards were skipped. `ended` is False if the process was interrupted;
+    repeat the call to continue.
+    """
+
+    settled: int = 0
+    taken: int = 0
+    failed: int = 0
+    rows: int = 0
+    failures: Mapping[str, str] = field(default_factory=dict)
+    until: datetime | None = None
+    ended: bool = True
+
+    @property
+    def seen(self) -> int:
+        """The number of dead letters processed."""
+        return self.settled + self.taken + self.failed
+
+    def __add__(self, other: SettleReport) -> SettleReport:
+        failures = dict([*self.failures.items(), *other.failures.items()][:MAX_REPORTED_FAILURES])
+        return SettleReport(
+            settled=self.settled + other.settled,
+            taken=self.taken + other.taken,
+            failed=self.failed + other.failed,
+            rows=self.rows + other.rows,
+            failures=failures,
+            until=self.until or other.until,
+            ended=self.ended and other.ended,
+        )
+
+
+def require_rate(rate: object) -> int:
+    """Return a rate in dead letters per second. Raises InvalidInputError if it is invalid."""
+    if isinstance(rate, bool) or not isinstance(rate, int) or not 1 <= rate <= MAX_RATE:
+        raise InvalidInputError(
+            f"rate: {rate!r:.40} must be a whole number of dead letters per second, from 1 to {MAX_RATE}"
+        )
+    return rate
+
+
+def letter_of_effect(tenant_id: str, row: Mapping[str, Any]) -> DeadLetter:
+    """Return the dead letter for a failed effect, whose `updated_at` must be a datetime."""
+    key, history = row.get("_id"), row.get("history")
+    entries = history if isinstance(history, list) else []
+    return DeadLetter(
+        kind=kind_of_effect(row),
+        tenant_id=tenant_id,
+        letter_id=key if isinstance(key, str) else repr(key),
+        event_id=stored_text(row, "event_id"),
+        seq=stored_count(row, "seq"),
+        parked_at=row["updated_at"],
+        attempts=stored_count(row, "attempts"),
+        error_class=stored_text(row, "error_class"),
+        error=stored_text(row, "last_error"),
+        bot_id=stored_text(row, "bot_id"),
+        sub_id=stored_text(row, "sub_id"),
+        replays=sum(isinstance(entry, dict) and entry.get("edge") == REPLAY.name for entry in entries),
+        key=key,
+    )

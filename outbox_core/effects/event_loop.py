@@ -1,0 +1,72 @@
+"""Run `async def` bots and tasks on one event loop per process, so that they can share clients and connections."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.errors import BotOverstayedError, InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+    from datetime import timedelta
+
+    from outbox_core.common.system import SoftLimit
+
+time_limits: ContextVar[tuple[timedelta | None, SoftLimit | None]] = ContextVar("outbox_limits", default=(None, None))
+"""The hard and soft limits that `run_coroutine` enforces."""
+
+_THREAD = "outbox-asyncio"
+_loops: dict[int, asyncio.AbstractEventLoop] = {}
+
+
+def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
+    """Run a coroutine in a copy of the current context, and return its result.
+
+    At a time limit, it is cancelled, and the limit's error is raised once it has ended.
+    """
+    if threading.current_thread().name == _THREAD:
+        coroutine.close()
+        raise InvalidInputError("an async bot or task cannot run another eagerly; await its function instead")
+    hard, soft = time_limits.get()
+    ended: Future[object] = Future()
+    handle = asyncio.run_coroutine_threadsafe(_capture(coroutine, ended), _loop())
+    try:
+        if soft is not None and not wait([ended], soft[0].total_seconds()).done:
+            raise soft[1]
+        if hard is not None and not wait([ended], hard.total_seconds()).done:
+            raise BotOverstayedError(hard)
+        return ended.result()
+    finally:
+        handle.cancel()
+        ended.cancel()  # Succeeds only if the coroutine has not started.
+        while not ended.done():
+            # A retry must not overlap a coroutine that ignores cancellation. The worker kills it after KILL_GRACE.
+            with suppress(BotOverstayedError, *([soft[1]] if soft else [])):
+                wait([ended])
+
+
+async def _capture(coroutine: Coroutine[Any, Any, object], ended: Future[object]) -> None:
+    if not ended.set_running_or_notify_cancel():
+        coroutine.close()
+        return
+    try:
+        ended.set_result(await coroutine)
+    except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop
+        ended.set_exception(error)
+
+
+def _loop() -> asyncio.AbstractEventLoop:
+    pid = os.getpid()
+    if pid not in _loops:
+        loop = asyncio.new_event_loop()
+        if _loops.setdefault(pid, loop) is loop:
+            threading.Thread(target=loop.run_forever, name=_THREAD, daemon=True).start()
+        else:
+            loop.close()
+    return _loops[pid]

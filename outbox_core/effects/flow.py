@@ -1,0 +1,199 @@
+"""The flow control options of bots and tasks, and the queues and stored fields that they produce.
+
+A bot or task with a limit has a stored queue of its own within its broker queue, so other claims never read its
+backlog, and its retries, replays and resumed effects all need a permit.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.durations import as_duration
+from outbox_core.common.ids import as_id, fitting_id, join_key
+from outbox_core.common.user_code import require_synchronous
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.common.limits import Limits
+
+
+MAX_QUEUE_CHARS = 200
+_LIMIT = "#limit:"
+
+MAX_PRIORITY = 255
+_MAX_CONCURRENCY = _MAX_ATTEMPTS = 1_000
+_MAX_KEY_CHARS = 200
+_MAX_OWN_BACKOFF = timedelta(days=1)
+_RATE = re.compile(r"(\d{1,9}(?:\.\d{1,20})?)(?:/([smh]))?", re.ASCII)
+_PERIOD_S = {"s": 1, "m": 60, "h": 3_600}
+_RATE_RANGE = (1 / (365 * 86_400), 100_000)
+
+
+def is_queue_name(name: object) -> bool:
+    """Return whether an application may give a queue this name."""
+    valid = isinstance(name, str) and len(name) <= MAX_QUEUE_CHARS and name.isprintable()
+    return valid and name == broker_queue(str(name))
+
+
+def limited_queue(queue: str, bot_id: str) -> str:
+    """Return the stored queue of a bot or task with a limit."""
+    return f"{queue}{_LIMIT}{bot_id}"
+
+
+def limited_bot(queue: str) -> str:
+    """Return the bot or task whose limit applies to a stored queue, or ""."""
+    return queue.partition(_LIMIT)[2]
+
+
+def broker_queue(queue: str) -> str:
+    """Return the application's name for a stored queue."""
+    return queue.partition(_LIMIT)[0]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetryPolicy:
+    """A bot's retries. `backoff` is a first delay that doubles, or one delay per retry. None uses the settings."""
+
+    max_attempts: int | None = None
+    backoff: timedelta | tuple[timedelta, ...] | None = None
+
+    @classmethod
+    def parse(cls, max_attempts: int | None, backoff: object) -> RetryPolicy:
+        """Validate the options of `@bot`. Raises InvalidInputError."""
+        if max_attempts is not None:
+            _require_between("max_attempts", max_attempts, 1, _MAX_ATTEMPTS)
+        if isinstance(backoff, list | tuple) and backoff:
+            delays = tuple(as_duration(delay, "backoff") for delay in backoff)
+            return cls(max_attempts=max_attempts or len(delays) + 1, backoff=delays)
+        return cls(max_attempts=max_attempts, backoff=None if backoff is None else as_duration(backoff, "backoff"))
+
+    def attempts(self, limits: Limits) -> int:
+        """Return how many attempts an effect has."""
+        return self.max_attempts or limits.max_effect_attempts
+
+    def exhausted(self, used: int, limits: Limits) -> bool:
+        """Return whether a claimed effect must not run. One crash never ends it, because it may not have started."""
+        return used >= (max(2, self.max_attempts) if self.max_attempts else limits.max_effect_attempts)
+
+    def delay(self, earlier_failures: int, limits: Limits) -> timedelta:
+        """Return the delay after a failed attempt, before jitter."""
+        if isinstance(self.backoff, tuple):
+            return self.backoff[min(earlier_failures, len(self.backoff) - 1)]
+        first = limits.backoff_base if self.backoff is None else self.backoff
+        cap = limits.backoff_cap if self.backoff is None else max(first, _MAX_OWN_BACKOFF)
+        return timedelta(seconds=min(first.total_seconds() * 2 ** min(earlier_failures, 64), cap.total_seconds()))
+
+
+@dataclass(frozen=True, slots=True)
+class OrderingKey:
+    """A key within a tenant. If it `blocks`, the effect keeps the key while it is a dead letter."""
+
+    name: str
+    blocks: bool = True
+
+    def fields(self, position: int) -> dict[str, Any]:
+        """Return the stored fields of an effect that starts to wait for the key."""
+        return {"ordering_key": self.name, "position": position, "dead_blocks": self.blocks, "key_changed": True}
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Where an effect waits. `position` orders the effects of a key."""
+
+    queue: str = ""
+    rank: int = 0
+    key: OrderingKey | None = None
+    position: int = 0
+
+    def fields(self) -> dict[str, Any]:
+        """Return the stored fields."""
+        return {"queue": self.queue or None, "rank": self.rank, **(self.key.fields(self.position) if self.key else {})}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Flow:
+    """The options in docs/how-to/flow-control.md. Raises InvalidInputError if one is invalid."""
+
+    queue: str = ""
+    priority: int = 0
+    concurrency: int | None = None
+    rate_limit: str | float | None = None
+    per_tenant: bool = False
+    ordering_key: Callable[..., object] | None = None
+    on_dead_letter: str = "block"
+    rate: float = field(init=False)
+    """Starts per second, or 0 for no limit."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "rate", _parse_rate(self.rate_limit))
+        if not is_queue_name(self.queue):
+            raise InvalidInputError(f'queue: {self.queue!r:.80} is not a queue name; use for example "reports"')
+        _require_between("priority", self.priority, -MAX_PRIORITY, MAX_PRIORITY)
+        if self.concurrency is not None:
+            _require_between("concurrency", self.concurrency, 1, _MAX_CONCURRENCY)
+        if self.per_tenant not in (True, False) or (self.per_tenant and not self.limited):
+            raise InvalidInputError("per_tenant: must be a bool, and needs concurrency or rate_limit")
+        if self.on_dead_letter not in ("block", "continue"):
+            raise InvalidInputError(f'on_dead_letter: {self.on_dead_letter!r:.80} must be "block" or "continue"')
+        if (function := self.ordering_key) is not None:
+            _require_function(function)
+
+    @property
+    def limited(self) -> bool:
+        """Whether a start needs a permit."""
+        return bool(self.concurrency or self.rate)
+
+    def limits_text(self) -> str:
+        """Describe the limits for an operator."""
+        limits = {"concurrency": self.concurrency, "rate_limit": self.rate_limit}
+        text = " and ".join(f"{name}={value}" for name, value in limits.items() if value)
+        return f"{text} {'per tenant' if self.per_tenant else 'across all tenants'}"
+
+    def stored_queue(self, queue: str, bot_id: str) -> str:
+        """Return the stored queue of an effect that runs in a broker queue."""
+        return limited_queue(queue, bot_id) if self.limited else queue
+
+    def key(self, scope: str, value: object) -> OrderingKey | None:
+        """Convert an application's key. None and "" mean no order. Raises InvalidInputError for another type."""
+        text = as_id(value)
+        if not isinstance(text, str | None):
+            raise InvalidInputError(f"an ordering key must be a string, int, UUID or ObjectId, not {value!r:.80}")
+        if not text:
+            return None
+        storable = text if len(text) <= _MAX_KEY_CHARS and text.isprintable() else fitting_id(text)
+        return OrderingKey(join_key(scope, storable), self.on_dead_letter == "block")
+
+
+def _parse_rate(value: object) -> float:
+    if value is None:
+        return 0.0
+    found = _RATE.fullmatch(str(value).strip())
+    rate = float(found[1]) / _PERIOD_S[found[2] or "s"] if found else 0.0
+    if not _RATE_RANGE[0] <= rate <= _RATE_RANGE[1]:
+        raise InvalidInputError(
+            f'rate_limit: {value!r:.80} is not a rate above 0 and up to 100000/s; use for example "10/s", "100/m" '
+            'or "500/h"'
+        )
+    return rate
+
+
+def _require_function(value: object) -> None:
+    if not callable(value):
+        raise InvalidInputError(
+            f"ordering_key: {value!r:.80} is not a function; use for example `lambda event: event.data['order_id']` "
+            "for a bot, or `lambda order_id: order_id` for a task"
+        )
+    require_synchronous(value, "ordering_key", InvalidInputError)
+
+
+def _require_between(name: str, value: object, low: int, high: int) -> None:
+    if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
+        raise InvalidInputError(f"{name}: {value!r:.80} must be a whole number from {low} to {high}, for example 2")
+
+
+NO_FLOW, DEFAULT_RETRIES = Flow(), RetryPolicy()

@@ -1,0 +1,215 @@
+"""The jobs that one worker holds: their leases, their release, and their outcomes until those are stored."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from typing import TYPE_CHECKING
+
+from outbox_core.common.limits import TRANSACTIONAL_MARGIN
+from outbox_core.effects.flow import DEFAULT_RETRIES
+from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.outcomes import PassedOver, settlement
+from outbox_core.effects.running import report_unknown
+from outbox_core.effects.settling import Finished, OutcomeWriter, by_claim
+from outbox_core.telemetry.meters import Count
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+    from datetime import timedelta
+
+    from outbox_core.effects.job import Job, Result, Stores
+    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.effects.store import EffectWriter
+    from outbox_core.runtime import Runtime
+
+_log = logging.getLogger("outbox.slice")
+
+
+class HeldJobs:
+    """Each job is waiting, running, finished or being released. Thread-safe.
+
+    `add`, `start`, `finish` and `give_up` never use the store, so a worker's event loop can call them. The methods that
+    do raise TransientError, and can be called again.
+    """
+
+    def __init__(
+        self, stores: Stores, runtime: Runtime, effects_of: Callable[[Sequence[str]], EffectWriter] | None = None
+    ) -> None:
+        """`effects_of` returns a handle for several tenants. It is needed if one write may cover more than one."""
+        self._stores = stores
+        self._runtime = runtime
+        self.writer = OutcomeWriter(stores, runtime, effects_of)
+        self._lock = threading.RLock()  # Celery's cold shutdown runs in a signal handler.
+        self._waiting: dict[Job, float] = {}
+        self._running: dict[Job, None] = {}
+        self._finished: list[Finished] = []
+        self._releasing: dict[Job, None] = {}
+        self._renew_at: dict[Job, float] = {}
+        self._marked: set[str] = set()
+        self.released = 0
+
+    @property
+    def unfinished(self) -> int:
+        """The number of waiting and running jobs."""
+        return len(self._waiting) + len(self._running)
+
+    @property
+    def unwritten(self) -> int:
+        """The number of outcomes that wait for `write_outcomes`."""
+        return len(self._finished)
+
+    def has_suspect(self) -> bool:
+        """Return whether an unfinished job has had its lease expire twice."""
+        with self._lock:
+            return any(job.effect.expired_twice for job in (*self._waiting, *self._running))
+
+    def is_waiting(self, job: Job) -> bool:
+        """Return whether the job is still held and has not started."""
+        return job in self._waiting
+
+    def running(self) -> list[Job]:
+        """Return the running jobs."""
+        with self._lock:
+            return list(self._running)
+
+    def add(self, jobs: Iterable[Job]) -> None:
+        """Hold newly claimed jobs. Each is released unless it starts within SLICE_TIME."""
+        limits = self._runtime.limits
+        start_by = self._runtime.clock.monotonic() + limits.slice_time.total_seconds()
+        with self._lock:
+            for job in jobs:
+                self._waiting[job] = start_by
+
+    def keep_waiting(self, job: Job, duration: timedelta) -> None:
+        """Let a job wait longer before it is released. `duration` must be well within the lease."""
+        with self._lock:
+            if job in self._waiting:
+                self._waiting[job] = self._runtime.clock.monotonic() + duration.total_seconds()
+
+    def start(self, job: Job) -> bool:
+        """Mark a job as running. Returns False if it was released or its lease has expired (E27)."""
+        now = self._runtime.clock.monotonic()
+        renew_at = job.sent_at + self._runtime.limits.renew_interval.total_seconds()
+        if job.transaction_limit is not None:
+            # The run extends its own lease first, because a renewal would abort its transaction.
+            renew_at = now + (job.transaction_limit + TRANSACTIONAL_MARGIN / 2).total_seconds()
+        with self._lock:
+            if job not in self._waiting:
+                return False
+            if now >= job.lease_ends:
+                self.give_up([job])
+                return False
+            del self._waiting[job]
+            job.started_at = now
+            self._running[job] = None
+            self._renew_at[job] = renew_at
+            return True
+
+    def finish(self, job: Job, result: Result) -> Settlement | None:
+        """Keep a running job's outcome for `write_outcomes`, and return how it will be settled."""
+        finished = self.take_result(job, result)
+        if finished is None:
+            return None
+        with self._lock:
+            self._finished.append(finished)
+        return finished.settlement
+
+    def take_result(self, job: Job, result: Result) -> Finished | None:
+        """Stop holding a running job, and return what must be written, if anything."""
+        runtime = self._runtime
+        if not self._forget(job):
+            return None
+        if result.ran is not None:
+            name, seconds = result.ran
+            runtime.meters.count(Count.RUNS, 1, name)
+            runtime.meters.count(Count.RUN_SECONDS, seconds, name)
+        if result.lost:
+            self.writer.note_lost(job)
+        if result.outcome is None:
+            return None
+        now = job.now()
+        if isinstance(result.outcome, PassedOver):
+            with job.log_context():
+                report_unknown(runtime, job.effect, result.outcome, now)
+        retries = job.retries or DEFAULT_RETRIES
+        settled = settlement(job.effect, result.outcome, now, runtime.limits, runtime.entropy.jitter(), retries)
+        return Finished(job, settled, result.follow_ons, committed=result.committed)
+
+    def _forget(self, job: Job) -> bool:
+        with self._lock:
+            self._renew_at.pop(job, None)
+            held = job in self._running
+            self._running.pop(job, None)
+            return held
+
+    def give_up(self, jobs: Iterable[Job]) -> None:
+        """Queue jobs for `release`, which uses no attempt. They must not be running any more."""
+        with self._lock:
+            for job in jobs:
+                if self._waiting.pop(job, None) is not None or self._forget(job):
+                    self._releasing[job] = None
+
+    def give_up_waiting(self, *, only_late: bool = False) -> int:
+        """Give up the jobs that have not started, or only those that have waited too long. Returns their number."""
+        now = self._runtime.clock.monotonic()
+        with self._lock:
+            jobs = [job for job, start_by in self._waiting.items() if not only_late or start_by <= now]
+            self.give_up(jobs)
+        return len(jobs)
+
+    def release(self) -> None:
+        """Make the jobs that were given up pending again."""
+        with self._lock:
+            jobs = list(self._releasing)
+        for claim, group in by_claim(jobs):
+            self.writer.effects_of(group).release(claim, [job.effect.effect_id for job in group])
+            with self._lock:
+                for job in group:
+                    self._releasing.pop(job, None)
+                self.released += len(group)
+            for tenant_id, queue in dict.fromkeys((job.effect.tenant_id, job.effect.queue) for job in group):
+                hint_queue(self._runtime, tenant_id, queue)
+
+    def renew(self) -> list[Job]:
+        """Renew the leases that are due for it, and return the running jobs whose claim was lost."""
+        now = self._runtime.clock.monotonic()
+        with self._lock:
+            due = [job for job, renew_at in self._renew_at.items() if renew_at <= now]
+        lost: list[Job] = []
+        for _, group in by_claim(due):
+            if not self._renew(group):
+                lost += [job for job in group if len(group) == 1 or not self._renew([job])]
+        with self._lock:
+            lost = [job for job in lost if self._renew_at.pop(job, None) is not None]
+        # A transactional job may have committed, and otherwise cannot commit.
+        return [job for job in lost if job.transaction_limit is None]
+
+    def _renew(self, jobs: Sequence[Job]) -> bool:
+        limits = self._runtime.limits
+        sent_at = self._runtime.clock.monotonic()
+        effect_ids = [job.effect.effect_id for job in jobs]
+        if self.writer.effects_of(jobs).renew(jobs[0].claim, effect_ids, limits.effect_lease) < len(jobs):
+            return False
+        with self._lock:
+            for job in jobs:
+                job.lease_ends = sent_at + limits.effect_lease.total_seconds()
+                if job in self._renew_at:
+                    self._renew_at[job] = sent_at + limits.renew_interval.total_seconds()
+        return True
+
+    def mark_shutdown(self) -> None:
+        """Record that the running jobs' worker was asked to stop, so that they use no attempt if it is killed."""
+        for tenant_id in sorted({job.effect.tenant_id for job in self.running()} - self._marked):
+            self._stores(tenant_id).effects.mark_shutdown(self._runtime.worker)
+            self._marked.add(tenant_id)
+
+    def write_outcomes(self) -> None:
+        """Store the outcomes of the finished jobs. Those that could not be stored are kept for the next call."""
+        with self._lock:
+            finished, self._finished = self._finished, []
+        try:
+            self.writer.write(finished)
+        finally:
+            with self._lock:
+                self._finished[:0] = [one for one in finished if not one.written]

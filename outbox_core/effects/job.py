@@ -1,0 +1,97 @@
+"""A claimed effect, and the result of running it. Both can be sent between processes.
+
+The classes that they usually contain have no `slots`, which would make pickling several times slower.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import TYPE_CHECKING, TypeAlias
+
+from outbox_core.effects.model import Claim
+from outbox_core.telemetry.context import bound
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextlib import AbstractContextManager
+    from datetime import datetime
+
+    from outbox_core.common.system import Clock
+    from outbox_core.effects.flow import RetryPolicy
+    from outbox_core.effects.model import Effect, NewTask
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.store import TenantStore
+
+Stores: TypeAlias = "Callable[[str], TenantStore]"
+"""Returns a tenant's store. A run calls it only if it needs a transaction."""
+
+
+@dataclass
+class Result:
+    """What a run leaves to be recorded.
+
+    Without an `outcome`, nothing is written, because the claim was `lost` or a commit was unclear. The outcome and
+    `follow_ons` are already stored if the run's transaction `committed`. `ran` is the handler's name and seconds.
+    """
+
+    outcome: Outcome | None = None
+    follow_ons: list[NewTask] = field(default_factory=list)
+    committed: bool = False
+    lost: bool = False
+    ran: tuple[str, float] | None = None
+
+
+@dataclass(eq=False, kw_only=True)
+class Job:
+    """One claimed effect. `claimed_at` is server time; the other times are on the monotonic `clock`.
+
+    With `pool_limits`, the worker's pool enforces a task's time limits, so the running process does not.
+    `retries` is None for the default policy. `transaction_limit` is the time limit of a run in a transaction.
+    """
+
+    effect: Effect
+    claim_id: str
+    worker: str
+    claimed_at: datetime
+    sent_at: float
+    lease_ends: float
+    clock: Clock
+    started_at: float = 0.0
+    pool_limits: bool = False
+    retries: RetryPolicy | None = None
+    transaction_limit: timedelta | None = None
+    result: Result = field(default_factory=Result)
+
+    def now(self) -> datetime:
+        """Estimate the server time from the claim's timestamp and the local time elapsed since."""
+        return self.claimed_at + timedelta(seconds=self.clock.monotonic() - self.sent_at)
+
+    @property
+    def claim(self) -> Claim:
+        """The claim of this effect alone, for fenced writes."""
+        return self.claim_of((self.effect,))
+
+    def claim_of(self, effects: tuple[Effect, ...]) -> Claim:
+        """Return the claim of these effects, which were claimed together with this one."""
+        return Claim(
+            claim_id=self.claim_id,
+            worker=self.worker,
+            effects=effects,
+            claimed_at=self.claimed_at,
+            lease_ends=self.lease_ends,
+            more=False,
+        )
+
+    def log_context(self) -> AbstractContextManager[None]:
+        """Add the job's ids to the log records of a block."""
+        effect = self.effect
+        return bound(
+            worker=self.worker,
+            claim_id=self.claim_id,
+            tenant=effect.tenant_id,
+            effect_id=effect.effect_id,
+            event_id=effect.event_id,
+            bot=effect.bot_id,
+            attempt=str(effect.attempts + 1),
+        )

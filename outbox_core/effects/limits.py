@@ -1,0 +1,275 @@
+"""Concurrency and rate limits. Workers share one `Limiter` per limit, and take permits from it before each claim.
+
+A permit is taken before its effect is claimed and needs no release: it counts while that claim can still
+be written, and then while it holds the effect. The rate uses the generic cell rate algorithm.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from outbox_core.common.ids import join_key
+from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
+from outbox_core.effects.flow import Flow, limited_bot
+from outbox_core.effects.model import Reservation, expired_twice
+from outbox_core.effects.pauses import PauseKind
+from outbox_core.effects.states import State
+from outbox_core.telemetry.metrics import is_number
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from outbox_core.effects.model import Claim
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+
+
+BURST_S = 0.25
+"""How much unused rate is saved, so that a worker that wakes late loses none."""
+
+LIMITER_TTL = timedelta(days=400)
+RESERVED_FOR = CLAIM_ARRIVAL + CLAIM_WRITE_TIME
+
+ROW_FIELDS = ("_id", "tenant_id", "state", "not_before", "claim_id", "runs_alone", "attempts")
+
+_TENANT_LIMIT = "#slots"
+_MAX_STARTS = 32
+_MAX_TENANT_SLOTS = 1_000
+_SPARE_OFFERS = 16
+"""How many more effects than it wants a request offers, because concurrent requests read the same ones."""
+
+
+class Permit(NamedTuple):
+    """The right to claim an effect under `claim_id` before `until`."""
+
+    effect_id: str
+    claim_id: str
+    until: datetime
+
+    def has_ended(self, row: Mapping[str, Any] | None, now: datetime) -> bool:
+        """Return whether the permit's claim is over. `row` must be read after `now`."""
+        if row is None or row.get("state") == State.DONE:
+            return True
+        if row.get("claim_id") != self.claim_id:
+            return now > self.until
+        return row.get("state") != State.CLAIMED
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PermitRequest:
+    """A claim's request to remove the `ended` permits, and add the first `count` of `offers` that are free."""
+
+    flow: Flow
+    tenant_id: str
+    queue: str
+    count: int
+    offers: Sequence[Permit]
+    ended: Sequence[Permit] = ()
+
+    def fields(self) -> dict[str, Any]:
+        """Return the fields of the limiter that describe its last request."""
+        return {
+            "rate": self.flow.rate,
+            "limits": self.flow.limits_text(),
+            "last_tenant": self.tenant_id,
+            "queue": self.queue,
+        }
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limiter:
+    """A limit's state at server time `now`.
+
+    `owed` is the number of starts at `granted_at` that the rate had not yet covered. It is a count, so a changed rate
+    applies at once.
+    """
+
+    now: datetime
+    granted_at: datetime
+    owed: float = 0.0
+    rate: float = 0.0
+    permits: tuple[Permit, ...] = ()
+    last_tenant: str = ""
+    queue: str = ""
+    limits: str = ""
+
+    @classmethod
+    def of(cls, stored: Mapping[str, Any], now: datetime) -> Limiter:
+        """Decode a document. A damaged field gets its default, so that it cannot stop the bot."""
+        at, listed = stored.get("granted_at"), stored.get("permits")
+        numbers: dict[str, Any] = {n: stored[n] for n in ("owed", "rate") if is_number(stored.get(n))}
+        texts: dict[str, Any] = {name: str(stored.get(name, "")) for name in ("last_tenant", "queue", "limits")}
+        permits = tuple(
+            Permit(str(one.get("effect_id")), str(one.get("claim_id")), one["until"])
+            for one in (listed if isinstance(listed, list) else ())
+            if isinstance(one, dict) and isinstance(one.get("until"), datetime)
+        )
+        if not isinstance(at, datetime):
+            at, numbers = now, {}
+        return cls(now=now, granted_at=at, permits=permits, **numbers, **texts)
+
+    def current(self, flow: Flow, ended: Sequence[Permit]) -> Limiter:
+        """Apply the configured rate, and drop the permits that have ended."""
+        return replace(self, rate=flow.rate, permits=tuple(one for one in self.permits if one not in ended))
+
+    def available(self, flow: Flow, wanted: int) -> int:
+        """Return how many effects one claim may take."""
+        if flow.concurrency:
+            wanted = max(0, min(wanted, flow.concurrency - len(self.permits)))
+        return max(0, min(wanted, math.floor(1 + self._saved))) if self.rate else wanted
+
+    @property
+    def wait_s(self) -> float:
+        """The time until the rate allows another start, rounded up to the server's milliseconds."""
+        return math.ceil(-self._saved / self.rate * 1000 + 1) / 1000 if self.rate > 0 > self._saved else 0.0
+
+    @property
+    def owed_now(self) -> float:
+        """The starts that the rate has not covered by `now`."""
+        elapsed = max(0.0, (self.now - self.granted_at).total_seconds())
+        return max(0.0, min(self.owed, 1 + self.rate * BURST_S) - elapsed * self.rate)
+
+    @property
+    def _saved(self) -> float:
+        return self.rate * BURST_S - self.owed_now
+
+
+class LimiterStore(Protocol):
+    """Effects are returned with ROW_FIELDS only. Every call may raise TransientError."""
+
+    def read(self, key: str) -> Limiter:
+        """Return a limiter with the server time. One that is not stored is empty."""
+        ...
+
+    def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
+        """Return the effects that have the limiter's permits, including writes that are not on a majority yet."""
+        ...
+
+    def waiting(
+        self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
+    ) -> Sequence[Mapping[str, Any]]:
+        """Return a tenant's due pending effects without a permit, in claim order.
+
+        Without `tenant_id`, use the next tenant after the limiter's last one that has any and is not `paused`.
+        """
+        ...
+
+    def grant(self, key: str, request: PermitRequest) -> Limiter:
+        """Atomically grant as much of a request as `Limiter.available` allows, and return the new state."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Limit:
+    key: str
+    flow: Flow
+    limiter: Limiter
+    ended: Sequence[Permit]
+
+
+class Admission:
+    """Claims from one stored queue within its limits. Under a limit across tenants, it serves all tenants in turn.
+
+    After `claim`, `wait_s` is the time until the rate allows another start.
+    """
+
+    def __init__(self, store: Store, runtime: Runtime, queue: str) -> None:
+        self.store = store
+        self.wait_s = 0.0
+        self._runtime = runtime
+        self._queue = queue
+        self._bot_id = limited_bot(queue)
+        self._flow = runtime.flow(self._bot_id)
+
+    @classmethod
+    def of(cls, store: Store, runtime: Runtime, queue: str) -> Admission | None:
+        """Return None if no limit applies to the queue, or none does any longer."""
+        limited = runtime.limits.tenant_slots or runtime.flow(limited_bot(queue)).limited
+        return cls(store, runtime, queue) if limited else None
+
+    @property
+    def across_tenants(self) -> bool:
+        """Whether `claim` chooses the tenant."""
+        return self._flow.limited and not self._flow.per_tenant
+
+    def claim(self, tenant_id: str, wanted: int, *, suspects: bool = True) -> Claim | None:
+        """Claim up to `wanted` effects, or return None. A full limit costs no write.
+
+        `Claim.more` is true if the limits allow another start.
+        """
+        limits = [self._own_limit(tenant_id) if self._flow.limited else self._tenant_limit(tenant_id)]
+        first = limits[0].limiter
+        self.wait_s = first.wait_s
+        count = first.available(limits[0].flow, min(wanted, _MAX_STARTS))
+        if not count:
+            return None
+        skipped = self._paused_tenants() if self.across_tenants else []
+        while True:
+            rows = self._waiting(first, tenant_id, count, skipped)
+            if not rows:
+                return None
+            if not (self._flow.limited and self._runtime.limits.tenant_slots):
+                break
+            slots = self._tenant_limit(rows[0]["tenant_id"])
+            if free := slots.limiter.available(slots.flow, count):
+                limits.append(slots)
+                count = free
+                break
+            if not self.across_tenants:
+                return None
+            skipped.append(rows[0]["tenant_id"])
+        rows = [row for row in rows if suspects or not expired_twice(row)]
+        if any(row.get("runs_alone") for row in rows):
+            count = 1
+        return self._claim_permitted(limits, rows, count) if rows else None
+
+    def _waiting(self, limiter: Limiter, tenant_id: str, count: int, skipped: list[str]) -> Sequence[Mapping[str, Any]]:
+        tenant = None if self.across_tenants else tenant_id
+        return self.store.limiters.waiting(limiter, self._queue, 2 * count + _SPARE_OFFERS, tenant, skipped)
+
+    def _claim_permitted(self, limits: Sequence[_Limit], rows: Sequence[Mapping[str, Any]], count: int) -> Claim | None:
+        runtime = self._runtime
+        claim_id = runtime.entropy.token()
+        tenant_id = rows[0]["tenant_id"]
+        now = limits[0].limiter.now
+        more = True
+        for limit in limits:
+            offers = [Permit(row["_id"], claim_id, now + RESERVED_FOR) for row in rows]
+            request = PermitRequest(
+                flow=limit.flow, tenant_id=tenant_id, queue=self._queue, count=count, offers=offers, ended=limit.ended
+            )
+            after = self.store.limiters.grant(limit.key, request)
+            self.wait_s = max(self.wait_s, after.wait_s)
+            more = more and bool(after.available(limit.flow, 1))
+            permitted = {permit.effect_id for permit in after.permits if permit.claim_id == claim_id}
+            rows = [row for row in rows if row["_id"] in permitted]
+            if not rows:
+                return None
+        claim = self.store.tenant(tenant_id).effects.claim_due(
+            len(rows),
+            worker=runtime.worker,
+            lease=runtime.limits.effect_lease,
+            queue=self._queue,
+            reserved=Reservation(claim_id, rows, now),
+        )
+        return replace(claim, more=more)
+
+    def _own_limit(self, tenant_id: str) -> _Limit:
+        key = join_key(tenant_id, self._bot_id) if self._flow.per_tenant else self._bot_id
+        return self._read(key, self._flow)
+
+    def _tenant_limit(self, tenant_id: str) -> _Limit:
+        flow = Flow(concurrency=min(self._runtime.limits.tenant_slots, _MAX_TENANT_SLOTS), per_tenant=True)
+        return self._read(join_key(tenant_id, _TENANT_LIMIT), flow)
+
+    def _read(self, key: str, flow: Flow) -> _Limit:
+        limiter = self.store.limiters.read(key)
+        rows = {row["_id"]: row for row in self.store.limiters.permitted(limiter)}
+        ended = [permit for permit in limiter.permits if permit.has_ended(rows.get(permit.effect_id), limiter.now)]
+        return _Limit(key, flow, limiter.current(flow, ended), ended)
+
+    def _paused_tenants(self) -> list[str]:
+        return [pause.scope.tenant_id for pause in self.store.pauses.all() if pause.scope.kind is PauseKind.TENANT]

@@ -1,0 +1,371 @@
+"""Effects, the stored jobs, and the claims under which workers hold them.
+
+A worker holds each `Effect` under a `Claim`, and running it produces an `Outcome`. `settlement` maps the outcome to the
+state transition that the store writes.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import TASKS, dead_event_key, fitting_id, is_id, launch_key, projection_key, task_key
+from outbox_core.common.limits import MAX_RULE_ATTRIBUTES_BYTES
+from outbox_core.common.payload import require_json
+from outbox_core.effects import states as lifecycle
+from outbox_core.effects.pauses import ALL_TENANTS
+from outbox_core.effects.states import State
+from outbox_core.errors import InvariantError
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.effects.flow import OrderingKey, Placement
+    from outbox_core.effects.states import Edge
+
+
+BOARD = "board"
+FORGE = "forge"
+APP = "app"
+CLOUDEVENTS = "cloudevents"
+SCHEDULE = "schedule"
+
+WATCHDOG, STATE_RENAME, STATE_DELETE = "watchdog", "state_rename", "state_delete"
+MACHINE_REASONS = frozenset({WATCHDOG, STATE_RENAME, STATE_DELETE, "field_rename"})
+"""Reasons that mark a change as automatic. Such events launch nothing (E18)."""
+
+DELETION_ACTIONS = frozenset({"deleted", "transferred"})
+"""Board actions that report a card's deletion. These events are processed although the card is gone (E11)."""
+
+LAUNCH = "launch"
+PROJECTION = "projection"
+DEAD_EVENT = "dead_event"
+
+SUSPECT_ATTEMPTS = 2
+"""A worker runs one effect at a time that has used this many attempts and was reclaimed after the last one."""
+
+MALFORMED_ROW = "MalformedRow"
+RESTORED = "Restored"
+"""The error class of an effect from a restored backup. Its replay keeps a due time in the future."""
+
+TASK = "task"
+DEFAULT_TENANT = "default"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Snapshot:
+    """The subject's attributes and board at the time of the event (E17)."""
+
+    state: str = ""
+    from_state: str = ""
+    labels: tuple[str, ...] = ()
+    repo: str = ""
+    author: str = ""
+    board: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Attributes:
+    """The event fields that subscriptions match. Each effect stores a copy to recheck at execution."""
+
+    source: str
+    type: str
+    action: str = ""
+    subject: str = ""
+    snapshot: Snapshot = field(default_factory=Snapshot)
+    reason: str = ""
+    run_id: str = ""
+
+    def document(self) -> dict[str, Any]:
+        """Return the attributes as JSON. Fields are listed explicitly because a generic copy is ten times slower."""
+        snapshot = self.snapshot
+        return {
+            "source": self.source,
+            "type": self.type,
+            "action": self.action,
+            "subject": self.subject,
+            "snapshot": {
+                "state": snapshot.state,
+                "from_state": snapshot.from_state,
+                "labels": list(snapshot.labels),
+                "repo": snapshot.repo,
+                "author": snapshot.author,
+                "board": snapshot.board,
+            },
+            "reason": self.reason,
+            "run_id": self.run_id,
+        }
+
+    def require_storable(self, what: str) -> None:
+        """Raise InvalidInputError for invalid Unicode, or EventTooLargeError if the JSON exceeds its size limit.
+
+        Serialization is skipped if an upper bound fits: 6 bytes per character, 3 per string and 200 for the keys.
+        """
+        snapshot = self.snapshot
+        strings = (self.source, self.type, self.action, self.subject, self.reason, self.run_id)
+        more = (snapshot.state, snapshot.from_state, snapshot.repo, snapshot.author, snapshot.board, *snapshot.labels)
+        text = "\0".join((*strings, *more))
+        if 6 * len(text) + 3 * len(snapshot.labels) + 233 > MAX_RULE_ATTRIBUTES_BYTES or not _is_unicode(text):
+            require_json(self.document(), what, MAX_RULE_ATTRIBUTES_BYTES)
+
+    @property
+    def observational(self) -> bool:
+        """Whether the event reports on a run, and so launches nothing (E19)."""
+        return bool(self.run_id)
+
+    @property
+    def machine_caused(self) -> bool:
+        """Whether the change was automatic, and so launches nothing (E18)."""
+        return self.reason in MACHINE_REASONS
+
+    @property
+    def concerns_card(self) -> bool:
+        """Whether the subject is a card id rather than free text."""
+        return self.source == BOARD and bool(self.subject)
+
+    @property
+    def tells_of_move(self) -> bool:
+        """Whether the card changed state. On a bound board this requires a projection, whoever moved it."""
+        return self.concerns_card and bool(self.snapshot.board) and bool(self.snapshot.from_state)
+
+    @property
+    def tells_of_deletion(self) -> bool:
+        """Whether the event reports the deletion of its own card."""
+        return self.source == BOARD and self.action in DELETION_ACTIONS
+
+
+def _is_unicode(text: str) -> bool:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def expired_twice(row: Mapping[str, Any]) -> bool:
+    """Return `Effect.expired_twice` for a stored effect."""
+    attempts = row.get("attempts")
+    return row.get("runs_alone") is True and isinstance(attempts, int) and attempts >= SUSPECT_ATTEMPTS
+
+
+def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str) -> str | None:
+    """Return the effect id of a launch, projection or task, or None for other kinds."""
+    match kind:
+        case "launch":
+            return launch_key(tenant_id, event_id, sub_id)
+        case "projection":
+            return projection_key(tenant_id, event_id)
+        case "task":
+            return task_key(tenant_id, event_id)
+        case _:
+            return None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NewEffect:
+    """An effect to be materialized.
+
+    A launch has a `sub_id` and a `bot_id`; a projection has neither. A dead event has an error and is created failed.
+    With `paused`, it waits to be resumed. `again` means that it may have existed and run before, so its first claim
+    checks for a finished run. `not_before` is the end of its subscription's delay.
+    """
+
+    tenant_id: str
+    seq: int
+    event_id: str
+    kind: str
+    attributes: Attributes | None
+    sub_id: str = ""
+    bot_id: str = ""
+    document_id: str = ""
+    error: str = ""
+    error_class: str = ""
+    trace: Mapping[str, str] = field(default_factory=dict)
+    paused: bool = False
+    again: bool = False
+    placement: Placement | None = None
+    not_before: datetime | None = None
+    effect_id: str = field(init=False)
+    """A deterministic key, so draining an event twice creates one effect."""
+
+    def __post_init__(self) -> None:
+        key = key_of(self.kind, self.tenant_id, self.event_id, self.sub_id)
+        object.__setattr__(self, "effect_id", dead_event_key(self.tenant_id, self.document_id) if key is None else key)
+
+    @property
+    def birth(self) -> Edge:
+        """The edge that creates the effect."""
+        if self.kind == DEAD_EVENT:
+            return lifecycle.BORN_DEAD
+        if self.placement and self.placement.key:
+            return lifecycle.BORN_BLOCKED
+        if self.paused:
+            return lifecycle.BORN_PAUSED
+        return lifecycle.MATERIALIZE
+
+    def flow_fields(self) -> dict[str, Any]:
+        """Return the stored fields that differ from those of an effect without flow options."""
+        fields = self.placement.fields() if self.placement else {}
+        return {**fields, "not_before": self.not_before} if self.not_before else fields
+
+
+@dataclass(frozen=True, kw_only=True)
+class Effect:
+    """A claimed effect. `owner` is the tenant named in its key.
+
+    `attempts` counts used attempts, including one added by a reclaim; `claims` counts all claims. `waiting_since` is
+    when its bot first raised RetryLater. `consume_marked` is true once its labels have been consumed. Only a task
+    has a `call`, and its `event_id` is its task id.
+    """
+
+    effect_id: str
+    owner: str
+    tenant_id: str
+    seq: int
+    event_id: str
+    kind: str
+    attributes: Attributes
+    sub_id: str
+    bot_id: str
+    attempts: int
+    claims: int
+    due_at: datetime
+    created_at: datetime
+    waiting_since: datetime | None
+    trace: Mapping[str, str]
+    consume_marked: bool = False
+    rank: int = 0
+    call: StoredCall | None = None
+    queue: str = ""
+    ordering_key: str = ""
+    runs_alone: bool = False
+
+    @property
+    def expired_twice(self) -> bool:
+        """Whether the effect may be what ends its workers."""
+        return self.runs_alone and self.attempts >= SUSPECT_ATTEMPTS
+
+
+@dataclass(frozen=True, slots=True)
+class Reservation:
+    """A claim of `rows` that a limit allowed at server time `at`."""
+
+    claim_id: str
+    rows: Sequence[Mapping[str, Any]]
+    at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class Unblocked:
+    """The queues of the effects that took their ordering keys. If `more`, other keys remain to be checked."""
+
+    queues: frozenset[str]
+    more: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Claim:
+    """Effects claimed under one new `claim_id`, on which every later write filters.
+
+    `claimed_at` is server time. `lease_ends` is the worker's estimate on its monotonic clock, measured from when it
+    sent the claim. `more` is true if other effects were due. `lost` counts candidates that other claims took first.
+    """
+
+    claim_id: str
+    worker: str
+    effects: tuple[Effect, ...]
+    claimed_at: datetime
+    lease_ends: float
+    more: bool
+    dead_lettered: int = 0
+    lost: int = 0
+
+    def __post_init__(self) -> None:
+        if not self.claim_id:
+            msg = "a claim needs a claim_id"
+            raise InvariantError(msg)
+
+
+def task_bot_id(name: str) -> str:
+    """Return the bot id of a task: its name, or the end of the name and a hash if the name is not a valid id."""
+    return name if is_id(name) else f"{re.sub(r'[^A-Za-z0-9._-]', '_', name)[-55:]}-{fitting_id(name)[:8]}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NewTask:
+    """A call to be stored. `message` holds its arguments and options, which only the task's handler interprets.
+
+    `queue` is "" for the default queue. Within a tenant and queue, a lower `rank` runs first. `due` is a time or a
+    delay. `may_exist` is false if the id was generated for this call. A task that `follows` another may have been
+    revoked before it is stored.
+    """
+
+    tenant_id: str
+    task_id: str
+    bot_id: str
+    message: str
+    queue: str = ""
+    rank: int = 0
+    retries: int = 0
+    due: datetime | timedelta = timedelta(0)
+    may_exist: bool = True
+    follows: bool = False
+    key: OrderingKey | None = None
+    trace: Mapping[str, str] = field(default_factory=dict, compare=False)
+
+    def delay(self, now: datetime) -> timedelta:
+        """Return how long after `now` the task is due."""
+        return max(timedelta(0), self.due if isinstance(self.due, timedelta) else self.due - now)
+
+    def call_fields(self) -> dict[str, Any]:
+        """Return the stored fields that a retry replaces."""
+        return {"message": self.message, "queue": self.queue or None, "rank": self.rank, "retries": self.retries}
+
+    def revocation_keys(self) -> list[str]:
+        """Return the keys under which an earlier revocation of a follow-on task is remembered."""
+        return [task_key(scope, self.task_id) for scope in (self.tenant_id, ALL_TENANTS)] if self.follows else []
+
+    def document(self, now: datetime, revocations: Container[object] = (), position: int = 0) -> dict[str, Any]:
+        """Return the effect document. Release 0.1.0 would dead-letter one without `seq`, `event_id` or `attributes`."""
+        return {
+            "_id": task_key(self.tenant_id, self.task_id),
+            "tenant_id": self.tenant_id,
+            "seq": 0,
+            "event_id": self.task_id,
+            "kind": TASK,
+            "state": (State.BLOCKED if self.key else State.PENDING).value,
+            "attributes": {"source": TASK, "type": TASK, "snapshot": {"labels": []}},
+            "sub_id": TASKS,
+            "bot_id": self.bot_id,
+            "attempts": 0,
+            "claims": 0,
+            "not_before": now + self.delay(now),
+            "trace": dict(self.trace),
+            "created_at": now,
+            "updated_at": now,
+            **self.call_fields(),
+            **(self.key.fields(position) if self.key else {}),
+            **({"revoked": True} if any(key in revocations for key in self.revocation_keys()) else {}),
+        }
+
+
+@dataclass(frozen=True)
+class StoredCall:
+    """The call in a claimed task. `retries` counts those that the task requested, which use no attempts."""
+
+    message: str
+    retries: int
+    revoked: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Revoked:
+    """An unfinished task that was marked as revoked. If it was `claimed`, it may be running."""
+
+    tenant_id: str
+    task_id: str
+    queue: str
+    claimed: bool

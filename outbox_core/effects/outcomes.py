@@ -1,0 +1,267 @@
+"""The outcomes of a run, and the state transition that each one causes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any, assert_never
+
+from outbox_core.common.limits import MAX_ERROR_CHARS, MAX_ERROR_CLASS_CHARS
+from outbox_core.common.redaction import redact
+from outbox_core.effects import states as lifecycle
+from outbox_core.effects.flow import DEFAULT_RETRIES
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import datetime
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.effects.flow import Placement, RetryPolicy
+    from outbox_core.effects.model import Effect, NewTask
+    from outbox_core.effects.states import Edge
+
+DELIVERED = "delivered"
+PROMOTED = "promoted"
+ENQUEUED = "enqueued"
+DISCARDED = "discarded"
+CANCELLED = "cancelled"
+REMATCHED = "rematched"
+
+
+class DropReason(StrEnum):
+    """Why an effect is done although its bot did not run (E35)."""
+
+    SUBSCRIPTION_NOT_FOUND = "subscription_not_found"
+    SUBSCRIPTION_DISABLED = "subscription_disabled"
+    SUBSCRIPTION_EDITED = "subscription_no_longer_matches"
+    LABEL_SPENT = "label_spent_by_another"
+    CARD_GONE = "card_gone"
+    REVOKED = "revoked"
+    EXPIRED = "expired"
+    IGNORED = "ignored"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunRecord:
+    """The record of a launch, one per effect. `error` is None on success; `result` is JSON."""
+
+    bot_id: str
+    args: Mapping[str, Any]
+    started_at: datetime
+    finished_at: datetime
+    result: Any = None
+    error: str | None = None
+
+
+@dataclass(frozen=True)
+class Delivered:
+    """The effect succeeded. `run` is None if there was no run or an earlier claim already recorded it."""
+
+    run: RunRecord | None = None
+    outcome: str = DELIVERED
+
+
+@dataclass(frozen=True, slots=True)
+class Dropped:
+    """The effect is no longer required."""
+
+    reason: DropReason
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """The attempt failed. The effect is retried while attempts remain, or dead-lettered at once if `definitive`.
+
+    `error_class` groups dead letters: the exception's class name, or a name for the problem.
+    """
+
+    error: str
+    definitive: bool = False
+    run: RunRecord | None = None
+    error_class: str = ""
+    traceback: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Postponed:
+    """The bot asked for a retry after `delay`, or its transaction conflicted. Uses no attempt."""
+
+    delay: timedelta
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    """The effect names another tenant."""
+
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class Crashed:
+    """The process that ran the effect ended. Uses an attempt, and the effect keeps its place in its queue."""
+
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class Hung:
+    """Expired claims used up all attempts. The effect is dead-lettered without running."""
+
+
+@dataclass(frozen=True, slots=True)
+class PassedOver:
+    """This worker does not know the effect's kind, mode or bot."""
+
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class Paused:
+    """The effect's subscription or bot is paused."""
+
+
+@dataclass(frozen=True, slots=True)
+class Retried:
+    """A task asked to run again as `task`, because of `cause`. Uses no attempt."""
+
+    task: NewTask
+    cause: Failed
+
+
+@dataclass(frozen=True, slots=True)
+class Rerouted:
+    """The effect was stored without its bot's queue, limit or ordering key. Uses no attempt."""
+
+    placement: Placement
+
+
+Outcome = Rerouted | Delivered | Dropped | Failed | Crashed | Retried | Postponed | Refused | Hung | PassedOver | Paused
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TransitionValues:
+    """The parameters of a transition. `by`, `why` and `operation` come from an operator's request."""
+
+    claim_id: str = ""
+    worker: str = ""
+    duration: timedelta = timedelta(0)
+    outcome: str = ""
+    error: str = ""
+    error_class: str = ""
+    traceback: str = ""
+    by: str = ""
+    why: str = ""
+    operation: str = ""
+    stopped_workers: tuple[str, ...] = ()
+    retry: NewTask | None = None
+    placement: Placement | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settlement:
+    """The edge and values to write for one outcome."""
+
+    edge: Edge
+    outcome: str = ""
+    error: str = ""
+    error_class: str = ""
+    traceback: str = ""
+    delay: timedelta = timedelta(0)
+    run: RunRecord | None = None
+    retry: NewTask | None = None
+    placement: Placement | None = None
+
+    def transition_values(self) -> TransitionValues:
+        """Return the values to write to the effect."""
+        return TransitionValues(
+            duration=self.delay,
+            outcome=self.outcome,
+            error=self.error,
+            error_class=self.error_class,
+            traceback=self.traceback,
+            retry=self.retry,
+            placement=self.placement,
+        )
+
+
+def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
+    effect: Effect,
+    outcome: Outcome,
+    now: datetime,
+    limits: Limits,
+    jitter: float,
+    retries: RetryPolicy = DEFAULT_RETRIES,
+) -> Settlement:
+    """Decide which edge an outcome takes.
+
+    `now` is the worker's estimate of server time. `jitter` scales the backoff, from 0.8 to 1.2.
+    """
+    match outcome:
+        case Delivered(run, name):
+            return Settlement(edge=lifecycle.DONE, outcome=name, run=run)
+        case Crashed(error):
+            earlier = min(effect.due_at - now, timedelta(0))
+            return Settlement(edge=lifecycle.RETRY, error=bounded(error), error_class="WorkerLostError", delay=earlier)
+        case Dropped(reason):
+            return Settlement(edge=lifecycle.DROP, outcome=reason.value)
+        case Refused(error):
+            return Settlement(edge=lifecycle.REFUSE, error=bounded(error), error_class="CrossTenant")
+        case Hung():
+            error = f"claimed {effect.claims} times without finishing; no attempts remain"
+            return Settlement(edge=lifecycle.PARK_HUNG, error=error, error_class="NeverCameBack")
+        case Paused():
+            return Settlement(edge=lifecycle.PAUSE)
+        case Rerouted(placement):
+            return Settlement(edge=lifecycle.BLOCK if placement.key else lifecycle.REROUTE, placement=placement)
+        case PassedOver(error):
+            delay = _pass_over_delay(effect, now)
+            return Settlement(edge=lifecycle.PASS_OVER, error=bounded(error), error_class="Unknown", delay=delay)
+        case Postponed(delay, error):
+            return _postpone(effect, delay, error, now, limits)
+        case Retried(task, cause):
+            failure = settlement(effect, cause, now, limits, jitter)
+            return replace(failure, edge=lifecycle.RETRY_TASK, delay=task.delay(now), retry=task)
+        case Failed(error, definitive, run, error_class, traceback):
+            failure = Settlement(
+                edge=lifecycle.FAIL,
+                error=bounded(error),
+                error_class=bounded_error_class(error_class),
+                traceback=traceback,
+                run=run,
+            )
+            if definitive or effect.attempts + 1 >= retries.attempts(limits):
+                return failure
+            delay = retries.delay(effect.attempts, limits) * jitter
+            return replace(failure, edge=lifecycle.RETRY, delay=delay)
+        case _:
+            assert_never(outcome)
+
+
+def _postpone(effect: Effect, delay: timedelta, error: str, now: datetime, limits: Limits) -> Settlement:
+    deadline = (effect.waiting_since or now) + limits.retry_later_max
+    if now >= deadline:
+        text = f"asked to be retried later for more than {limits.retry_later_max}: {error}"
+        return Settlement(edge=lifecycle.FAIL, error=bounded(text), error_class="RetryLater")
+    delay = min(delay, deadline - now)
+    return Settlement(edge=lifecycle.RETRY_LATER, error=bounded(error), error_class="RetryLater", delay=delay)
+
+
+def _pass_over_delay(effect: Effect, now: datetime) -> timedelta:
+    """Return the effect's age, clamped between 15 seconds and 10 minutes."""
+    return max(timedelta(seconds=15), min(now - effect.created_at, timedelta(minutes=10)))
+
+
+def bounded(text: str) -> str:
+    """Redact (O07) and truncate (E33) an error message for storage.
+
+    Lone surrogates, which file names can contain, are escaped: an unwritable outcome would block its whole batch.
+    """
+    text = redact(text.encode("utf-8", "backslashreplace").decode("utf-8"))
+    return text if len(text) <= MAX_ERROR_CHARS else text[: MAX_ERROR_CHARS - 1] + "…"
+
+
+def bounded_error_class(text: str) -> str:
+    """Return an error class as one truncated, storable line."""
+    return " ".join(bounded(text).split())[:MAX_ERROR_CLASS_CHARS]

@@ -1,0 +1,211 @@
+"""Pauses and their scopes. Paused work is kept, and continues when resumed.
+
+Events can always be appended. A paused tenant is not drained and runs no effects. Effects of a paused subscription or
+bot are created and wait. A paused consumer keeps its cursor.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING, Protocol
+
+from outbox_core.common.ids import as_id, join_key, require_id
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Sequence
+    from datetime import datetime, timedelta
+
+    from outbox_core.effects.dead_letters import OperatorRequest
+
+
+class PauseKind(StrEnum):
+    """What may be paused."""
+
+    TENANT = "tenant"
+    SUBSCRIPTION = "subscription"
+    BOT = "bot"
+    CONSUMER = "consumer"
+
+
+AUDIT_PAUSED = "pause:paused"
+
+AUDIT_RESUMED = "pause:resumed"
+"""Audit codes for pausing and resuming."""
+
+
+NOT_RECORDED = "(not recorded)"
+"""Placeholder for the operator and reason of a consumer pause that did not record them."""
+
+
+ALL_TENANTS = "*"
+"""The audit tenant for a bot paused across all tenants. It is not a valid tenant id."""
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """The target of a pause. `name` is "" for a tenant; `tenant_id` is "" for a bot across all tenants."""
+
+    kind: PauseKind
+    tenant_id: str = ""
+    name: str = ""
+
+    def __post_init__(self) -> None:
+        for field in ("tenant_id", "name"):
+            object.__setattr__(self, field, as_id(getattr(self, field)))
+        if self.kind is not PauseKind.BOT or self.tenant_id:
+            require_id(self.tenant_id, "tenant")
+        if self.kind is not PauseKind.TENANT:
+            require_id(self.name, f"{self.kind.value} id")
+        elif self.name:
+            raise InvalidInputError("a tenant pause takes no name; pass only the tenant")
+
+    def __str__(self) -> str:
+        if self.kind is PauseKind.TENANT:
+            return f"tenant {self.tenant_id}"
+        tenants = f"of tenant {self.tenant_id}" if self.tenant_id else "for all tenants"
+        return f"{self.kind.value} {self.name} {tenants}"
+
+    @property
+    def key(self) -> str:
+        """The id of its document."""
+        return join_key(self.kind.value, self.tenant_id, self.name)
+
+    @property
+    def subject(self) -> str:
+        """The subject of its audit records."""
+        return self.name or self.tenant_id
+
+    @property
+    def auditor(self) -> str:
+        """The tenant under which it is audited."""
+        return self.tenant_id or ALL_TENANTS
+
+    def audit_key(self, code: str, operation: str) -> str:
+        """Return the key of one operation's audit record."""
+        return join_key(code, self.kind.value, self.subject, operation)
+
+    def detail(self, operation: str) -> dict[str, str | int]:
+        """Return the details for an audit record."""
+        return {"kind": self.kind.value, "operation": operation}
+
+
+def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
+    """Return a bot's scope for one tenant, or all if None. An empty id, as from an unset variable, is rejected."""
+    return Scope(PauseKind.BOT, "" if tenant_id is None else require_id(as_id(tenant_id), "tenant"), bot_id)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pause:
+    """An active pause, with its start time, operator and reason."""
+
+    scope: Scope
+    at: datetime
+    by: str
+    why: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LiftedPause:
+    """A subscription or bot pause lifted at `at`. Until it is `over`, workers may still pause effects for it."""
+
+    scope: Scope
+    at: datetime
+    over: bool
+
+
+MARKS = {PauseKind.TENANT: "paused_at", PauseKind.SUBSCRIPTION: "paused_at", PauseKind.BOT: "bot_paused_at"}
+
+EVERYWHERE_MARK = "everywhere_paused_at"
+
+BOT_MARKS = (MARKS[PauseKind.BOT], EVERYWHERE_MARK)
+
+SUBSCRIPTION_MARKS = (MARKS[PauseKind.SUBSCRIPTION], *BOT_MARKS)
+
+
+def mark_of(scope: Scope) -> str:
+    """Return the field that marks this pause. Each scope has its own, so resuming one leaves the others."""
+    everywhere = scope.kind is PauseKind.BOT and not scope.tenant_id
+    return EVERYWHERE_MARK if everywhere else MARKS[scope.kind]
+
+
+def scopes_of_subscription(tenant_id: str, sub_id: str, bot_id: str) -> tuple[Scope, ...]:
+    """Return every scope that can pause a subscription."""
+    return (
+        Scope(PauseKind.SUBSCRIPTION, tenant_id, sub_id),
+        Scope(PauseKind.BOT, tenant_id, bot_id),
+        Scope(PauseKind.BOT, "", bot_id),
+    )
+
+
+def holds(pauses: Iterable[Scope], sub_id: str, bot_id: str) -> bool:
+    """Return whether any of a tenant's subscription or bot pauses covers an effect, even of a removed subscription."""
+    names = {PauseKind.SUBSCRIPTION: sub_id, PauseKind.BOT: bot_id}
+    return any(scope.name == names.get(scope.kind) for scope in pauses)
+
+
+def holds_tenant(pauses: Iterable[Scope]) -> bool:
+    """Return whether any of a tenant's pauses is of the tenant itself."""
+    return any(scope.kind is PauseKind.TENANT for scope in pauses)
+
+
+def may_hold_tasks(scopes: Iterable[Scope], tenant_id: str) -> bool:
+    """Return whether any scope can cover the tenant's tasks, which are paused as bots are."""
+    return any(scope.kind is PauseKind.BOT and scope.tenant_id in {tenant_id, ""} for scope in scopes)
+
+
+class PauseStore(Protocol):
+    """One consistency boundary: a pause, its marks and its audit record are written in one transaction.
+
+    Marks are stored on documents that workers already read, so checking them costs no query. A tenant's are on its
+    cursor and, for workers of earlier releases, in tenant_slots; a subscription's or bot's are on the subscriptions.
+    `Consumers.set_paused` pauses consumers. Every call may raise TransientError and is safe to retry.
+    """
+
+    def pause(self, scope: Scope, said: OperatorRequest) -> bool:
+        """Pause the scope, or return False if another operation already has. Audited.
+
+        Running work finishes normally. A subscription created later with a paused bot or id is paused too. Raises
+        SubscriptionNotFoundError; unknown tenants and bots can be paused.
+        """
+        ...
+
+    def resume(self, scope: Scope, said: OperatorRequest) -> bool:
+        """Lift the pause, or return False if there was none for this operation to lift. Audited.
+
+        `EffectOutbox.resume` resumes the effects. A subscription or bot pause leaves a record, so that a sweep can find
+        effects that were paused late.
+        """
+        ...
+
+    def all(self) -> Sequence[Pause]:
+        """Return all active pauses, including those of consumers, sorted by kind, tenant and name."""
+        ...
+
+    def complete(self) -> int:
+        """Add missing marks to paused subscriptions. Return how many pauses lacked any.
+
+        A process without pause support can leave marks missing. Costs one read per paused subscription or bot.
+        """
+        ...
+
+    def lifted(self, watch: timedelta) -> Sequence[LiftedPause]:
+        """Return the records of lifted pauses in one read. Those lifted at least `watch` ago are `over`."""
+        ...
+
+    def forget(self, lifted: LiftedPause) -> bool:
+        """Delete a lifted pause's record. Return False if it is missing or the pause is active again."""
+        ...
+
+    def holding(self, after: str, limit: int) -> Sequence[str]:
+        """Return up to `limit` tenants with paused effects, ascending after `after`, reading one index key each."""
+        ...
+
+    def free(self, tenants: Collection[str], scopes: Collection[Scope] = ()) -> Sequence[tuple[str, str]]:
+        """Return (tenant, subscription id) pairs that have paused effects but are not paused themselves.
+
+        With `scopes`, returns only subscriptions in those scopes. Without, also returns removed subscriptions,
+        regardless of active pauses. Uses at most four reads for any number of tenants.
+        """
+        ...

@@ -1,0 +1,156 @@
+"""What the runs of tasks, bots and projectors share: their context, time limits and failures."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, TypeVar
+
+from outbox_core.common.user_code import log_failure, reraise_shutdown, stored_traceback
+from outbox_core.effects.event_loop import time_limits
+from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.effects.outcomes import Failed, PassedOver, Postponed, RunRecord, bounded
+from outbox_core.errors import BotOverstayedError, DefinitiveError, RetryLater
+from outbox_core.telemetry.meters import Alarm
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from contextlib import AbstractContextManager
+    from datetime import datetime
+
+    from outbox_core.common.system import SoftLimit
+    from outbox_core.effects.job import Job
+    from outbox_core.effects.model import Effect
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.runtime import Runtime
+
+
+_T = TypeVar("_T")
+
+current_tenant: ContextVar[str] = ContextVar("outbox_tenant", default=DEFAULT_TENANT)
+current_transaction: ContextVar[object] = ContextVar("outbox_transaction", default=None)
+"""An OutboxTransaction, a list that holds a caller's session, or None."""
+
+
+_log = logging.getLogger("outbox.run")
+
+_MIN_DELAY_S, _MAX_DELAY_S = 0.2, 2.0
+_MAX_BACKOFF = timedelta(minutes=1)
+_JITTER_LOW, _JITTER_WIDTH = 0.8, 0.4
+
+_unknown_log = logging.getLogger("outbox.unknown")
+
+
+@contextmanager
+def assigned(variable: ContextVar[_T], value: _T) -> Iterator[None]:
+    """Set a context variable for the duration of the block."""
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)
+
+
+def acting_for(tenant_id: str) -> AbstractContextManager[None]:
+    """Make the tenant the default for task calls in the block."""
+    return assigned(current_tenant, tenant_id)
+
+
+@contextmanager
+def attempt(runtime: Runtime, effect: Effect, name: str, *not_failures: type[Exception]) -> Iterator[None]:
+    """Enter the host's per-run scope, and log a failure inside it so that error trackers see the run's context."""
+    with runtime.scope(name, effect.effect_id):
+        try:
+            yield
+        except BaseException as error:
+            reraise_shutdown(error)
+            if not isinstance(error, (RetryLater, *not_failures)):
+                log_failure(
+                    _log, error, "%s failed on effect %s, attempt %d", name, effect.effect_id, effect.attempts + 1
+                )
+            raise
+
+
+@contextmanager
+def running(
+    runtime: Runtime, job: Job, bot_id: str, limit: timedelta | None, soft: SoftLimit | None = None
+) -> Iterator[None]:
+    """Trace the block, interrupt it after `limit`, and record its duration even if it fails."""
+    started = runtime.clock.monotonic()
+    token = time_limits.set((limit, soft))
+    try:
+        with (
+            runtime.spans.run(job.effect, bot_id),
+            runtime.interrupt.limit(limit, soft) if limit or soft else nullcontext(),
+        ):
+            yield
+    finally:
+        time_limits.reset(token)
+        job.result.ran = (bot_id, runtime.clock.monotonic() - started)
+
+
+def outcome_from_exception(error: BaseException, record: Callable[[str], RunRecord] | None = None) -> Outcome:
+    """Convert an exception from user code to an outcome. `record` builds a run record from the error message.
+
+    RetryLater postpones and DefinitiveError dead-letters. Anything else, including a timeout, is a failed attempt.
+    """
+    reraise_shutdown(error)
+    if isinstance(error, RetryLater):
+        return Postponed(error.delay, _safe_str(error))
+    failed = failure_from_exception(error)
+    return failed if record is None else replace(failed, run=record(failed.error))
+
+
+def failure_from_exception(error: BaseException) -> Failed:
+    """Describe an exception as a failed attempt."""
+    message = _safe_str(error)
+    text = message if isinstance(error, BotOverstayedError) else f"{type(error).__name__}: {message}"
+    return Failed(
+        bounded(text),
+        definitive=isinstance(error, DefinitiveError),
+        error_class=type(error).__name__,
+        traceback=stored_traceback(error),
+    )
+
+
+def _safe_str(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception as str_error:  # noqa: BLE001 - __str__ is user code too
+        return f"str() of the exception raised {type(str_error).__name__}"
+
+
+def contended(runtime: Runtime, effect: Effect, now: datetime, error: Exception) -> Postponed:
+    """Postpone an effect by a random 0.2 to 2 s, so that conflicting transactions do not collide again.
+
+    The delay grows to a tenth of the time already waited, up to a minute. A bot that always aborts its own transaction
+    looks like contention, and must not keep a worker busy.
+    """
+    fraction = (runtime.entropy.jitter() - _JITTER_LOW) / _JITTER_WIDTH
+    delay = timedelta(seconds=_MIN_DELAY_S + fraction * (_MAX_DELAY_S - _MIN_DELAY_S))
+    waited = now - (effect.waiting_since or now)
+    return Postponed(max(delay, min(waited / 10, _MAX_BACKOFF)), f"its transaction was aborted: {error}")
+
+
+def report_unknown(runtime: Runtime, effect: Effect, outcome: PassedOver, now: datetime) -> None:
+    """Log an effect that this worker cannot handle, and raise an alarm if it is older than UNKNOWN_KIND_ALARM.
+
+    Each process logs each cause at most once an hour. The alarm stays active while effects are being passed over.
+    """
+    waited = now - effect.created_at
+    if waited <= runtime.limits.unknown_kind_alarm:
+        if runtime.log_throttle.is_time(f"met {outcome.error}", runtime.clock.monotonic()):
+            _unknown_log.warning("%s; effect %s waits for a worker that does", outcome.error, effect.effect_id)
+        return
+    runtime.meters.alarm(Alarm.UNKNOWN_KIND, outcome.error, f"effect {effect.effect_id} waits for it")
+    if runtime.log_throttle.is_time(outcome.error, runtime.clock.monotonic()):
+        _unknown_log.error(
+            "tenant %s: effect %s has waited for %d s, and %s; start a worker that does, or cancel the effect",
+            effect.tenant_id,
+            effect.effect_id,
+            waited.total_seconds(),
+            outcome.error,
+        )

@@ -1,0 +1,189 @@
+"""The state machine of an effect.
+
+Stores derive the filter and update of every write from an edge, so transitions are defined only here. The diagram in
+docs/reference/data.md is rendered from `EDGES`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class State(StrEnum):
+    """The state of an effect.
+
+    A live effect is due at `not_before`: the retry time if pending, the lease expiry if claimed. A paused effect is
+    excluded from scans for work until its subscription or bot is resumed, and a blocked one until it holds its
+    ordering key.
+    """
+
+    PENDING = "pending"
+    CLAIMED = "claimed"
+    PAUSED = "paused"
+    BLOCKED = "blocked"
+    DONE = "done"
+    FAILED = "failed"
+
+
+LIVE = (State.PENDING, State.CLAIMED)
+UNFINISHED = (*LIVE, State.PAUSED, State.BLOCKED)
+
+
+class Guard(StrEnum):
+    """An edge's precondition, in addition to the source state."""
+
+    NONE = "-"
+    DUE = "due"
+    LEASE_OVER = "lease over"
+    MALFORMED = "malformed"
+    RESTORED = "restored backup"
+
+
+class Fence(StrEnum):
+    """Whether an edge creates a `claim_id`, requires the current one or uses none."""
+
+    NONE = "-"
+    MINT = "mints"
+    HOLD = "holds"
+
+
+class Attempts(StrEnum):
+    """How an edge changes the attempt count."""
+
+    KEEP = "kept"
+    SPEND = "+1"
+    RESET = "0"
+
+
+class NotBefore(StrEnum):
+    """How an edge changes the due time."""
+
+    KEEP = "kept"
+    NOW = "now"
+    AT_LEAST_NOW = "now, unless later"
+    LEASE = "now + lease"
+    DELAY = "now + delay"
+    GIVEN_BACK = "due_at"
+
+
+class Flag(StrEnum):
+    """How an edge changes runs_alone, consume_marked, done_at or waiting_since."""
+
+    KEEP = "kept"
+    SET = "set"
+    CLEAR = "cleared"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Edge:
+    """A state transition.
+
+    Setting `due_at` copies the old not_before. Setting `waiting` writes waiting_since only if it is unset. `remembered`
+    edges record the action, actor and result in the effect's history.
+
+    An edge to done frees the effect's ordering key, as does an edge to failed unless its dead letters block. A replay
+    of an effect that has freed its key makes it blocked instead of pending.
+
+    A reclaim removes the `claim_id`. It uses no attempt if the claim's worker had been asked to stop.
+    """
+
+    name: str
+    sources: tuple[State, ...]
+    guard: Guard = Guard.NONE
+    target: State
+    fence: Fence = Fence.HOLD
+    attempts: Attempts = Attempts.KEEP
+    not_before: NotBefore = NotBefore.KEEP
+    due_at: Flag = Flag.KEEP
+    runs_alone: Flag = Flag.KEEP
+    consumed: Flag = Flag.KEEP
+    done_at: Flag = Flag.KEEP
+    waiting: Flag = Flag.KEEP
+    remembered: bool = False
+    promise: str
+
+
+_P, _C, _F, _H, _B = (State.PENDING,), (State.CLAIMED,), (State.FAILED,), (State.PAUSED,), (State.BLOCKED,)
+
+# fmt: off
+MATERIALIZE = Edge(name="materialize", sources=(), target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="E12")  # noqa: E501
+BORN_PAUSED = Edge(name="born_paused", sources=(), target=State.PAUSED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="O09")  # noqa: E501
+BORN_DEAD = Edge(name="born_dead", sources=(), target=State.FAILED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="E08")  # noqa: E501
+CLAIM = Edge(name="claim", sources=_P, guard=Guard.DUE, target=State.CLAIMED, fence=Fence.MINT, not_before=NotBefore.LEASE, due_at=Flag.SET, promise="E25")  # noqa: E501
+RECLAIM = Edge(name="reclaim", sources=_C, guard=Guard.LEASE_OVER, target=State.PENDING, fence=Fence.NONE, attempts=Attempts.SPEND, not_before=NotBefore.GIVEN_BACK, runs_alone=Flag.SET, remembered=True, promise="E28")  # noqa: E501
+RENEW = Edge(name="renew", sources=_C, target=State.CLAIMED, not_before=NotBefore.LEASE, promise="E32")
+MARK_CONSUMED = Edge(name="mark_consumed", sources=_C, target=State.CLAIMED, consumed=Flag.SET, promise="E36")
+PARK_HUNG = Edge(name="park_hung", sources=_C, target=State.FAILED, remembered=True, promise="E29")
+DONE = Edge(name="done", sources=_C, target=State.DONE, done_at=Flag.SET, promise="E35")
+DROP = Edge(name="drop", sources=_C, target=State.DONE, done_at=Flag.SET, promise="E34")
+REFUSE = Edge(name="refuse", sources=_C, target=State.FAILED, remembered=True, promise="E24")
+RETRY = Edge(name="retry", sources=_C, target=State.PENDING, attempts=Attempts.SPEND, not_before=NotBefore.DELAY, runs_alone=Flag.CLEAR, remembered=True, promise="E33")  # noqa: E501
+RETRY_LATER = Edge(name="retry_later", sources=_C, target=State.PENDING, not_before=NotBefore.DELAY, runs_alone=Flag.CLEAR, waiting=Flag.SET, promise="E33")  # noqa: E501
+RETRY_TASK = Edge(name="retry_task", sources=_C, target=State.PENDING, not_before=NotBefore.DELAY, runs_alone=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="T04")  # noqa: E501
+PASS_OVER = Edge(name="pass_over", sources=_C, target=State.PENDING, not_before=NotBefore.DELAY, promise="E23")
+RELEASE = Edge(name="release", sources=_C, target=State.PENDING, not_before=NotBefore.GIVEN_BACK, promise="E41")
+FAIL = Edge(name="fail", sources=_C, target=State.FAILED, attempts=Attempts.SPEND, remembered=True, promise="E33")
+PARK_MALFORMED = Edge(name="park_malformed", sources=_P + _C, guard=Guard.MALFORMED, target=State.FAILED, fence=Fence.NONE, remembered=True, promise="E45")  # noqa: E501
+PAUSE = Edge(name="pause", sources=_C, target=State.PAUSED, not_before=NotBefore.GIVEN_BACK, promise="O09")
+LAY_DOWN = Edge(name="pause_due", sources=_P, target=State.PAUSED, fence=Fence.NONE, promise="O09")
+RESUME = Edge(name="resume", sources=_H, target=State.PENDING, fence=Fence.NONE, promise="O09")
+REPLAY = Edge(name="replay", sources=_F, target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, runs_alone=Flag.CLEAR, done_at=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="O01")  # noqa: E501
+REMATCH = Edge(name="rematch", sources=_F, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O01")  # noqa: E501
+DISCARD = Edge(name="discard", sources=_F, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O01")  # noqa: E501
+CANCEL = Edge(name="cancel", sources=_P + _H + _B, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O12")  # noqa: E501
+RUN_NOW = Edge(name="run_now", sources=_P, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.NOW, remembered=True, promise="O12")  # noqa: E501
+BORN_BLOCKED = Edge(name="born_blocked", sources=(), target=State.BLOCKED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="F03")  # noqa: E501
+UNBLOCK = Edge(name="unblock", sources=_B, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.AT_LEAST_NOW, promise="F03")  # noqa: E501
+BLOCK = Edge(name="block", sources=_C, target=State.BLOCKED, not_before=NotBefore.GIVEN_BACK, promise="F04")
+REROUTE = Edge(name="reroute", sources=_C, target=State.PENDING, not_before=NotBefore.GIVEN_BACK, promise="F04")
+QUARANTINE = Edge(name="quarantine", sources=UNFINISHED, guard=Guard.RESTORED, target=State.FAILED, fence=Fence.NONE, remembered=True, promise="O10")  # noqa: E501
+# fmt: on
+
+EDGES = (
+    MATERIALIZE,
+    BORN_PAUSED,
+    BORN_DEAD,
+    CLAIM,
+    RECLAIM,
+    RENEW,
+    MARK_CONSUMED,
+    PARK_HUNG,
+    DONE,
+    DROP,
+    REFUSE,
+    RETRY,
+    RETRY_LATER,
+    RETRY_TASK,
+    PASS_OVER,
+    RELEASE,
+    FAIL,
+    PARK_MALFORMED,
+    PAUSE,
+    LAY_DOWN,
+    RESUME,
+    REPLAY,
+    REMATCH,
+    DISCARD,
+    CANCEL,
+    RUN_NOW,
+    BORN_BLOCKED,
+    UNBLOCK,
+    BLOCK,
+    REROUTE,
+    QUARANTINE,
+)
+
+
+def diagram() -> str:
+    """Return the Mermaid state diagram shown in docs/reference/data.md."""
+    lines = ["stateDiagram-v2"]
+    for edge in EDGES:
+        for source in edge.sources or ("[*]",):
+            notes = [edge.name]
+            if edge.guard is not Guard.NONE:
+                notes.append(f"[{edge.guard}]")
+            if edge.attempts is Attempts.SPEND:
+                notes.append("attempts +1")
+            lines.append(f"    {source} --> {edge.target}: {' '.join(notes)}")
+    return "\n".join(lines)

@@ -1,0 +1,349 @@
+"""The store of effects: insert, claim, settle and query. No other store handles a claim_id."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from datetime import datetime, timedelta
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
+    from outbox_core.effects.limits import Limiter
+    from outbox_core.effects.model import Attributes, Claim, NewEffect, NewTask, Reservation, Revoked, Unblocked
+    from outbox_core.effects.outcomes import Settlement
+
+
+@dataclass(frozen=True, slots=True)
+class Settled:
+    """The result of `settle`: the ids written, and those left unchanged because their claim was lost."""
+
+    owned: frozenset[str]
+    fenced_out: frozenset[str]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CreatedEffect:
+    """The fields that an effect was created with. Unreadable ones are None or ""."""
+
+    effect_id: str
+    seq: int | None
+    event_id: str
+    kind: str
+    sub_id: str
+    attributes: Attributes | None
+
+
+MAX_SCANNED = 1_000
+"""Maximum effects scanned per page when filtering by subscription."""
+
+
+@dataclass(frozen=True, slots=True)
+class EffectPage:
+    """A page of raw effects. `next_after` is "" on the last page; `looked` counts the effects scanned."""
+
+    rows: Sequence[Mapping[str, Any]]
+    next_after: str
+    looked: int
+
+
+class EffectStore(Protocol):
+    """One consistency boundary: effects and run records. Every call may raise TransientError.
+
+    Times are server times. Every write by id filters on effect id, tenant, claim_id and state (E26).
+    """
+
+    def check(self, effect: NewEffect) -> None:
+        """Raise UnstorableRowError if the effect cannot be encoded or is too large. No I/O."""
+        ...
+
+    def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
+        """Insert effects with creation time `now` and return the new ids. Idempotent.
+
+        Existing effects are unchanged, in any state. Returns only once every effect is durable on a majority. Raises
+        RowsRefusedError if the store permanently rejects some, and TransientError for any other failure, including a
+        write concern error. See docs/decisions/0001.
+        """
+        ...
+
+    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
+        """Insert tasks and return their creation time. Existing ones are unchanged, and abort no transaction."""
+        ...
+
+    def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
+        """Mark unfinished tasks as revoked. Waiting ones become due, so that a worker drops them."""
+        ...
+
+    def claim_due(
+        self,
+        limit: int,
+        *,
+        worker: str,
+        lease: timedelta,
+        crowded: bool = False,
+        queue: str = "",
+        reserved: Reservation | None = None,
+        suspects: bool = True,
+    ) -> Claim:
+        """Claim up to `limit` due pending effects of a queue, by rank and then in due order, under a new claim_id.
+
+        If the oldest was reclaimed, it is claimed by itself; otherwise the batch is filled from the others. Without
+        `suspects`, those that have `expired_twice` are skipped.
+
+        `crowded` reduces contention between workers: if four times `limit` are due, an eighth of the batch is the
+        oldest and the rest is sampled. `Claim.lost` reports contention.
+
+        Undecodable effects are dead-lettered without blocking the rest. If nothing is due, an effect that can never
+        become due is searched for and dead-lettered. `Claim.dead_lettered` counts both. A claim whose response was
+        lost is recovered before this returns (E43).
+
+        A `reserved` claim has no effect later than CLAIM_ARRIVAL after its reservation.
+        """
+        ...
+
+    def unblock(self, effect_ids: Collection[str] = ()) -> Unblocked:
+        """Make the first blocked effect of each free ordering key pending, for up to COMMAND_ROWS changed keys.
+
+        With `effect_ids`, only their keys are checked, so that workers do not repeat each other's checks.
+        """
+        ...
+
+    def key_holder(self, key: str) -> Mapping[str, Any] | None:
+        """Return the `_id` and `state` of the effect that holds an ordering key."""
+        ...
+
+    def limiter(self, bot_id: str) -> Limiter | None:
+        """Return the most recently used limiter that applies to this tenant's effects of a bot."""
+        ...
+
+    def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
+        """Extend the leases that the claim still holds to at least `lease` from now. Return the count."""
+        ...
+
+    def reclaim(self, *, except_worker: str = "") -> int:
+        """Make up to CLAIM_BATCH effects with expired leases pending again, in their due order. Return the count."""
+        ...
+
+    def mark_shutdown(self, worker: str) -> None:
+        """Record that a worker was asked to stop, so that reclaiming its effects uses no attempt.
+
+        The effects themselves are not written, because that would abort their transactions.
+        """
+        ...
+
+    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
+        """Like `settle`, for several claims with the same commands. An effect must appear only once."""
+        ...
+
+    def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
+        """Release effects that have not run, keeping their due order and attempts. Return how many were still held."""
+        ...
+
+    def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
+        """Return the ids that have a successful run record."""
+        ...
+
+    def settle(self, claim: Claim, settlements: Mapping[str, Settlement]) -> Settled:
+        """Write the run records, then the effects.
+
+        On a retry after a lost response, an effect already in its target state under this claim counts as owned. A run
+        record overwrites only one from the same or an older claim.
+        """
+        ...
+
+    def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
+        """Mark the effect's labels as consumed, in the transaction that removes them (E36).
+
+        Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
+        """
+        ...
+
+    def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> None:
+        """Write one effect's run record and settlement in a transaction.
+
+        Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
+        """
+        ...
+
+    def next_due(self) -> datetime | None:
+        """Return when the next live effect is due, or None."""
+        ...
+
+    def get(self, effect_id: str) -> Mapping[str, Any]:
+        """Return the raw effect with its run record under `run`, or raise EffectNotFoundError."""
+        ...
+
+    def list(
+        self, *, state: str | None = None, sub_id: str | None = None, after: str = "", limit: int = 100
+    ) -> Sequence[Mapping[str, Any]]:
+        """Return raw effects in id order after `after`."""
+        ...
+
+    def page(self, state: str, *, sub_id: str | None = None, after: str = "", limit: int = 100) -> EffectPage:
+        """Return a page of raw effects in one state.
+
+        Live effects sort by due time, oldest first; paused ones by subscription, then due time. Failed and done effects
+        sort by when they reached that state, newest first. Ties follow creation order in the same direction. Effects
+        without a valid sort time are omitted.
+
+        Raises InvalidInputError unless `after` is empty or a `next_after`. A page scans at most LOOKED_AT effects, so
+        with `sub_id` it can be short or empty without being the last.
+        """
+        ...
+
+    def rows(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
+        """Return raw effects by id, omitting missing ones."""
+        ...
+
+    def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
+        """Return raw run records by effect id, omitting missing ones. A run record can outlive its effect."""
+        ...
+
+    def counts(self) -> Mapping[str, int]:
+        """Count effects by state in one snapshot, with done effects as `done:<outcome>`.
+
+        Uses only the index. Effects in an unknown state are not counted.
+        """
+        ...
+
+    def dead(
+        self, asked: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
+    ) -> Sequence[Mapping[str, Any]]:
+        """Return raw failed effects after `after`, sorted by `updated_at` (the time of dead-lettering) and key.
+
+        Those without a valid `updated_at` are omitted. Keys use the store's order, so a damaged, non-string key does
+        not break pagination. Only the effect and event kinds match. Reads only the documents it returns.
+        """
+        ...
+
+    def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
+        """Count what `dead` would return, by kind, bot and error class, using only the index."""
+        ...
+
+    def replay(
+        self,
+        transaction: Transaction,
+        effect_ids: Iterable[Any],
+        said: OperatorRequest,
+        *,
+        upto: datetime | None = None,
+    ) -> frozenset[str]:
+        """Make failed effects due with their attempts reset, auditing each in the transaction (O01).
+
+        Returns the ids that this operation replayed, including in an earlier attempt of this call. Only one of two
+        concurrent operations replays an effect, and no operation replays it twice. Skips effects that failed again
+        after `upto`, and dead events (see `rematched`). Takes keys from `dead`; a non-string key is returned as its
+        `repr`. Raises ContentionError if an effect is settled concurrently; retry the aborted transaction.
+        """
+        ...
+
+    def discard(
+        self,
+        transaction: Transaction,
+        effect_ids: Iterable[Any],
+        said: OperatorRequest,
+        *,
+        upto: datetime | None = None,
+    ) -> frozenset[str]:
+        """Discard failed effects, including dead events. Otherwise like `replay`."""
+        ...
+
+    def rematched(self, transaction: Transaction, effect_id: str, said: OperatorRequest, rows: int) -> bool:
+        """Settle a dead event after its `rows` effects have been materialized. Audited.
+
+        Returns False if it is no longer a dead event, unless this operation settled it. Raises like `replay`.
+        """
+        ...
+
+    def cancel(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
+        """Settle a pending or paused effect without running it. Otherwise like `rematched`."""
+        ...
+
+    def run_now(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
+        """Make a pending effect due, unless it already is. Otherwise like `rematched`."""
+        ...
+
+    def pause_due(self, sub_ids: Collection[str], limit: int) -> int:
+        """Pause these subscriptions' effects among the first `limit` that are due. Return the count.
+
+        Claiming a paused subscription's effects batch by batch would delay those behind them. Claimed effects are left
+        to their workers.
+        """
+        ...
+
+    def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
+        """Make up to `limit` paused effects of a subscription pending, oldest due first. Return the count.
+
+        Effects of the bots in `but` stay paused; the others keep their due order. 0 means that none remain, even with
+        concurrent callers.
+        """
+        ...
+
+    def history_of(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[Mapping[str, Any]]:
+        """Return the raw effects of these events in id order, including dead events of these events or documents."""
+        ...
+
+    def runs_of(self, event_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
+        """Return the raw run records of these events by effect id. A run record can outlive its effect."""
+        ...
+
+    def made(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[CreatedEffect]:
+        """Return the effects of these events and the dead events of these documents, in one read."""
+        ...
+
+    def walk(self, after: str, limit: int) -> Sequence[CreatedEffect]:
+        """Return up to `limit` effects in id order after `after`, without their attributes."""
+        ...
+
+    def restore(
+        self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, said: OperatorRequest
+    ) -> frozenset[str]:
+        """Recreate missing effects with creation time `now`, auditing each in the transaction (O03).
+
+        Returns the ids that this operation created, including in an earlier attempt of this call. Existing effects are
+        unchanged. Raises ContentionError if an effect is created concurrently; retry the aborted transaction.
+        """
+        ...
+
+
+class EffectWriter(Protocol):
+    """The methods of `EffectOutbox` that also work across a group."""
+
+    def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
+        """Insert effects and return the new ids."""
+        ...
+
+    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
+        """Insert tasks and return their creation time."""
+        ...
+
+    def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
+        """Mark unfinished tasks as revoked."""
+        ...
+
+    def claim_due(
+        self,
+        limit: int,
+        *,
+        worker: str,
+        lease: timedelta,
+        crowded: bool = False,
+        queue: str = "",
+        suspects: bool = True,
+    ) -> Claim:
+        """Claim up to `limit` due effects of a queue."""
+        ...
+
+    def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
+        """Extend leases and return how many were still held."""
+        ...
+
+    def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
+        """Release unstarted effects and return how many were still held."""
+        ...
+
+    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
+        """Write the run records, then the effects."""
+        ...

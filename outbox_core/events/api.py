@@ -1,0 +1,223 @@
+"""The methods of `Outbox` for events, subscriptions and schedules."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from outbox_core.base import OutboxBase
+from outbox_core.common.durations import Duration, as_duration
+from outbox_core.common.ids import Id, as_id, require_id
+from outbox_core.common.payload import to_json
+from outbox_core.errors import InvalidInputError
+from outbox_core.events.append import append_events, append_in_session, check_event, new_event
+from outbox_core.events.model import NewEvent
+from outbox_core.events.schedules import Schedule
+from outbox_core.events.subscribing import add_subscription, check_handler, update_subscription
+from outbox_core.events.subscriptions import DIRECT, Match, Subscription
+from outbox_core.events.transaction import run_in_transaction
+from outbox_core.sources.reach import unmatchable_terms
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from outbox_core.events.append import Appended
+    from outbox_core.events.transaction import OutboxTransaction
+
+
+_logger = logging.getLogger("outbox.bootstrap")
+
+_T = TypeVar("_T")
+
+_EVENT_FIELDS = tuple(inspect.signature(new_event).parameters)[1:]
+_ANY_TIME = datetime(2000, 1, 1, tzinfo=UTC)
+
+
+class EventMethods(OutboxBase):
+    """Appends events, and manages subscriptions and schedules."""
+
+    def append(self, tenant: Id, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as new_event
+        """Append one event, given as the keywords of `events.append.new_event`.
+
+        Repeating an `event_id` returns the original sequence number (E46). Without one, each call appends a new event.
+        Raises InvalidInputError or EventTooLargeError, with nothing written. For `session`, see `append_many`.
+        """
+        return self.append_many(tenant, [new_event(self.runtime.entropy, **event)], session=session)[0]
+
+    def append_many(
+        self, tenant: Id, events: Iterable[NewEvent | Mapping[str, Any]], *, session: object = None
+    ) -> Sequence[Appended]:
+        """Append events in order, with one block of sequence numbers. Each is a mapping of the keywords of `append`.
+
+        `session` is a pymongo ClientSession from any client of the same replica set. The events join its open
+        transaction and become visible only if it commits (E02). Raises InvalidInputError unless its write concern is
+        majority. ContentionError means that it aborted and must be retried, which `with_transaction` does for you.
+
+        Append last, because the tenant's drain waits for the transaction to end.
+        """
+        if not isinstance(events, Iterable):
+            raise InvalidInputError(f"events: expected a list of events, not {events!r:.80}")
+        new_events = [event if isinstance(event, NewEvent) else self._new_event(event) for event in events]
+        if session is None:
+            return append_events(self.tenant(tenant), self.runtime, new_events)
+        return append_in_session(self.tenant(tenant), self.runtime, new_events, session)
+
+    async def aappend(self, tenant: Id, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as append
+        """Like `append`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
+        return await self._in_thread(lambda usable: self.append(tenant, session=usable, **event), session)
+
+    async def aappend_many(
+        self, tenant: Id, events: Iterable[NewEvent | Mapping[str, Any]], *, session: object = None
+    ) -> Sequence[Appended]:
+        """Like `append_many`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
+        return await self._in_thread(lambda usable: self.append_many(tenant, events, session=usable), session)
+
+    def _new_event(self, fields: object) -> NewEvent:
+        if not isinstance(fields, Mapping):
+            raise InvalidInputError(f"events: expected a dict of event fields, not {fields!r:.80}")
+        if unknown := [name for name in fields if name not in _EVENT_FIELDS]:
+            raise InvalidInputError(
+                f"events: unknown event field {unknown[0]!r:.40}; valid fields: {', '.join(_EVENT_FIELDS)}"
+            )
+        if "type" not in fields:
+            raise InvalidInputError("events: an event needs a type")
+        return new_event(self.runtime.entropy, **fields)
+
+    def hint(self, tenant: Id) -> None:
+        """Tell your own `hints` object that the tenant has new events. Celery workers do not need this."""
+        self.runtime.hints.turn(self.tenant(tenant).tenant_id)
+
+    def run_in_transaction(self, tenant: Id, body: Callable[[OutboxTransaction], _T]) -> _T:
+        """Run `body` in a transaction that commits its writes and appends atomically (E02).
+
+        Write through `transaction.database` with `session=transaction.session`, and append with
+        `transaction.append(type=…)`. The body is retried after a conflict, so it must have no other side effects.
+        """
+        return run_in_transaction(self.tenant(tenant), self.runtime, body)
+
+    def subscribe(  # noqa: PLR0913 - one keyword per subscription field
+        self,
+        tenant: Id,
+        sub_id: Id,
+        bot_id: str,
+        *,
+        repo: str = "",
+        mode: str = DIRECT,
+        consume_labels: Sequence[str] = (),
+        vars: Mapping[str, Any] | None = None,  # noqa: A002 - the subscription field's name
+        args_var: str = "",
+        created_by: str = "",
+        delay: Duration = 0,
+        **match: Sequence[str],
+    ) -> Subscription:
+        """Create a subscription that launches a bot for matching events appended from now on (E07).
+
+        The match terms are `sources`, `types`, `actions`, `repos`, `authors`, `subject_states` and `labels`. An event
+        must have all the labels and one value of each other term. An empty term matches everything.
+
+        `vars` are fixed arguments for the bot, and `args_var` names the argument that receives the event. Mode `board`
+        assigns the bot to the card instead of launching it. `consume_labels` are removed from the card before the
+        launch, so the bot launches once each time they are added (E36). `delay`, such as "10m", counts from the append.
+
+        Idempotent, so it can be called on every start. Raises InvalidInputError if a different subscription has the id,
+        a term is invalid, or the bot is registered in this process and does not accept the arguments.
+        """
+        terms: dict[str, Any] = {name: _as_tuple(values) for name, values in match.items()}
+        try:
+            subscription = Subscription(
+                tenant_id=as_id(tenant),
+                sub_id=as_id(sub_id),
+                bot_id=bot_id,
+                match=Match(**terms),
+                repo=repo,
+                mode=mode,
+                consume_labels=_as_tuple(consume_labels),
+                vars={} if vars is None else to_json(vars, "vars"),
+                args_var=args_var,
+                origin="app",
+                created_by=created_by,
+                delay=as_duration(delay, "delay"),
+            )
+        except TypeError:
+            raise InvalidInputError(f"match: no such term among {', '.join(terms)}; see Outbox.subscribe") from None
+        self._check_subscription(subscription)
+        return add_subscription(self.tenant(tenant), subscription).rule
+
+    def update_subscription(self, tenant: Id, sub_id: Id, **changes: Any) -> Subscription:  # noqa: ANN401 - as subscribe
+        """Change a subscription in place, keeping its queued effects, and return it.
+
+        Takes `bot_id`, `vars`, `args_var`, `repo`, `mode`, `consume_labels`, `delay` and the match terms. Each
+        replaces that whole field. Queued effects run with the new bot and arguments; those that no longer match are
+        dropped. Raises SubscriptionNotFoundError or InvalidInputError, with nothing written.
+        """
+        fields = {name: to_json(value, name) if name == "vars" else _as_tuple(value) for name, value in changes.items()}
+        sub_id = require_id(as_id(sub_id), "subscription id")
+        return update_subscription(self.store, self.runtime, as_id(tenant), sub_id, fields, self._check_subscription)
+
+    def _check_subscription(self, subscription: Subscription) -> None:
+        check_handler(subscription, self.runtime.tasks)
+        for reason in unmatchable_terms(subscription):
+            _logger.warning(
+                "tenant %s: subscription %s will not match: %s", subscription.tenant_id, subscription.sub_id, reason
+            )
+
+    def schedule(
+        self,
+        tenant: Id,
+        schedule_id: Id,
+        cron: str,
+        *,
+        timezone: str = "UTC",
+        type: str | None = None,  # noqa: A002 - the event field's name
+        data: object = None,
+        catch_up: bool = False,
+    ) -> Schedule:
+        """Create or replace a schedule that appends an event at each occurrence. `type` defaults to its id.
+
+        Occurrences more than SCHEDULE_GRACE late are skipped unless `catch_up` is set. An unchanged expression and zone
+        keep their next occurrence, so this can be called on every start. Raises InvalidInputError.
+        """
+        wanted = Schedule(
+            tenant_id=as_id(tenant),
+            schedule_id=as_id(schedule_id),
+            cron=cron,
+            timezone=str(timezone),
+            type=as_id(schedule_id) if type is None else type,
+            data={} if data is None else to_json(data, "data"),
+            catch_up=catch_up,
+            next_at=_ANY_TIME,
+        )
+        check_event(wanted.event(wanted.after(_ANY_TIME)), self.runtime.limits)
+        schedules = self.store.schedules
+        while True:
+            stored = next(iter(schedules.find(wanted.tenant_id, wanted.schedule_id)), {})
+            schedule = replace(wanted, next_at=wanted.after(self.store.maintenance.now()))
+            with suppress(InvalidInputError):
+                old = Schedule.of(stored)
+                same = (old.cron, old.timezone) == (wanted.cron, wanted.timezone)
+                schedule = replace(schedule, last_at=old.last_at, next_at=old.next_at if same else schedule.next_at)
+            document = schedule.document(self.runtime.entropy.token())
+            if schedules.update(stored, document) if stored else schedules.add(document):
+                return schedule
+
+    def schedules(self, tenant: Id) -> Sequence[Schedule]:
+        """Return a tenant's readable schedules by id."""
+        found = []
+        for stored in self.store.schedules.find(self.tenant(tenant).tenant_id):
+            with suppress(InvalidInputError):
+                found.append(Schedule.of(stored))
+        return found
+
+    def unschedule(self, tenant: Id, schedule_id: Id) -> bool:
+        """Remove a schedule, and return whether it existed. An occurrence that is already due may still be appended."""
+        return self.store.schedules.remove(self.tenant(tenant).tenant_id, require_id(as_id(schedule_id), "schedule id"))
+
+
+def _as_tuple(values: Any) -> Any:  # noqa: ANN401 - validated by Subscription
+    """Convert an iterable other than a string or mapping to a tuple. Other values are left for validation."""
+    return tuple(values) if isinstance(values, Iterable) and not isinstance(values, str | Mapping) else values

@@ -1,0 +1,317 @@
+"""Drain tenants' logs: store an effect for every match, then advance the cursor.
+
+The shared commands handle only the common case: a few new events that all match cleanly. A tenant with a backlog, a gap
+or damaged data is drained by itself. Keys and the cursor's compare-and-set resolve races (E12, E13).
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, replace
+from enum import Enum
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.hints import hint_effects
+from outbox_core.effects.model import DEAD_EVENT
+from outbox_core.errors import OutboxError, RowsRefusedError, TransientError, UnreachableError
+from outbox_core.events.model import Mark, contiguous_length, missing_between, over_age, with_mark
+from outbox_core.events.planning import plan_batch
+from outbox_core.telemetry.context import bound
+from outbox_core.telemetry.meters import Alarm, Count
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.events.model import LogEntry
+    from outbox_core.events.planning import Batch
+    from outbox_core.events.store import Cursor, JournalEntry
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantGroup, TenantStore, Undrained
+
+
+_log = logging.getLogger("outbox.drain")
+
+_INITIAL_BACKOFF_S = 0.005
+_MAX_BACKOFF_S = 0.25
+_FILL_CHUNK = 1_000
+
+_BACKLOG = 100
+"""A tenant with this many new events is drained by itself, in full batches."""
+
+
+class Step(Enum):
+    """The result of one drain step."""
+
+    ADVANCED = "advanced"
+    CAUGHT_UP = "caught up"
+    WAITING = "waiting for a missing number"
+    AGAIN = "read again"
+    BLOCKED = "before an event that fails"
+
+
+@dataclass(frozen=True, slots=True)
+class DrainReport:
+    """The result of a drain: its last step, the cursor position, and the number of effects created (`rows`)."""
+
+    step: Step
+    reached_seq: int
+    rows: int = 0
+
+
+def drain_tenant(store: TenantStore, runtime: Runtime) -> DrainReport | None:
+    """Drain one tenant for about SLICE_TIME. Returns None if it is paused.
+
+    Concurrent drains are safe: effects are deduplicated by key, and only one drain advances the cursor (E13). Draining
+    again after a crash produces the same effects (E14). Raises TransientError without advancing the cursor (E10). See
+    docs/decisions/0001 for the order of writes.
+    """
+    deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
+    backoff = _INITIAL_BACKOFF_S
+    created = 0
+    advanced = False
+    last = None
+    while report := drain_batch(store, runtime):
+        created += report.rows
+        advanced = advanced or report.step is Step.ADVANCED
+        last = replace(report, rows=created)
+        if report.step in {Step.CAUGHT_UP, Step.BLOCKED}:
+            break
+        if runtime.clock.monotonic() >= deadline or runtime.stopping():
+            if advanced:  # Without any progress, a gap is left to wait for GAP_GRACE.
+                runtime.hints.turn(store.tenant_id)
+            break
+        if report.step is Step.ADVANCED:
+            backoff = _INITIAL_BACKOFF_S
+        else:
+            runtime.clock.sleep(backoff)
+            backoff = min(2 * backoff, _MAX_BACKOFF_S)
+    return last
+
+
+def drain_batch(store: TenantStore, runtime: Runtime) -> DrainReport | None:
+    """Take one step from the current cursor, and clear the undrained flag at the end. Returns None if paused."""
+    with bound(tenant=store.tenant_id, worker=runtime.worker):
+        cursor = store.progress.load()
+        if cursor.paused:
+            return None
+        report = drain_step(store, runtime, cursor)
+        if report.step is Step.CAUGHT_UP and not store.log.clear_undrained(report.reached_seq):
+            # More sequence numbers were allocated meanwhile.
+            return replace(report, step=Step.ADVANCED if report.reached_seq > cursor.seq else Step.WAITING)
+        return report
+
+
+def drain_step(store: TenantStore, runtime: Runtime, cursor: Cursor) -> DrainReport:
+    """Materialize the contiguous entries after the cursor, or handle the gap that follows it."""
+    entries = store.log.read_after(cursor.seq, runtime.limits.event_batch)
+    length = contiguous_length(cursor.seq, [entry.seq for entry in entries])
+    if not length:
+        return _handle_gap(store, runtime, cursor, [entry.seq for entry in entries])
+    at_log_end = length == len(entries) < runtime.limits.event_batch
+    return _materialize(store, runtime, cursor, entries[:length], at_log_end=at_log_end)
+
+
+def _handle_gap(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Sequence[int]) -> DrainReport:
+    """Tombstone gaps older than GAP_GRACE (E04). Otherwise record the log head, to date the gap, and wait (E03)."""
+    limits = runtime.limits
+    head = store.log.head()
+    if head.last_seq < cursor.seq:
+        detail = f"counter {head.last_seq}, cursor {cursor.seq}"
+        runtime.meters.alarm(Alarm.COUNTER_BELOW_CURSOR, store.tenant_id, detail)
+        _log.error(
+            "tenant %s: sequence counter %d is below its cursor at %d, possibly after restoring an older backup;"
+            " draining is blocked because events below the cursor would be skipped",
+            store.tenant_id,
+            head.last_seq,
+            cursor.seq,
+        )
+        return DrainReport(Step.BLOCKED, cursor.seq)
+    if not seqs and head.last_seq <= cursor.seq:
+        return DrainReport(Step.CAUGHT_UP, cursor.seq)
+    # Entries beyond a full batch were not read, so they cannot be assumed missing.
+    read_up_to = seqs[-1] if len(seqs) == limits.event_batch else head.last_seq
+    fill_up_to = min(over_age(cursor.marks, cursor.now, limits.gap_grace), read_up_to)
+    gaps = missing_between(cursor.seq, seqs, fill_up_to)
+    # Bounded, because a corrupted counter may be arbitrarily far ahead.
+    missing = list(islice((seq for first, last in gaps for seq in range(first, last + 1)), _FILL_CHUNK))
+    if missing:
+        _tombstone_gaps(store, runtime, missing)
+        # Read again: the cursor advances only over entries that were read from the log.
+        return DrainReport(Step.AGAIN, cursor.seq)
+    mark = Mark(head.last_seq, head.now)
+    marks = with_mark(cursor.marks, mark, cursor.seq, limits.mark_interval, limits.gap_grace)
+    if marks != cursor.marks:
+        store.progress.commit(cursor, seq=cursor.seq, marks=marks, poison=cursor.poison, entry=None)
+    return DrainReport(Step.WAITING, cursor.seq)
+
+
+def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]) -> None:
+    try:
+        filled = store.log.fill(missing)
+    except TransientError as error:
+        _log.info(
+            "tenant %s: could not tombstone the gaps starting at %d; will retry: %s", store.tenant_id, missing[0], error
+        )
+        return
+    if filled:
+        runtime.meters.count(Count.HOLES_FILLED, filled)
+        _log.warning(
+            "tenant %s: tombstoned %d sequence numbers starting at %d, missing for longer than OUTBOX_GAP_GRACE",
+            store.tenant_id,
+            filled,
+            missing[0],
+        )
+
+
+def _materialize(
+    store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry], *, at_log_end: bool
+) -> DrainReport:
+    batch, subscription_set_id, new_ids = _insert_effects(store, runtime, cursor, entries)
+    if not batch.length:
+        if batch.poison != cursor.poison:
+            store.progress.commit(cursor, seq=cursor.seq, marks=cursor.marks, poison=batch.poison, entry=None)
+        return DrainReport(Step.BLOCKED, cursor.seq)
+    reached_seq = entries[batch.length - 1].seq
+    entry = batch.journal_entry(runtime.entropy.token(), cursor, subscription_set_id)
+    marks = tuple(mark for mark in cursor.marks if mark.last_seq > reached_seq)
+    caught_up = at_log_end and batch.length == len(entries)
+    poison = batch.poison.above(reached_seq)
+    advanced = store.progress.commit(cursor, seq=reached_seq, marks=marks, poison=poison, entry=entry)
+    hint_effects(store, runtime, [effect for effect in batch.rows if effect.effect_id in new_ids], cursor.now)
+    if new_ids:
+        runtime.meters.count(Count.ROWS_MADE, len(new_ids))
+    if not advanced:
+        return DrainReport(Step.AGAIN, cursor.seq, len(new_ids))
+    runtime.meters.count(Count.EVENTS_DRAINED, reached_seq - cursor.seq)
+    return DrainReport(Step.CAUGHT_UP if caught_up else Step.ADVANCED, reached_seq, len(new_ids))
+
+
+def _insert_effects(
+    store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry]
+) -> tuple[Batch, str, frozenset[str]]:
+    """Plan a batch and insert its effects. Returns the batch, its subscription set's id, and the new effect ids.
+
+    An effect that the store permanently rejects fails its event (E15). The subscription set is stored first, so that an
+    effect can be explained even if its batch is never committed.
+    """
+    refused: dict[int, str] = {}
+    new_ids: frozenset[str] = frozenset()
+    while True:
+        batch = plan_batch(store, runtime, cursor, entries, refused)
+        subscription_set_id = store.subscriptions.remember(batch.rules) if batch.length else ""
+        try:
+            new_ids |= store.effects.materialize(batch.rows, cursor.now) if batch.rows else frozenset()
+        except RowsRefusedError as error:
+            new_ids |= error.inserted
+            newly_refused = {
+                effect.seq: error.reasons[effect.effect_id]
+                for effect in batch.rows
+                if effect.effect_id in error.reasons
+            }
+            if newly_refused.keys() <= refused.keys():
+                raise TransientError(f"the store rejected effects that were already excluded: {error}") from error
+            refused |= newly_refused
+            continue
+        for effect in batch.rows:
+            if effect.kind == DEAD_EVENT and effect.effect_id in new_ids:
+                runtime.meters.alarm(Alarm.DEAD_EVENT, store.tenant_id, effect.error)
+                _log.error(
+                    "tenant %s: event %d was dead-lettered as %s: %s",
+                    store.tenant_id,
+                    effect.seq,
+                    effect.effect_id,
+                    effect.error,
+                )
+        return batch, subscription_set_id, new_ids
+
+
+@dataclass(frozen=True, slots=True)
+class _Plan:
+    cursor: Cursor
+    batch: Batch
+    journal_entry: JournalEntry
+
+
+def drain_group(store: Store, runtime: Runtime, tenant_ids: Sequence[str]) -> dict[str, Step]:
+    """Drain one batch of each of these distinct tenants, and return the last step of those that are not paused.
+
+    One tenant's error is logged and reported as BLOCKED. Raises TransientError if the store cannot be reached, or if
+    every tenant failed with one.
+    """
+    group = store.group(tenant_ids)
+    plans = _plan_all(store, runtime, group, len(tenant_ids))
+    steps: dict[str, Step] = {}
+    errors: dict[str, OutboxError] = {}
+    try:
+        steps = _apply(store, runtime, group, plans) if plans else {}
+    except UnreachableError:
+        raise
+    except TransientError as error:
+        errors = dict.fromkeys(plans, error)
+    for tenant_id in [one for one in tenant_ids if one not in steps and one not in errors]:
+        try:
+            if report := drain_batch(store.tenant(tenant_id), runtime):
+                steps[tenant_id] = report.step
+        except UnreachableError:
+            raise
+        except OutboxError as error:
+            errors[tenant_id] = error
+    transient = [error for error in errors.values() if isinstance(error, TransientError)]
+    if len(transient) == len(tenant_ids):
+        raise transient[0]
+    for tenant_id, cause in errors.items():
+        if runtime.log_throttle.is_time(f"drain {tenant_id} {type(cause).__name__}", runtime.clock.monotonic()):
+            _log.warning("a drain of tenant %s ended early and will be retried: %s", tenant_id, cause)
+    return steps | dict.fromkeys(errors, Step.BLOCKED)
+
+
+def _plan_all(store: Store, runtime: Runtime, group: TenantGroup, tenants: int) -> dict[str, _Plan]:
+    limit = min(_BACKLOG, runtime.limits.event_batch // tenants + 1)
+    plans = {}
+    try:
+        for tenant_id, read in group.read(limit).items():
+            plan = _plan(store.tenant(tenant_id), runtime, read) if len(read.entries) < limit else None
+            if plan is not None:
+                plans[tenant_id] = plan
+    except OutboxError as error:
+        _log.debug("could not plan a shared drain; the remaining tenants are drained separately: %s", error)
+    return plans
+
+
+def _plan(store: TenantStore, runtime: Runtime, read: Undrained) -> _Plan | None:
+    """Plan the entries up to the first gap. Returns None if there are none, or a gap or failure must be recorded."""
+    cursor = read.cursor
+    entries = read.entries[: contiguous_length(cursor.seq, [entry.seq for entry in read.entries])]
+    if not entries or cursor.marks or cursor.poison.counts:
+        return None
+    with bound(tenant=store.tenant_id):
+        batch = plan_batch(store, runtime, cursor, entries, {}, read.subscriptions)
+    if batch.length < len(entries) or any(effect.kind == DEAD_EVENT for effect in batch.rows):
+        return None
+    subscription_set_id = store.subscriptions.remember(batch.rules)
+    return _Plan(cursor, batch, batch.journal_entry(runtime.entropy.token(), cursor, subscription_set_id))
+
+
+def _apply(store: Store, runtime: Runtime, group: TenantGroup, plans: Mapping[str, _Plan]) -> dict[str, Step]:
+    """Store the effects, then move the cursors. Omits a tenant if the store refused one of its effects."""
+    now = min(plan.cursor.now for plan in plans.values())
+    effects = [effect for plan in plans.values() for effect in plan.batch.rows]
+    try:
+        new_ids = group.effects.materialize(effects, now)
+    except RowsRefusedError as error:
+        new_ids = error.inserted
+        refused = {effect.tenant_id for effect in effects if effect.effect_id in error.reasons}
+        plans = {tenant_id: plan for tenant_id, plan in plans.items() if tenant_id not in refused}
+    if new_ids:
+        runtime.meters.count(Count.ROWS_MADE, len(new_ids))
+    for tenant_id, plan in plans.items():
+        created = [effect for effect in plan.batch.rows if effect.effect_id in new_ids]
+        hint_effects(store.tenant(tenant_id), runtime, created, now)
+    moved = group.commit({tenant_id: (plan.cursor, plan.journal_entry) for tenant_id, plan in plans.items()})
+    runtime.meters.count(Count.EVENTS_DRAINED, sum(plans[tenant_id].batch.length for tenant_id in moved))
+    behind = group.clear_undrained({tenant_id: plans[tenant_id].journal_entry.last_seq for tenant_id in moved})
+    steps = dict.fromkeys(plans, Step.AGAIN)
+    steps |= dict.fromkeys(moved, Step.CAUGHT_UP)
+    steps |= dict.fromkeys(behind, Step.WAITING)  # For events that were not yet stored when the log was read.
+    return steps

@@ -1,0 +1,314 @@
+"""Run the effect of a subscription: check it against the current subscription, then call its bot or task."""
+
+from __future__ import annotations
+
+import inspect
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+from uuid import NAMESPACE_URL, uuid5
+
+from outbox_core.boards.model import without_labels
+from outbox_core.common.payload import result_as_json
+from outbox_core.effects.event_loop import run_coroutine
+from outbox_core.effects.flow import DEFAULT_RETRIES, RetryPolicy, limited_bot
+from outbox_core.effects.outcomes import (
+    ENQUEUED,
+    PROMOTED,
+    Delivered,
+    Dropped,
+    DropReason,
+    Failed,
+    PassedOver,
+    Paused,
+    Rerouted,
+    RunRecord,
+    Settlement,
+)
+from outbox_core.effects.running import (
+    acting_for,
+    attempt,
+    contended,
+    failure_from_exception,
+    outcome_from_exception,
+    running,
+)
+from outbox_core.effects.states import DONE
+from outbox_core.errors import (
+    CardNotFoundError,
+    ClaimLostError,
+    EventConflictError,
+    InvalidInputError,
+    TransientError,
+    UnclearCommitError,
+)
+from outbox_core.events.bots import Run, launch_arguments
+from outbox_core.events.model import Event
+from outbox_core.events.planning import placement_of
+from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, mismatch
+from outbox_core.events.transaction import claim_transaction, commit_outcome
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from datetime import datetime
+
+    from outbox_core.effects.job import Stores
+    from outbox_core.effects.model import Effect
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.events.bots import Bot, BotTransaction
+    from outbox_core.events.context import EventJob, ExecutionContext
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
+
+
+def bot_of(runtime: Runtime, job: EventJob) -> Bot | None:
+    """Return the bot that the job would call."""
+    subscription = job.context.subscriptions.get(job.effect.sub_id)
+    if isinstance(subscription, Subscription) and subscription.mode == DIRECT:
+        return runtime.bots.get(subscription.bot_id)
+    return None
+
+
+def retry_policy(runtime: Runtime, job: EventJob) -> RetryPolicy | None:
+    """Return the retry policy of the effect's current bot, or None if this worker does not know that bot."""
+    subscription = job.context.subscriptions.get(job.effect.sub_id)
+    if not isinstance(subscription, Subscription) or subscription.mode != DIRECT:
+        bot = runtime.bots.get(job.effect.bot_id)
+        return bot.retries if bot else DEFAULT_RETRIES
+    bot = runtime.bots.get(subscription.bot_id)
+    if bot is not None:
+        return bot.retries
+    return DEFAULT_RETRIES if runtime.tasks.get(subscription.bot_id) else None
+
+
+def check_launch(runtime: Runtime, job: EventJob) -> Outcome | None:
+    """Return the outcome of a launch that must not run, or None if it must."""
+    subscription = _current_subscription(job.effect, job.context)
+    if not isinstance(subscription, Subscription):
+        return subscription
+    if subscription.mode == BOARD_MODE:
+        return None
+    if subscription.mode != DIRECT:
+        return PassedOver(f"this worker does not know the mode {subscription.mode!r}")
+    if not (runtime.bots.get(subscription.bot_id) or runtime.tasks.get(subscription.bot_id)):
+        return PassedOver(f"this worker does not know the bot {subscription.bot_id!r}")
+    return missing_event(job)
+
+
+def run_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Outcome | None:
+    """Consume the subscription's labels, then call its bot or enqueue its task."""
+    effect, subscription = job.effect, job.subscription
+    misplaced = _check_placement(runtime, effect, subscription, job.event)
+    if misplaced is not None:
+        return misplaced
+    if subscription.consume_labels and not effect.consume_marked:
+        # Done last, so that labels are consumed only if the bot can run.
+        outcome = consume_labels(stores(effect.tenant_id), runtime, job)
+        if outcome is not None:
+            return outcome
+        if runtime.clock.monotonic() >= job.lease_ends:
+            # The transaction outlasted the lease. The next claim sees the consume mark and launches the bot (E27).
+            return None
+    bot = runtime.bots.get(subscription.bot_id)
+    if bot is None:
+        return launch_task(runtime, job)
+    launch = Launch(bot=bot, effect=effect, subscription=subscription, event=job.event, started_at=job.now())
+    return launch_bot(stores, runtime, job, launch)
+
+
+def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscription, event: Event) -> Outcome | None:
+    """Move an effect that was stored without its bot's queue, limit or ordering key.
+
+    Effects never move back, so workers with different options do not pass one between them.
+    """
+    try:
+        wanted = placement_of(runtime, subscription, event, keyed=not effect.ordering_key)
+    except Exception as error:  # noqa: BLE001 - the key function is user code
+        failed = failure_from_exception(error)
+        return replace(failed, error=f"ordering_key failed: {failed.error}", definitive=True)
+    if wanted is None:
+        return None
+    lacks_limit = limited_bot(wanted.queue) not in {"", limited_bot(effect.queue)}
+    return Rerouted(wanted) if wanted.key or lacks_limit or (wanted.queue and not effect.queue) else None
+
+
+def _current_subscription(effect: Effect, context: ExecutionContext) -> Subscription | Outcome:
+    """Return the current subscription, or the effect's outcome if it must not run now (E34).
+
+    An effect that has consumed its labels still runs after the match terms change (E36).
+    """
+    if context.is_paused(effect):
+        return Paused()
+    subscription = context.subscriptions.get(effect.sub_id)
+    if subscription is None:
+        return Dropped(DropReason.SUBSCRIPTION_NOT_FOUND)
+    if isinstance(subscription, str):
+        return Failed(f"the subscription cannot be read: {subscription}", error_class="UnreadableSubscription")
+    if not subscription.enabled:
+        return Dropped(DropReason.SUBSCRIPTION_DISABLED)
+    if not effect.consume_marked and mismatch(subscription, effect.attributes) is not None:
+        return Dropped(DropReason.SUBSCRIPTION_EDITED)
+    return subscription
+
+
+def missing_event(job: EventJob) -> Failed | None:
+    """Return a failure if the effect's event is missing or unreadable."""
+    effect = job.effect
+    event = job.context.events.get(effect.event_id)
+    if isinstance(event, Event):
+        return None
+    problem = "is not in the log" if event is None else f"cannot be read: {event.error}"
+    return Failed(f"event {effect.event_id} {problem}", definitive=True, error_class="EventNotReadable")
+
+
+def consume_labels(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome | None:
+    """Remove the labels and mark the effect in one fenced transaction. Returns None on success.
+
+    A crash before the commit consumes nothing; after it, the next claim finds the mark. The effect is dropped if the
+    card or a label is gone, and postponed if the store is unavailable. Raises ClaimLostError, with nothing written, if
+    the effect was reclaimed, and UnclearCommitError if the commit may have succeeded.
+    """
+    effect, labels = job.effect, job.subscription.consume_labels
+    try:
+        with store.transactions.begin() as transaction:
+            card = store.cards.get(effect.attributes.subject, transaction)
+            updated = None if card.gone else without_labels(card, labels)
+            if updated is None:
+                return Dropped(DropReason.CARD_GONE if card.gone else DropReason.LABEL_SPENT)
+            store.cards.put(updated, transaction)
+            store.effects.mark_consumed(transaction, job.claim, effect.effect_id)
+            transaction.commit()
+    except CardNotFoundError:
+        return Dropped(DropReason.CARD_GONE)
+    except UnclearCommitError:
+        raise
+    except TransientError as error:
+        return contended(runtime, effect, job.now(), error)
+    return None
+
+
+def promote_card(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome:
+    """Assign the bot and its arguments to the card and settle the effect, in one transaction (E38).
+
+    A card that already has this bot is unchanged; a card that is gone drops the effect. Raises the same errors as
+    `consume_labels`.
+    """
+    effect, subscription = job.effect, job.subscription
+    try:
+        with store.transactions.begin() as transaction:
+            card = store.cards.get(effect.attributes.subject, transaction)
+            if card.gone:
+                return Dropped(DropReason.CARD_GONE)
+            if card.bot != subscription.bot_id:
+                store.cards.put(replace(card, bot=subscription.bot_id, bot_args=dict(subscription.vars)), transaction)
+            store.effects.settle_in(transaction, job.claim, effect.effect_id, Settlement(edge=DONE, outcome=PROMOTED))
+            transaction.commit()
+    except CardNotFoundError:
+        return Dropped(DropReason.CARD_GONE)
+    except UnclearCommitError:
+        raise
+    except TransientError as error:
+        return contended(runtime, effect, job.now(), error)
+    job.result.committed = True
+    return Delivered(outcome=PROMOTED)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Launch:
+    """One call of a bot. `started_at` is in server time."""
+
+    bot: Bot
+    effect: Effect
+    subscription: Subscription
+    event: Event
+    started_at: datetime
+
+    def call(self, transaction: BotTransaction | None = None) -> Any:  # noqa: ANN401 - a bot's result
+        """Call the bot with its own copy of the event and arguments, and return its result as JSON."""
+        run = Run(
+            effect_id=self.effect.effect_id,
+            tenant=self.effect.tenant_id,
+            event=self.event.copy(),
+            attempt=self.effect.attempts + 1,
+            transaction=transaction,
+        )
+        with acting_for(run.tenant):
+            result = self.bot.function(run, **launch_arguments(self.subscription, self.event))
+            awaited = transaction is None and inspect.iscoroutine(result)
+            return result_as_json(run_coroutine(result) if awaited else result)
+
+    def failure_recorder(self, job: EventJob) -> Callable[[str], RunRecord]:
+        """Return a function that builds a failed run's record from its error message."""
+        return lambda error: self.record(job.now(), error=error)
+
+    def record(self, finished_at: datetime, result: Any = None, error: str | None = None) -> RunRecord:  # noqa: ANN401
+        """Return the record of the run."""
+        return RunRecord(
+            bot_id=self.bot.bot_id,
+            args=self.subscription.vars,
+            started_at=self.started_at,
+            finished_at=finished_at,
+            result=result,
+            error=error,
+        )
+
+
+def launch_bot(stores: Stores, runtime: Runtime, job: EventJob, launch: Launch) -> Outcome | None:
+    """Run the bot and return its outcome, or None if its transaction may have committed.
+
+    Bot errors become outcomes. Raises ClaimLostError if another worker has claimed the effect.
+    """
+    if launch.bot.transactional:
+        return _in_transaction(stores(job.effect.tenant_id), runtime, job, launch)
+    try:
+        with (
+            attempt(runtime, launch.effect, launch.bot.bot_id),
+            running(runtime, job, launch.bot.bot_id, launch.bot.limit(runtime.limits)),
+        ):
+            result = launch.call()
+    except BaseException as error:  # noqa: BLE001 - user code may raise anything
+        return outcome_from_exception(error, launch.failure_recorder(job))
+    return Delivered(launch.record(job.now(), result))
+
+
+def _in_transaction(store: TenantStore, runtime: Runtime, job: EventJob, launch: Launch) -> Outcome | None:
+    """Commit the bot's writes, its run record and the done mark together, so the launch happens exactly once (E37)."""
+    effect, limits = launch.effect, runtime.limits
+    limit = launch.bot.limit(limits)
+    try:
+        with (
+            attempt(runtime, effect, launch.bot.bot_id, ClaimLostError, TransientError, EventConflictError),
+            claim_transaction(store, runtime, job, limit) as transaction,
+        ):
+            with running(runtime, job, launch.bot.bot_id, limit):
+                result = launch.call(transaction)
+            outcome = Delivered(launch.record(job.now(), result))
+            commit_outcome(store, runtime, job, transaction, outcome)
+    except ClaimLostError:
+        raise
+    except UnclearCommitError:
+        # The next claim either finds the run record or runs the bot again.
+        return None
+    except (TransientError, EventConflictError) as error:
+        return contended(runtime, effect, job.now(), error)
+    except BaseException as error:  # noqa: BLE001 - user code may raise anything
+        return outcome_from_exception(error, launch.failure_recorder(job))
+    return outcome
+
+
+def launch_task(runtime: Runtime, job: EventJob) -> Outcome:
+    """End a launch by enqueuing its subscription's task, which then runs with its own queue and retries."""
+    effect, subscription = job.effect, job.subscription
+    handler = runtime.tasks.get(subscription.bot_id)
+    if handler is None:
+        return PassedOver(f"this worker does not know the task {subscription.bot_id!r}")
+    task_id = str(uuid5(NAMESPACE_URL, effect.effect_id))
+    now = job.now()
+    try:
+        task = handler.call(effect.tenant_id, task_id, launch_arguments(subscription, job.event))
+    except InvalidInputError as error:
+        return Failed(str(error), definitive=True, error_class=type(error).__name__)
+    job.result.follow_ons.append(replace(task, trace=effect.trace))
+    run = RunRecord(
+        bot_id=task.bot_id, args=subscription.vars, started_at=now, finished_at=now, result={"task_id": task_id}
+    )
+    return Delivered(run, ENQUEUED)

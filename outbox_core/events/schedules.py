@@ -1,0 +1,200 @@
+"""Cron schedules: their occurrences, their store, and the events that they append.
+
+The event is appended before the schedule advances. After a crash between the two writes, or with concurrent sweeps, the
+log discards the second append by its id.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, fields, replace
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, Protocol
+from zoneinfo import ZoneInfo
+
+from cronsim import CronSim, CronSimError
+
+from outbox_core.common.ids import join_key, require_id
+from outbox_core.effects.model import SCHEDULE, Attributes
+from outbox_core.errors import InvalidInputError, OutboxError, TransientError
+from outbox_core.events.append import append_events
+from outbox_core.events.model import NewEvent
+from outbox_core.telemetry.meters import Alarm
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+
+
+_FIELDS = 5
+_MAX_CRON_CHARS = 1_000
+_ALIASES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+}
+
+_PAGE = 100
+_RECHECK = timedelta(minutes=1)
+_log = logging.getLogger("outbox.schedules")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Schedule:
+    """A tenant's schedule. `next_at` is its first occurrence without an event, and `last_at` the last with one."""
+
+    tenant_id: str
+    schedule_id: str
+    cron: str
+    timezone: str
+    type: str
+    data: Mapping[str, Any]
+    catch_up: bool
+    next_at: datetime
+    last_at: datetime | None = None
+
+    def __post_init__(self) -> None:
+        require_id(self.tenant_id, "tenant")
+        require_id(self.schedule_id, "schedule id")
+        kinds = {"cron": str, "timezone": str, "type": str, "data": dict, "catch_up": bool, "next_at": datetime}
+        for name, kind in kinds.items():
+            if not isinstance(value := getattr(self, name), kind):
+                raise InvalidInputError(f"{name} must be a {kind.__name__}, not {value!r:.80}")
+
+    @classmethod
+    def of(cls, document: Mapping[str, Any]) -> Schedule:
+        """Decode a document. Raises InvalidInputError if it is damaged."""
+        values: dict[str, Any] = {field.name: document.get(field.name) for field in fields(cls)}
+        return cls(**values)
+
+    def document(self, revision: str) -> dict[str, Any]:
+        """Return the stored form. The sweep reads it again at `check_at`."""
+        values = {field.name: getattr(self, field.name) for field in fields(self)}
+        key = join_key(self.tenant_id, self.schedule_id)
+        return {"_id": key, **values, "check_at": self.next_at, "revision": revision}
+
+    def after(self, moment: datetime) -> datetime:
+        """Return the first occurrence after a time, in UTC. Raises InvalidInputError for a bad expression or zone."""
+        expression, zone = _ALIASES.get(self.cron, self.cron), _zone(self.timezone)
+        try:
+            # cronsim also takes seconds, but then ignores daylight-saving changes.
+            if len(expression.split()) != _FIELDS or len(expression) > _MAX_CRON_CHARS:
+                raise CronSimError("it needs five fields: minute, hour, day of month, month, day of week")  # noqa: TRY301
+            # From within a repeated hour, cronsim can return that hour's first pass.
+            times = (local.astimezone(UTC) for local in CronSim(expression, moment.astimezone(zone)))
+            return next(at for at in times if at > moment)
+        except (CronSimError, StopIteration, ValueError, OverflowError) as error:
+            raise InvalidInputError(
+                f"cron: {self.cron!r:.80} is invalid ({str(error).lower() or 'it never occurs'}); "
+                'use for example "30 6 * * mon-fri" for 06:30 on weekdays'
+            ) from None
+
+    def event(self, at: datetime) -> NewEvent:
+        """Return an occurrence's event. Its id is the same whoever appends it."""
+        return NewEvent(
+            event_id=f"schedule:{self.schedule_id}:{at:%Y-%m-%dT%H:%MZ}",
+            attributes=Attributes(source=SCHEDULE, type=self.type, subject=self.schedule_id),
+            data=self.data,
+            occurred_at=at,
+        )
+
+
+def _zone(name: str) -> ZoneInfo:
+    try:
+        if name != "localtime":  # It differs between machines.
+            return ZoneInfo(name)
+    except (LookupError, ValueError, OSError, ImportError, TypeError, RecursionError):
+        pass
+    raise InvalidInputError(
+        f'timezone: {name!r:.80} is not an IANA time zone; use for example "Europe/Berlin" or "UTC"'
+    )
+
+
+class ScheduleStore(Protocol):
+    """Documents are as in docs/reference/data.md, and may be damaged. Every call may raise TransientError."""
+
+    def find(self, tenant_id: str, schedule_id: str | None = None) -> Sequence[Mapping[str, Any]]:
+        """Return a tenant's schedules by id, or only the named one."""
+        ...
+
+    def due(self, limit: int) -> Sequence[Mapping[str, Any]]:
+        """Return the schedules whose `check_at` has passed, oldest first, with the server time as `now`."""
+        ...
+
+    def add(self, document: Mapping[str, Any]) -> bool:
+        """Insert a schedule. Returns False if its id is taken."""
+        ...
+
+    def update(self, read: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
+        """Set fields of a schedule. Returns False if it no longer has the `revision` that was read."""
+        ...
+
+    def remove(self, tenant_id: str, schedule_id: str) -> bool:
+        """Delete a schedule, and return whether it existed."""
+        ...
+
+
+def fire_schedules(store: Store, runtime: Runtime, *, strict: bool = False) -> int:
+    """Fire due schedules for up to half a sweep interval, and return how many advanced.
+
+    One that fails is postponed, or with `strict` raises OutboxError.
+    """
+    deadline = runtime.clock.monotonic() + runtime.limits.sweep_tick.total_seconds() / 2
+    advanced, before = 0, -1
+    while advanced > before:
+        before = advanced
+        for stored in store.schedules.due(_PAGE):
+            changes = _fire_or_postpone(store, runtime, stored)
+            if strict and "next_at" not in changes:
+                raise OutboxError(f"schedule {stored['_id']!r:.140} failed; try again, or set or remove it first")
+            advanced += store.schedules.update(stored, changes)
+            if runtime.stopping() or runtime.clock.monotonic() >= deadline:
+                return advanced
+    return advanced
+
+
+def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any]) -> dict[str, Any]:
+    now, revision = stored["now"], runtime.entropy.token()
+    try:
+        fired = _fire(store, runtime, Schedule.of(stored), now)
+    except TransientError as error:
+        _log.warning("schedule %.140r will be retried after the others: %s", stored["_id"], error)
+        return {"check_at": now + _RECHECK, "revision": revision}
+    except OutboxError as error:
+        text = f"schedule {stored['_id']!r:.140} appends no events: {error}"
+        runtime.meters.alarm(Alarm.UNREADABLE_SCHEDULE, str(stored["_id"]), text)
+        if runtime.log_throttle.is_time(text, runtime.clock.monotonic()):
+            _log.error(text)
+        return {"check_at": now + _RECHECK, "revision": revision}
+    # A schedule with more to catch up goes behind the others that are due.
+    return {
+        "next_at": fired.next_at,
+        "last_at": fired.last_at,
+        "check_at": max(fired.next_at, now),
+        "revision": revision,
+    }
+
+
+def _fire(store: Store, runtime: Runtime, schedule: Schedule, now: datetime) -> Schedule:
+    at, earliest = schedule.next_at, now - runtime.limits.schedule_grace
+    if at < earliest and not schedule.catch_up:
+        at = schedule.after(earliest)
+        _log.warning(
+            "tenant %s: schedule %s skipped its occurrences from %s to %s, which are more than OUTBOX_SCHEDULE_GRACE "
+            "late; set catch_up to append such events",
+            schedule.tenant_id,
+            schedule.schedule_id,
+            schedule.next_at.isoformat(),
+            earliest.isoformat(timespec="seconds"),
+        )
+    due: list[datetime] = []
+    while at <= now and len(due) < _PAGE:
+        due.append(at)
+        at = schedule.after(at)
+    if due:
+        append_events(store.tenant(schedule.tenant_id), runtime, [schedule.event(one) for one in due])
+    return replace(schedule, next_at=at, last_at=due[-1] if due else schedule.last_at)

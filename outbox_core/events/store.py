@@ -1,0 +1,268 @@
+"""The stores of a tenant's log, its drain cursor and journal, and its subscriptions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Protocol
+
+from outbox_core.events.model import Poison
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.pauses import Scope
+    from outbox_core.events.model import Event, Horizon, LogEntry, Mark, Undecodable
+    from outbox_core.events.subscriptions import Subscription
+
+
+@dataclass(frozen=True, slots=True)
+class Allocation:
+    """`count` sequence numbers from `first_seq`. `now` is server time; `was_undrained` is the flag's previous value."""
+
+    first_seq: int
+    count: int
+    now: datetime
+    was_undrained: bool
+
+    @property
+    def seqs(self) -> range:
+        """The allocated sequence numbers."""
+        return range(self.first_seq, self.first_seq + self.count)
+
+
+@dataclass(frozen=True, slots=True)
+class Head:
+    """The highest allocated sequence number and the server time of the read."""
+
+    last_seq: int
+    now: datetime
+
+
+class EventLog(Protocol):
+    """One consistency boundary: the counter, its undrained flag and the events.
+
+    Any call may raise TransientError and still have taken effect.
+    """
+
+    def allocate(self, count: int) -> Allocation:
+        """Allocate `count` sequence numbers and set the undrained flag in one write, outside any transaction.
+
+        A retry allocates new ones. The first become a gap, which is filled after the grace period.
+        """
+        ...
+
+    def insert(self, events: Sequence[Event], transaction: Transaction | None = None) -> None:
+        """Store events at their sequence numbers, durably on a majority.
+
+        If an event id or sequence number is taken, stores the other events and raises EventConflictError, which aborts
+        any transaction. Raises InvalidInputError, writing nothing, if an event cannot be stored. A retry after a lost
+        response raises EventConflictError with ids that `find` can resolve.
+        """
+        ...
+
+    def fill(self, seqs: Sequence[int]) -> int:
+        """Tombstone missing sequence numbers, lowest first, within FILL_TIME. Return the count written.
+
+        Those taken meanwhile are unchanged. See docs/decisions/0001.
+        """
+        ...
+
+    def find(self, event_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, int]:
+        """Return sequence numbers by event id, using a majority read or the transaction."""
+        ...
+
+    def get(self, event_ids: Iterable[str]) -> Mapping[str, Event | Undecodable]:
+        """Return events by id, in one majority read."""
+        ...
+
+    def read_after(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
+        """Return up to `limit` majority-committed entries above `seq`, ascending.
+
+        `bare` leaves `data` and `trace` empty; they can be large and matching does not need them.
+        """
+        ...
+
+    def read_before(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
+        """Like `read_after`, but below `seq` and descending."""
+        ...
+
+    def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
+        """Return up to `limit` board events of a card below sequence number `before`, newest first."""
+        ...
+
+    def head(self) -> Head:
+        """Return the highest allocated sequence number, or 0."""
+        ...
+
+    def horizon(self, after: int) -> Horizon:
+        """Return the highest inserted sequence number and the gaps between `after` and it, using a majority read.
+
+        `after` is the tenant's cursor: nothing at or below it is missing.
+        """
+        ...
+
+    def clear_undrained(self, reached_seq: int) -> bool:
+        """Clear the flag if nothing above `reached_seq` was allocated. Return whether it is clear (E16).
+
+        A tenant that never appended is clear.
+        """
+        ...
+
+    def flag_undrained(self) -> bool:
+        """Set the flag if the tenant has a counter. Return whether it was clear."""
+        ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cursor:
+    """A snapshot of the cursor. Everything up to `seq` is materialized; `rev` increases with each write.
+
+    `marks` and `poison` are stored because consecutive drains run in different processes. `now` is the server time of
+    the read, `entry_id` identifies the last batch, and `journal` counts the entries still buffered on the cursor.
+    Events up to `floor` may have been pruned.
+    """
+
+    seq: int
+    rev: int
+    now: datetime
+    marks: tuple[Mark, ...] = ()
+    poison: Poison = field(default_factory=Poison)
+    entry_id: str = ""
+    journal: int = 0
+    floor: int = 0
+    paused: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JournalEntry:
+    """The record of one batch: its range, effect count, and skipped sequence numbers with reasons.
+
+    The drain generates `entry_id`; `follows` is the previous entry's id. The write that moves the cursor also buffers
+    the entry on it, so only committed batches have one. Entries move to the journal in groups.
+
+    `rules` names the subscription set used (`Subscriptions.remembered`), and `boards` lists the bound boards that had
+    moves. With the log, they determine the expected effects. `rules` and `drained_at` are None if unknown.
+    """
+
+    entry_id: str
+    follows: str
+    first_seq: int
+    last_seq: int
+    rows: int
+    skips: tuple[tuple[int, str], ...]
+    rules: str | None = None
+    boards: tuple[str, ...] = ()
+    drained_at: datetime | None = None
+
+
+JOURNAL_ITEMS = 64
+"""How many entries and skips a cursor buffers before the next batch flushes them to the journal."""
+
+
+class DrainProgress(Protocol):
+    """One consistency boundary: the cursor and its journal. Every call may raise TransientError."""
+
+    def look(self) -> Cursor | None:
+        """Return the majority-committed cursor, or None. Creates nothing."""
+        ...
+
+    def load(self) -> Cursor:
+        """Return the majority-committed cursor, creating it at 0 if it is missing."""
+        ...
+
+    def commit(
+        self,
+        read: Cursor,
+        *,
+        seq: int,
+        marks: tuple[Mark, ...],
+        poison: Poison,
+        entry: JournalEntry | None,
+    ) -> bool:
+        """Move the cursor if it still equals `read`, and record the entry. Return whether it moved (E13).
+
+        `seq` must not be below `read.seq`. False means that another drain wrote first, or that this is a retry after a
+        lost response: read the cursor again.
+        """
+        ...
+
+    def journal(self, after: int, upto: int, limit: int) -> Sequence[JournalEntry]:
+        """Return up to `limit` entries that overlap (after, upto], sorted by last sequence number.
+
+        Includes entries buffered on the cursor. Omits invalid ones: undecodable, or longer than MAX_EVENT_BATCH.
+        """
+        ...
+
+    def entries(self, entry_ids: Iterable[str]) -> Mapping[str, JournalEntry]:
+        """Return entries by id, from the cursor or the journal. Missing and undecodable ones are omitted."""
+        ...
+
+
+class SubscriptionStore(Protocol):
+    """Every call may raise TransientError. Reads return majority-committed data."""
+
+    def add(self, subscription: Subscription) -> bool:
+        """Store a subscription durably on a majority. Return False, changing nothing, if its id exists.
+
+        It starts paused if its id or bot has an active pause.
+        """
+        ...
+
+    def enabled(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
+        """Return all enabled subscriptions, never from a cache.
+
+        Undecodable ones are omitted, so they match nothing, and their errors are passed to `unreadable`.
+        """
+        ...
+
+    def all(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
+        """Return all decodable subscriptions in id order, passing decoding errors to `unreadable`."""
+        ...
+
+    def get(self, sub_ids: Iterable[str]) -> Mapping[str, Subscription | str]:
+        """Return subscriptions by id. Missing ones are omitted; undecodable ones map to their error."""
+        ...
+
+    def update(self, sub_id: str, change: Callable[[Subscription], Subscription]) -> Subscription:
+        """Atomically store the EDITABLE fields of `change(current)` and return the result. `change` may run twice.
+
+        The pauses of a new bot replace those of the old one. Raises SubscriptionNotFoundError, or InvalidInputError
+        if the stored subscription cannot be decoded.
+        """
+        ...
+
+    def set_enabled(self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None) -> bool:
+        """Enable (with a new horizon) or disable a subscription. Return whether it changed.
+
+        An already enabled subscription keeps its horizon. Raises SubscriptionNotFoundError.
+        """
+        ...
+
+    def remember(self, rules: Sequence[Subscription]) -> str:
+        """Store a snapshot of these subscriptions for the life of the journal, and return the set's name.
+
+        Names are deterministic, and "" is the empty set. Repeating a set in the same process costs nothing. Pass the
+        subscriptions as read, each with its `version`.
+        """
+        ...
+
+    def remembered(self, name: str) -> Sequence[Subscription] | None:
+        """Return a stored subscription set in id order, or None if it is missing."""
+        ...
+
+    def versions(self, sub_id: str) -> Sequence[Subscription]:
+        """Return all stored versions of a subscription, omitting undecodable ones."""
+        ...
+
+    def pauses(self) -> frozenset[Scope]:
+        """Return the active pauses of this tenant, its subscriptions and its bots, and of bots for all tenants.
+
+        Needed for effects whose subscription was removed. An existing subscription has its own `paused` flag.
+        """
+        ...
+
+    def remove(self, sub_id: str) -> bool:
+        """Delete a subscription and return whether it existed."""
+        ...

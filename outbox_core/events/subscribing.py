@@ -1,0 +1,141 @@
+"""Create, validate, update and enable subscriptions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.limits import MAX_RULE_BYTES, MAX_VARS_BYTES
+from outbox_core.common.payload import require_json
+from outbox_core.effects.pausing import release_paused
+from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError, TransientError
+from outbox_core.events.subscriptions import EDITABLE, Match, differences
+from outbox_core.handlers import registry, require_arguments
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.events.subscriptions import Subscription
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantStore
+    from outbox_core.tasks.running import Tasks
+
+SECRET_PREFIX = "whsec_"  # noqa: S105 - a prefix, not a secret
+"""The prefix of a Standard Webhooks signing secret."""
+
+
+@dataclass(frozen=True, slots=True)
+class Added:
+    """The stored subscription, and whether this call created it."""
+
+    rule: Subscription
+    fresh: bool
+
+
+def check_handler(rule: Subscription, tasks: Tasks) -> bool:
+    """Return whether this process defines the bot or task. Raises InvalidInputError if the arguments do not fit it."""
+    if (bot := registry.get(rule.bot_id)) is not None:
+        require_arguments(bot, rule.vars, rule.args_var)
+        return True
+    if (task := tasks.get(rule.bot_id)) is not None:
+        task.check({**rule.vars, **({rule.args_var: None} if rule.args_var else {})})
+        return True
+    return False
+
+
+def add_subscription(store: TenantStore, rule: Subscription) -> Added:
+    """Store a subscription and return it with its horizon (E07).
+
+    Events already in the log never match; an event that later fills a gap can. A read error creates nothing.
+    Idempotent: an identical subscription keeps its horizon, enabled state and origin. Raises InvalidInputError if a
+    different subscription has the id or `require_storable` fails.
+    """
+    require_storable(rule)
+    cursor = store.progress.load()
+    created = replace(rule, horizon=store.log.horizon(cursor.seq), created_at=cursor.now)
+    if store.subscriptions.add(created):
+        return Added(created, fresh=True)
+    prefix = f"tenant {store.tenant_id} already has a subscription {rule.sub_id!r}"
+    existing = store.subscriptions.get([rule.sub_id]).get(rule.sub_id)
+    if existing is None:
+        raise TransientError(f"{prefix}, which is being created or removed; try again")
+    if isinstance(existing, str):
+        raise InvalidInputError(f"{prefix}, which cannot be read ({existing}); remove it first")
+    if conflicts := differences(existing, rule):
+        raise InvalidInputError(
+            f"{prefix}, with different content: {'; '.join(conflicts)}; "
+            "change it with update_subscription() or `outbox subscriptions update`"
+        )
+    return Added(existing, fresh=False)
+
+
+def require_storable(subscription: Subscription) -> None:
+    """Raise InvalidInputError if the subscription cannot be stored, exceeds a limit or contains a secret."""
+    require_json(dict(subscription.vars), "vars", MAX_VARS_BYTES)
+    strings = {name: getattr(subscription, name) for name in ("repo", "mode", "args_var", "origin", "created_by")}
+    document = {**strings, "match": asdict(subscription.match), "consume_labels": subscription.consume_labels}
+    require_json(document, f"subscription {subscription.sub_id}", MAX_RULE_BYTES)
+    for name, value in subscription.vars.items():
+        if any(SECRET_PREFIX in text for text in _strings_in(value)):
+            raise InvalidInputError(
+                f"vars: {name} contains a secret ({SECRET_PREFIX}…), but subscriptions are stored in plain text; "
+                "put the secret into OUTBOX_WEBHOOK_SECRETS and give its name"
+            )
+
+
+def _strings_in(value: Any) -> Iterator[str]:  # noqa: ANN401 - a value of a JSON object
+    match value:
+        case str():
+            yield value
+        case Mapping():
+            for key, inner in value.items():
+                yield key
+                yield from _strings_in(inner)
+        case list() | tuple():
+            for inner in value:
+                yield from _strings_in(inner)
+        case _:
+            pass
+
+
+def update_subscription(
+    store: Store,
+    runtime: Runtime,
+    tenant: str,
+    sub_id: str,
+    changes: Mapping[str, Any],
+    check: Callable[[Subscription], None],
+) -> Subscription:
+    """Replace the named fields and match terms, and return the subscription. `check` may refuse the result.
+
+    Raises SubscriptionNotFoundError or InvalidInputError, with nothing written.
+    """
+    valid = [*(name for name in EDITABLE if name != "match"), *Match.__slots__]
+    if unknown := changes.keys() - valid:
+        raise InvalidInputError(f"cannot update {min(unknown)!r}; valid fields: {', '.join(valid)}")
+    terms = {name: value for name, value in changes.items() if name in Match.__slots__}
+    fields = {name: value for name, value in changes.items() if name not in terms}
+
+    def change(current: Subscription) -> Subscription:
+        updated = replace(current, match=replace(current.match, **terms), **fields)
+        require_storable(updated)
+        check(updated)
+        return updated
+
+    subscription = store.tenant(tenant).subscriptions.update(sub_id, change)
+    if "bot_id" in changes:
+        # Effects may have been waiting for the old bot's pause. After a crash here, the repair tick resumes them.
+        release_paused(store, runtime, [(tenant, sub_id)])
+    return subscription
+
+
+def enable_subscription(store: TenantStore, sub_id: str) -> bool:
+    """Enable a subscription with a new horizon (E07), and return whether it was disabled.
+
+    Raises SubscriptionNotFoundError.
+    """
+    if sub_id not in store.subscriptions.get([sub_id]):
+        raise SubscriptionNotFoundError(f"tenant {store.tenant_id} has no subscription {sub_id!r}")
+    horizon = store.log.horizon(store.progress.load().seq)
+    return store.subscriptions.set_enabled(sub_id, enabled=True, horizon=horizon)

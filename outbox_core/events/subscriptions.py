@@ -1,0 +1,260 @@
+"""Subscriptions: validation, versioning and matching against events.
+
+The drain and the recheck at execution share `mismatch`, which is pure and never raises.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import timedelta
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.durations import as_duration
+from outbox_core.common.ids import require_id
+from outbox_core.common.limits import duration_text
+from outbox_core.effects.model import BOARD
+from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
+from outbox_core.events.model import Horizon
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from datetime import datetime
+
+    from outbox_core.effects.model import Attributes
+
+VERSION_BYTES = 12
+
+DIRECT = "direct"
+BOARD_MODE = "board"
+
+EDITABLE = ("bot_id", "match", "repo", "mode", "consume_labels", "vars", "args_var", "delay")
+"""The fields that an update may change."""
+
+
+class Term(StrEnum):
+    """A match dimension. `mismatch` returns the first that fails."""
+
+    REPO = "repo"
+    SOURCE = "sources"
+    TYPE = "types"
+    ACTION = "actions"
+    REPOS = "repos"
+    AUTHOR = "authors"
+    STATE = "subject_states"
+    LABELS = "labels"
+    OBSERVATIONAL = "observational"
+    MACHINE = "machine_caused"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Match:
+    """OR within a dimension, AND across, empty means any; `labels` must all be present (E20).
+
+    Actions, repos, authors and labels are case-insensitive. Sources, types and states are case-sensitive.
+    """
+
+    sources: tuple[str, ...] = ()
+    types: tuple[str, ...] = ()
+    actions: tuple[str, ...] = ()
+    repos: tuple[str, ...] = ()
+    authors: tuple[str, ...] = ()
+    subject_states: tuple[str, ...] = ()
+    labels: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        for name in self.__slots__:
+            terms = getattr(self, name)
+            _require_strings(terms, f"match: {name}")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Subscription:
+    """A tenant's subscription. An empty `repo` matches any repo or none; `horizon` excludes earlier events (E07).
+
+    `vars` are the bot's fixed arguments, and `args_var` names the argument that receives the event. `origin` and
+    `created_by` identify the creator. While the subscription or its bot is `paused`, effects are created and wait.
+    `version` is a digest of all fields except `created_at`. Mode `direct` launches the bot; mode `board` assigns it to
+    the card. A launch first removes `consume_labels` from the card, once each time they are added (E36). It is
+    due `delay` after its event was appended.
+    """
+
+    tenant_id: str
+    sub_id: str
+    bot_id: str
+    match: Match = field(default_factory=Match)
+    repo: str = ""
+    mode: str = DIRECT
+    consume_labels: tuple[str, ...] = ()
+    vars: Mapping[str, Any] = field(default_factory=dict)
+    args_var: str = ""
+    enabled: bool = True
+    origin: str = ""
+    created_by: str = ""
+    horizon: Horizon = field(default_factory=lambda: Horizon(0))
+    created_at: datetime | None = None
+    paused: bool = False
+    delay: timedelta = timedelta(0)
+    version: str = field(init=False, compare=False)
+
+    def __post_init__(self) -> None:
+        require_id(self.tenant_id, "tenant")
+        require_id(self.sub_id, "subscription id")
+        require_id(self.bot_id, "bot id")
+        _require_types(self)
+        if self.delay != timedelta(0):
+            object.__setattr__(self, "delay", as_duration(0 if self.delay is None else self.delay, "delay"))  # type: ignore[redundant-expr]
+        for name in (*self.vars, *([self.args_var] if self.args_var else ())):
+            if not name.isidentifier():
+                msg = f"vars: {name!r} cannot be the name of an argument"
+                raise InvalidInputError(msg)
+        if self.consume_labels:
+            _require_consumable(self)
+        if self.args_var and self.args_var in self.vars:
+            msg = f"args_var {self.args_var!r} is also one of vars"
+            raise InvalidInputError(msg)
+        object.__setattr__(self, "version", _version_of(self))
+
+
+_VERSIONED_FIELDS = (
+    *("tenant_id", "sub_id", "bot_id", "repo", "mode", "consume_labels", "vars", "args_var"),
+    *("enabled", "origin", "created_by", "paused"),
+)
+
+
+def _require_strings(given: object, what: str) -> None:
+    """Require a list of strings. A bare string would be split into characters, and other types would not decode."""
+    if not isinstance(given, tuple | list) or not all(isinstance(item, str) for item in given):
+        raise InvalidInputError(f"{what} takes a list of strings, not {given!r:.80}")
+
+
+def _require_types(subscription: Subscription) -> None:
+    """Reject wrong types before they are stored in a subscription that cannot be decoded and matches nothing."""
+    checks: dict[str, tuple[type, str]] = {
+        **dict.fromkeys(("repo", "mode", "args_var", "origin", "created_by"), (str, "a string")),
+        "match": (Match, "a Match"),
+        "vars": (Mapping, "a mapping"),
+        "enabled": (bool, "true or false"),
+    }
+    for field_name, (expected, description) in checks.items():
+        if not isinstance(value := getattr(subscription, field_name), expected):
+            raise InvalidInputError(f"{field_name} must be {description}, not a {type(value).__name__}")
+    _require_strings(subscription.consume_labels, "consume_labels")
+    names: Iterable[object] = subscription.vars
+    for name in names:
+        if not isinstance(name, str):
+            raise InvalidInputError(f"vars: {name!r:.80} cannot be the name of an argument")
+
+
+def differences(known: Subscription, given: Subscription) -> list[str]:
+    """Describe how two subscriptions differ in behaviour. The list is empty if they are equivalent.
+
+    The enabled flag and the creator are ignored. For `vars`, only names are reported.
+    """
+    parts = [
+        f"{name} is {old!r}, not {new!r}"
+        for name in ("bot_id", "repo", "mode", "args_var")
+        if (old := getattr(known, name)) != (new := getattr(given, name))
+    ]
+    if known.delay != given.delay:
+        parts.append(f"delay is {duration_text(known.delay)}, not {duration_text(given.delay)}")
+    terms = {name: [getattr(subscription.match, name) for subscription in (known, given)] for name in Match.__slots__}
+    terms["consume_labels"] = [known.consume_labels, given.consume_labels]
+    for name, both in terms.items():
+        old, new = (sorted(set(values)) for values in both)
+        if old != new:
+            parts.append(f"{name} are {old}, not {new}")
+    absent = object()
+    names = sorted({*known.vars, *given.vars})
+    changed = [n for n in names if _comparable(known.vars.get(n, absent)) != _comparable(given.vars.get(n, absent))]
+    return [*parts, *(f"vars differ in {name}" for name in changed)]
+
+
+def _comparable(value: Any) -> Any:  # noqa: ANN401 - a value of a JSON object
+    """Normalize a value for comparison as stored: tuples become lists, and 1, 1.0 and True differ."""
+    if isinstance(value, dict):
+        return {name: _comparable(inner) for name, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [_comparable(inner) for inner in value]
+    return (type(value), value)
+
+
+def _require_consumable(subscription: Subscription) -> None:
+    """Require that `consume_labels` are matched labels, in direct mode, on board events."""
+    for label in subscription.consume_labels:
+        if label.casefold() not in _folded(subscription.match.labels):
+            raise InvalidInputError(
+                f"consume_labels: {label!r} is not among the labels that the subscription matches; add it"
+            )
+    if subscription.mode != DIRECT:
+        raise InvalidInputError(f"consume_labels needs mode {DIRECT}: only a launch can consume a label")
+    if subscription.match.sources != (BOARD,):
+        raise InvalidInputError(f"consume_labels needs sources [{BOARD}]: events from other sources have no card")
+
+
+def name_of_set(rules: Iterable[Subscription]) -> str:
+    """Return the digest that names a set of subscriptions, or "" for the empty set."""
+    versions = sorted(subscription.version for subscription in rules)
+    digest = hashlib.blake2b("".join(versions).encode("ascii"), digest_size=VERSION_BYTES)
+    return digest.hexdigest() if versions else ""
+
+
+def _version_of(subscription: Subscription) -> str:
+    parts = [getattr(subscription, name) for name in _VERSIONED_FIELDS]
+    parts += [subscription.delay] if subscription.delay else []  # Stored digests predate this field.
+    terms = [getattr(subscription.match, name) for name in Match.__slots__]
+    try:
+        text = json.dumps(
+            [parts, terms, subscription.horizon.highest, subscription.horizon.holes], sort_keys=True, default=str
+        )
+    except (ValueError, TypeError, RecursionError) as error:
+        raise InvalidInputError(f"vars: not JSON: {error}") from None
+    return hashlib.blake2b(text.encode(), digest_size=VERSION_BYTES).hexdigest()
+
+
+def mismatch(  # noqa: PLR0911 - one return per term
+    subscription: Subscription, attributes: Attributes
+) -> Term | None:
+    """Return the first term that fails to match the event, or None if all match.
+
+    A tenant-wide subscription (repo "") matches events with or without a repo. Observational and machine-caused events
+    never match. Only the drain checks the horizon.
+    """
+    match, snapshot = subscription.match, attributes.snapshot
+    if attributes.observational:
+        return Term.OBSERVATIONAL
+    if attributes.machine_caused:
+        return Term.MACHINE
+    if subscription.repo and subscription.repo.casefold() != snapshot.repo.casefold():
+        return Term.REPO
+    if match.sources and attributes.source not in match.sources:
+        return Term.SOURCE
+    if match.types and attributes.type not in match.types:
+        return Term.TYPE
+    if match.actions and attributes.action.casefold() not in _folded(match.actions):
+        return Term.ACTION
+    if match.repos and snapshot.repo.casefold() not in _folded(match.repos):
+        return Term.REPOS
+    if match.authors and snapshot.author.casefold() not in _folded(match.authors):
+        return Term.AUTHOR
+    if match.subject_states and snapshot.state not in match.subject_states:
+        return Term.STATE
+    if match.labels and not _folded(match.labels) <= _folded(snapshot.labels):
+        return Term.LABELS
+    return None
+
+
+def _folded(values: Iterable[str]) -> frozenset[str]:
+    return frozenset(value.casefold() for value in values)
+
+
+def require_readable(found: Subscription | str | None, tenant_id: str, sub_id: str) -> Subscription:
+    """Return a subscription that was looked up; raise if it is missing (None) or cannot be decoded (an error text)."""
+    if found is None:
+        raise SubscriptionNotFoundError(f"tenant {tenant_id} has no subscription {sub_id!r}")
+    if isinstance(found, str):
+        raise InvalidInputError(f"subscription {sub_id!r} cannot be read ({found}); remove it and add it again")
+    return found

@@ -1,1 +1,0 @@
-"""Claim, run and settle effects. Read `job`, `claiming`, `effect` and `held`, in that order."""

@@ -1,0 +1,157 @@
+"""Operator actions. Each is confirmed with a reason, runs in the background and has a progress page."""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import dataclass
+from functools import partial
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import TASKS, split_key
+from outbox_core.effects.dead_letters import DEFAULT_RATE, SettleReport, delivery_of, operator_request, require_rate
+from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.errors import InvalidInputError
+from outbox_core.flower.background import Job
+from outbox_core.flower.base import Page
+from outbox_core.flower.pages import DEAD_FILTERS
+from outbox_core.handlers import registry
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_CONSEQUENCES = {
+    "replay": "Replayed work runs again, with a fresh set of attempts.",
+    "discard": "Discarded work never runs. This cannot be undone.",
+    "cancel": "It will never run, and neither will the rest of its chain. This cannot be undone.",
+    "run": "It becomes due at once, but still waits for any pause that applies to it.",
+    "pause": "Running work finishes. Other work is kept until you resume.",
+    "resume": "Waiting work continues, unless another pause applies to it.",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class _Action:
+    """`run` takes the job, `by` and `why`, and returns a summary. `back` is the page that shows the result."""
+
+    title: str
+    target: dict[str, Any]
+    back: str
+    run: Callable[..., str]
+
+
+class ActionPage(Page):
+    """GET previews an action, and POST starts it."""
+
+    template = "action"
+
+    def read(self) -> dict[str, Any]:
+        """See Page."""
+        action, (verb, _, bulk) = self._action(), self.given("do").partition("-")
+        preview = None
+        if bulk:
+            dry_run = partial(
+                self.outbox.dead_letters(**action.target).replay, by="preview", why="preview", dry_run=True
+            )
+            preview = self.background.count(("preview", *action.target.items()), dry_run)
+        variables = {"action": action, "verb": verb, "bulk": bulk, "preview": preview, "rate": DEFAULT_RATE}
+        variables["about"] = self._about(action.target)
+        return {**variables, "consequence": _CONSEQUENCES[verb], "refresh": int(bool(bulk) and preview is None)}
+
+    def _about(self, target: dict[str, Any]) -> dict[str, object]:
+        """Describe the target, so that the operator can check that it is the intended one."""
+        if (
+            target.get("kind") == PauseKind.BOT
+            and target["name"] not in self.capp.tasks
+            and not registry.get(target["name"])
+        ):
+            return {"warning": "Flower has not loaded a task or bot with this name. Check its spelling."}
+        if "id" in target and not delivery_of(target["id"]):
+            for row in self.outbox.find_effects(target["id"]):
+                return {"bot or task": row.get("bot_id") or row.get("kind"), "state": row.get("state")}
+        return {}
+
+    async def post(self) -> None:
+        """Start the action and show its progress."""
+        if job_id := await self.in_thread(self._start):
+            self.redirect(self.link("progress", job=job_id), status=HTTPStatus.SEE_OTHER)
+
+    def _start(self) -> str:
+        action, request = self._action(), operator_request(self.operator, self.given("why"), secrets.token_hex(8))
+        if self.given("do").endswith("-all") and "until" not in action.target:
+            raise InvalidInputError("until: is required, so that failures after the preview are left alone")
+        job = Job(action.title, action.back, self._number("total", 0))
+        self.background.start(request.operation, job, partial(action.run, job, by=request.by, why=request.why))
+        return request.operation
+
+    def _action(self) -> _Action:
+        match verb := self.given("do"):
+            case "replay-all" | "discard-all":
+                return self._settle_all(verb.removesuffix("-all"))
+            case "replay" | "discard" | "cancel" | "run":
+                item = self.given("id")
+                back = self.link("delivery" if delivery_of(item) else "effect", id=item)
+                noun = {"cancel": "an effect", "run": "an effect now"}.get(verb, "a dead letter")
+                return _Action(f"{verb.title()} {noun}", {"id": item}, back, partial(self._change_one, verb, item))
+            case "pause" | "resume" if self.given("kind") in tuple(PauseKind):
+                scope = Scope(PauseKind(self.given("kind")), self.given("tenant"), self.given("name"))
+                target, run = self.filters("kind", "tenant", "name"), partial(self._set_paused, verb, scope)
+                return _Action(f"{verb.title()} {scope}", target, self.link("pauses"), run)
+            case _:
+                raise InvalidInputError(f"do: {verb!r:.40} is not an action, or its kind is missing")
+
+    def _settle_all(self, verb: str) -> _Action:
+        filters, rate = self.filters(*DEAD_FILTERS), require_rate(self._number("rate", DEFAULT_RATE))
+        settle = getattr(self.outbox.dead_letters(**filters), verb)
+
+        def run(job: Job, **request: str) -> str:
+            job.report = settle(**request, rate=rate, progress=partial(setattr, job, "report"), stopping=job.stopping)
+            return _summary(verb, job.report)
+
+        return _Action(f"{verb.title()} dead letters", filters, self.link("dead"), run)
+
+    def _change_one(self, verb: str, item: str, job: Job, **request: str) -> str:
+        if verb == "run":
+            return "It is due now." if self.outbox.run_now(item, **request) else "Unchanged: it is no longer delayed."
+        if verb == "cancel":
+            if not self.outbox.cancel(item, **request):
+                return "Unchanged: it has already started or finished."
+            if split_key(item)[1] == TASKS:  # A caller may be waiting for its result.
+                self.capp.backend.mark_as_revoked(split_key(item)[2], "cancelled")
+            return "Cancelled."
+        job.report = getattr(self.outbox, f"{verb}_letters")(item, **request)
+        return _summary(verb, job.report)
+
+    def _set_paused(self, verb: str, scope: Scope, _job: Job, *, by: str, why: str) -> str:
+        if verb == "pause":
+            return "Paused." if self.outbox.pause(scope, by=by, why=why) else "Unchanged: it was already paused."
+        return "Resumed." if self.outbox.resume(scope, by=by, why=why).changed else "Unchanged: it was not paused."
+
+    def _number(self, name: str, default: int) -> int:
+        try:
+            return int(self.given(name)[:12] or default)
+        except ValueError:
+            raise InvalidInputError(f"{name}: {self.given(name)!r:.40} must be a whole number") from None
+
+
+def _summary(verb: str, report: SettleReport) -> str:
+    others = {"already settled": report.taken, "failed": report.failed}
+    counts = [f"{report.settled:,} {verb}ed", *(f"{count:,} {what}" for what, count in others.items() if count)]
+    return f"{'' if report.ended else 'Stopped: '}{', '.join(counts)}."
+
+
+class ProgressPage(Page):
+    """GET shows a job, and POST stops it."""
+
+    template = "progress"
+
+    def read(self) -> dict[str, Any]:
+        """See Page."""
+        job = self.background.jobs.get(self.given("job"))
+        return {"job": job, "refresh": int(job is not None and not job.result.done())}
+
+    def post(self) -> None:
+        """Stop after the current batch."""
+        if job := self.background.jobs.get(self.given("job")):
+            job.stopped = True
+        self.redirect(self.link("progress", job=self.given("job")), status=HTTPStatus.SEE_OTHER)

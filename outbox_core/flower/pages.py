@@ -1,0 +1,205 @@
+"""The tab's read-only pages."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import suppress
+from datetime import timedelta
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import split_key
+from outbox_core.common.limits import TICK_SHARE
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.states import LIVE, State
+from outbox_core.errors import EffectNotFoundError, LetterNotFoundError
+from outbox_core.flower.base import Page
+from outbox_core.store import FINISHED_AT
+from outbox_core.tasks.handler import read_message
+from outbox_core.telemetry.metrics import REST
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from datetime import datetime
+
+    from outbox_core.effects.dead_letters import LetterGroup
+    from outbox_core.telemetry.metrics import Activity, Overview
+
+DEAD_FILTERS = ("tenant", "kind", "bot", "consumer", "error_class", "since", "until")
+_ROWS = 50
+_TOP = 10
+_BARS = 60
+
+
+class OverviewPage(Page):
+    """The state of the whole deployment."""
+
+    template = section = "overview"
+
+    async def get(self) -> None:
+        """Show the consumers instead if the deployment has nothing else."""
+        if self.outbox.settings.uses_mongo:
+            await super().get()
+        else:
+            self.redirect(self.link("consumers"))
+
+    def read(self) -> dict[str, Any]:
+        """See Page."""
+        activity, limits = self.outbox.activity(), self.outbox.settings.limits
+        overview: Overview | None = self.background.count("overview", self.outbox.overview)
+        if overview is None:
+            return {"overview": None, "refresh": 1}
+        totals, backlog = Counter[str](), Counter[str]()
+        for (state, tenant), count in overview.rows.items():
+            totals[state] += count
+            backlog[tenant] += count if state in (*LIVE, State.BLOCKED) else 0
+        backlog.update(overview.undrained)
+        backlog.pop(REST, None)
+        overdue, hours = overview.ticks_overdue.get("sweep"), 24 if self.given("hours") == "24" else 1
+        failures = {failure.effect_id: (one.minute, failure) for one in activity for failure in one.failures}
+        return {
+            "overview": overview,
+            "totals": totals,
+            "busiest": [tenant for tenant, _ in backlog.most_common(_TOP)],
+            "last_tick": None if overdue is None else overdue + limits.sweep_tick * TICK_SHARE,
+            "ticks_late": overdue is None or overdue > 3 * limits.sweep_tick,
+            "hours": hours,
+            "bars": _bars(activity, max([overview.now, *(one.minute for one in activity[-1:])]), hours),
+            "failures": sorted(failures.values(), reverse=True)[:_TOP],
+            "refresh": 3 * bool(self.application.options.auto_refresh),
+        }
+
+
+def _bars(activity: Sequence[Activity], now: datetime, minutes: int) -> dict[datetime, Counter[str]]:
+    """Sum the activity into equal periods that end with the current minute."""
+    width, end = timedelta(minutes=minutes), now.replace(second=0, microsecond=0) + timedelta(minutes=1)
+    bars = {end - (_BARS - index) * width: Counter[str]() for index in range(_BARS)}
+    for one in activity:
+        bars.get(end + (one.minute - end) // width * width, Counter()).update(done=one.done, failed=one.failed)
+    return bars
+
+
+class EffectsPage(Page):
+    """The effects in one state, or those with an id."""
+
+    template = section = "effects"
+
+    def read(self) -> dict[str, Any]:
+        """See Page."""
+        state, filters = self.given("state") or State.PENDING, self.filters("tenant", "bot", "since", "until")
+        variables = {"state": state, "states": list(State), "filters": filters, "time_fields": FINISHED_AT}
+        if wanted := self.given("id"):
+            return {**variables, "rows": self.outbox.find_effects(wanted, filters.get("tenant")), "page": None}
+        page = self.outbox.effects(state, after=self.given("after"), limit=_ROWS, **filters)
+        return {**variables, "rows": page.rows, "page": page}
+
+
+class EffectPage(Page):
+    """One effect, from its event to its last attempt."""
+
+    template, section = "effect", "effects"
+
+    def read(self) -> dict[str, Any]:
+        """See Page."""
+        effect_id, row = self.given("id"), dict[str, Any]()
+        with suppress(EffectNotFoundError):  # Its run record may remain.
+            row.update(self.outbox.effect(effect_id))
+        story: Any = self.outbox.explain(split_key(effect_id)[0], effect=effect_id, data=True)
+        if "message" in row:
+            arguments: object = {name: read_message(row["message"]).get(name) for name in ("args", "kwargs")}
+        elif row.get("run"):
+            arguments = row["run"].get("args")
+        else:
+            subscriptions = self.outbox.subscriptions(story.tenant_id)
+            arguments = next((one.vars for one in subscriptions if one.sub_id == row.get("sub_id")), None)
+        queue, refresh = broker_queue(str(row.get("queue") or "")), 2 * (row.get("state") in (*LIVE, State.BLOCKED))
+        return {"row": row, "story": story, "arguments": arguments, "queue": queue, "refresh": refresh}
+
+
+class DeadLettersPage(Page):
+    """Dead letters, grouped by bot and error."""
+
+    template = section = "dead"
+
+    def read(self) -> dict[str, Any]:
+        """See Page."""
+        filters = self.filters(*DEAD_FILTERS)
+        letters = self.outbox.dead_letters(**filters)
+        page = letters.page(after=self.given("after"), limit=_ROWS)
+        counted = self.background.count(("dead", *filters.items()), letters.count)
+        groups: Counter[LetterGroup] = Counter()
+        for of_tenant in (counted or {}).values():
+            groups.update(of_tenant)
+        return {"filters": filters, "page": page, "groups": groups, "refresh": int(counted is None)}
+
+
+class DeliveryPage(Page):
+    """A lifecycle delivery that failed."""
+
+    template, section = "delivery", "dead"
+
+    def read(self) -> dict[str, Any]:
+        """See Page."""
+        whole = self.outbox.dead_letter(self.given("id"))
+        if whole.delivery is None:
+            raise LetterNotFoundError(f"{whole.letter.letter_id} is not a lifecycle delivery")
+        return {"whole": whole}
+
+
+class _PerTenantPage(Page):
+    def listing(self, rows_of: Callable[[str], Iterable[tuple[str, Any]]]) -> dict[str, Any]:
+        """Return a page of each tenant's named rows, in order. Tenants are read only as the page needs them."""
+        first, _, last_name = self.given("after").partition("|")
+
+        def tenants() -> Iterator[str]:
+            if only := self.given("tenant") or first:
+                yield only
+            if not self.given("tenant"):
+                yield from self.outbox.tenants(having=self.template, after=first)
+
+        found = (
+            (f"{tenant}|{name}", row)
+            for tenant in tenants()
+            for name, row in sorted(rows_of(tenant), key=lambda named: named[0])
+            if (tenant, name) > (first, last_name)
+        )
+        rows = list(islice(found, _ROWS + 1))
+        return {"rows": [row for _, row in rows[:_ROWS]], "after": rows[-2][0] if len(rows) > _ROWS else ""}
+
+
+class SubscriptionsPage(_PerTenantPage):
+    """Subscriptions and whether they are paused."""
+
+    template = section = "subscriptions"
+
+    def read(self) -> dict[str, Any]:
+        """See Page."""
+        paused = {(one.scope.kind, one.scope.tenant_id, one.scope.name) for one in self.outbox.paused()}
+        listing = self.listing(lambda tenant: ((one.sub_id, one) for one in self.outbox.subscriptions(tenant)))
+        return {**listing, "paused": paused}
+
+
+class ConsumersPage(_PerTenantPage):
+    """Lifecycle consumers and their lag."""
+
+    template = section = "consumers"
+
+    def read(self) -> dict[str, Any]:
+        """See Page."""
+        return self.listing(self._consumers)
+
+    def _consumers(self, tenant: str) -> list[tuple[str, Any]]:
+        consumers = self.outbox.consumers(tenant)
+        stream = consumers.state()
+        return [(one.consumer_id, (one, stream)) for one in consumers.all()]
+
+
+class PausesPage(Page):
+    """Active pauses."""
+
+    template = section = "pauses"
+
+    def read(self) -> dict[str, Any]:
+        """See Page."""
+        pauses = [pause for pause in self.outbox.paused() if pause.scope.key > self.given("after")]
+        return {"pauses": pauses[:_ROWS], "after": pauses[_ROWS - 1].scope.key if len(pauses) > _ROWS else ""}

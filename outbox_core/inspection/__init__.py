@@ -1,1 +1,0 @@
-"""Read-only queries for operators: explanations, effect listings and statistics."""

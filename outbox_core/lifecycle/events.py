@@ -1,0 +1,122 @@
+"""Types and payloads of lifecycle events.
+
+The set of types is closed (L19): adding one to `EVENT_TYPES` affects every consumer. Payloads have fixed keys and no
+free text (L03). See docs/decisions/0002.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING
+
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+PAYLOAD_VERSION = 1
+
+CARD_DELETED = "task:deleted"
+CARD_RESTORED = "task:restored"
+
+
+class Standing(StrEnum):
+    """A card's status before the change. Archived cards can be deleted too."""
+
+    ACTIVE = "active"
+    ARCHIVED = "archived"
+    DELETED = "deleted"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventType:
+    """An event type: its id prefix, and whether a restore supersedes its events.
+
+    Events of both types are identified by the card and `deleted_at`. Each deletion of a card has a distinct
+    `deleted_at` and is restored at most once.
+    """
+
+    name: str
+    id_prefix: str
+    superseded_by_restore: bool
+
+
+EVENT_TYPES = {
+    entry.name: entry
+    for entry in (
+        EventType(name=CARD_DELETED, id_prefix="task-deleted", superseded_by_restore=True),
+        EventType(name=CARD_RESTORED, id_prefix="task-restored", superseded_by_restore=False),
+    )
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LifecycleChange:
+    """A change to a card that has no sequence number yet.
+
+    `deleted_at`, in whole milliseconds, identifies the deletion (for a restore, the one it reverses). `prior_column`
+    and `prior_status` describe the card before the change. `writer_process_id` is the process that made it.
+    """
+
+    event_type: str
+    task_id: str
+    deleted_at: datetime
+    prior_column: str
+    prior_status: Standing
+    writer_process_id: str
+
+    @property
+    def event_id(self) -> str:
+        """`task-deleted:<card id>:<deleted_at>`, unique for its tenant."""
+        return f"{event_type(self.event_type).id_prefix}:{self.task_id}:{instant_text(self.deleted_at)}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LifecycleEvent(LifecycleChange):
+    """An event of the stream; `occurred_at` is the server's time.
+
+    A tenant's sequence numbers start at 1 and follow commit order without gaps (L04).
+    """
+
+    tenant_id: str
+    sequence: int
+    occurred_at: datetime
+    payload_version: int = PAYLOAD_VERSION
+
+
+@dataclass(frozen=True, slots=True)
+class UnreadableEvent:
+    """A stored event that this version cannot pass to an observer.
+
+    `unknown` means that a newer version wrote an unrecognized type, which does not count as a failure.
+    """
+
+    sequence: int
+    event_id: str
+    why: str
+    unknown: bool
+
+
+StreamEntry = LifecycleEvent | UnreadableEvent
+
+
+def event_type(name: str) -> EventType:
+    """Look up an event type. Raises InvalidInputError if it is unknown."""
+    found = EVENT_TYPES.get(name)
+    if found is None:
+        raise InvalidInputError(f"unknown lifecycle event type {name!r}; valid types: {', '.join(EVENT_TYPES)}")
+    return found
+
+
+def instant_text(instant: datetime) -> str:
+    """Format a UTC time for event ids: 2026-11-30T15:00:00.000Z."""
+    return f"{instant:%Y-%m-%dT%H:%M:%S}.{instant.microsecond // 1_000:03d}Z"
+
+
+def superseded(event: LifecycleEvent, deleted_at: datetime | None) -> bool:
+    """Return whether an event is obsolete, given its card's current `deleted_at` (L18).
+
+    A deletion is delivered only while that same deletion is in effect.
+    """
+    return event_type(event.event_type).superseded_by_restore and deleted_at != event.deleted_at

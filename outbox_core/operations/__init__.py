@@ -1,0 +1,1 @@
+"""Tools for operators: listings, explanations, audits, dead letters, statistics and restores."""

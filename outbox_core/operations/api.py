@@ -1,0 +1,348 @@
+"""The methods of `Outbox` for operators."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, cast
+
+from outbox_core.common.ids import Id, as_id, is_event_id, is_text, split_key, task_key
+from outbox_core.common.user_code import require_callbacks
+from outbox_core.effects.dead_letters import DEFAULT_RATE, Settling, operator_request
+from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
+from outbox_core.effects.pausing import pause_work, resume_work
+from outbox_core.effects.states import State
+from outbox_core.errors import InvalidInputError
+from outbox_core.events.subscriptions import Subscription
+from outbox_core.events.transaction import retry_transaction
+from outbox_core.lifecycle.observers import forbid_in_observer
+from outbox_core.operations.audit.tenant import audit_tenant, repair_tenant
+from outbox_core.operations.dead_letters.api import DeadLetters, dead_filter, settle_letters, whole_letter
+from outbox_core.operations.dead_letters.queries import BothDatabases, LetterSource
+from outbox_core.operations.explain.targets import explain
+from outbox_core.operations.listing import Timeline
+from outbox_core.store import OWNED
+from outbox_core.telemetry.metrics import with_consumers
+from outbox_core.wiring import Wiring
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.effects.dead_letters import SettleReport
+    from outbox_core.effects.pauses import Pause
+    from outbox_core.effects.pausing import Resumed
+    from outbox_core.effects.store import EffectPage
+    from outbox_core.events.subscriptions import Subscription
+    from outbox_core.operations.audit.report import AuditReport
+    from outbox_core.operations.audit.tenant import Tell
+    from outbox_core.operations.dead_letters.queries import WholeLetter
+    from outbox_core.operations.explain.targets import Explanation
+    from outbox_core.store import Store, TenantStore
+    from outbox_core.telemetry.metrics import Activity, Overview
+
+
+_TENANT_PAGE = 1_000
+_MAX_PAGE = 1_000
+_MAX_FOUND = 100
+
+
+class OperatorMethods(Wiring):
+    """Effects are returned as their stored documents; see docs/reference/data.md."""
+
+    def overview(self, top: int = 20) -> Overview:
+        """Return the deployment's metrics, with each per-tenant list limited to `top` entries.
+
+        Raises InvalidInputError if `top` is below 1.
+        """
+        if top < 1:
+            raise InvalidInputError(f"top must be at least 1, not {top}")
+        first, *others = (database.metrics.read(top) for database in self.databases)
+        return with_consumers(first, others[0]) if others else first
+
+    def tenants(self, *, having: str | None = None, after: str = "") -> Iterator[str]:
+        """Yield the tenants with events or tasks in order, or those `having` "subscriptions" or "consumers"."""
+        if having not in (None, *OWNED):
+            raise InvalidInputError(f"having: {having!r:.40} must be one of {', '.join(OWNED)}")
+        read: Callable[[str, int], Sequence[str]]
+        if having == "consumers" and self._process.postgres:
+            read = self.postgres.maintenance.consumer_tenants
+        else:
+            read = partial(self.store.search.owners, having) if having else self.store.maintenance.tenants
+        while page := read(after, _TENANT_PAGE):
+            yield from page
+            after = page[-1]
+
+    def subscriptions(self, tenant: Id) -> Sequence[Subscription]:
+        """Return a tenant's readable subscriptions, including disabled ones."""
+        return self.tenant(tenant).subscriptions.all(lambda _: None)
+
+    def activity(self) -> Sequence[Activity]:
+        """Return the finished and failed runs of each minute that had any in the last day, oldest first."""
+        return self.store.metrics.activity()
+
+    def effects(
+        self,
+        state: str,
+        *,
+        tenant: Id | None = None,
+        bot: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        after: str = "",
+        limit: int = 50,
+    ) -> EffectPage:
+        """Return a page of effects: done and failed ones newest first, the others by due time.
+
+        `since` and `until` bound that time inclusively. A page can be short; continue with `after=page.next_after`.
+        """
+        valid = dead_filter(bot=bot, since=since, until=until)
+        if state not in tuple(State):
+            raise InvalidInputError(f"state: {state!r:.40} must be one of {', '.join(State)}")
+        if since and until and since > until:
+            raise InvalidInputError("since: must not be later than until")
+        if limit not in range(1, _MAX_PAGE + 1):
+            raise InvalidInputError(f"limit: {limit!r:.40} must be a whole number from 1 to {_MAX_PAGE}")
+        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
+        return Timeline(self.store, State(state), valid.since, valid.until).page(tenant_id, bot, str(after), limit)
+
+    def find_effects(self, any_id: Id, tenant: Id | None = None) -> Sequence[Mapping[str, Any]]:
+        """Return up to 100 effects with this effect id, event id or task id."""
+        wanted = as_id(any_id)
+        if not is_event_id(wanted):
+            return list(self._store_of(wanted).effects.rows([wanted]).values())
+        tenants = list(self.tenants()) if tenant is None else [self.tenant(tenant).tenant_id]
+        found = (
+            row
+            for store in map(self.tenant, self.store.search.locate(tenants, wanted))
+            for row in (
+                *store.effects.rows([task_key(store.tenant_id, wanted)]).values(),
+                *store.effects.history_of([wanted]),
+            )
+        )
+        return list(islice(found, _MAX_FOUND))
+
+    def effect(self, effect_id: str) -> Mapping[str, Any]:
+        """Return an effect, with its run record under `run`. Raises EffectNotFoundError."""
+        return self._store_of(effect_id).effects.get(effect_id)
+
+    def cancel(self, effect_id: str, *, by: str, why: str) -> bool:
+        """Settle a pending, paused or blocked effect without running it, and audit that. Otherwise returns False."""
+        return self._intervene(effect_id, by, why, cancel=True)
+
+    def run_now(self, effect_id: str, *, by: str, why: str) -> bool:
+        """Make a pending effect due now, and audit that. Returns False if it is already due or in another state."""
+        return self._intervene(effect_id, by, why, cancel=False)
+
+    def _intervene(self, effect_id: str, by: str, why: str, *, cancel: bool) -> bool:
+        forbid_in_observer("change an effect")
+        store, request = self._store_of(effect_id), operator_request(by, why, self.runtime.entropy.token())
+        queue = store.effects.get(effect_id).get("queue") or ""
+        change = store.effects.cancel if cancel else store.effects.run_now
+        changed = retry_transaction(store, self.runtime, lambda opened: change(opened.transaction, effect_id, request))
+        if changed and not cancel:
+            hint_queue(self.runtime, store.tenant_id, queue)
+        return changed
+
+    def _store_of(self, effect_id: object) -> TenantStore:
+        if not isinstance(effect_id, str) or not is_text(effect_id) or len(split_key(effect_id)) == 1:
+            raise InvalidInputError(
+                f"{effect_id!r:.80} is not an id; an effect id looks like tenant|event|subscription"
+            )
+        return self.tenant(split_key(effect_id)[0])
+
+    @property
+    def _letters(self) -> LetterSource:
+        return BothDatabases(self.store, self.lifecycle) if len(self.databases) > 1 else self.lifecycle
+
+    def dead_letters(  # noqa: PLR0913 - the terms of a filter
+        self,
+        tenant: Id | None = None,
+        *,
+        kind: str | Iterable[str] = (),
+        bot: str | None = None,
+        subscription: str | None = None,
+        consumer: str | None = None,
+        error_class: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+    ) -> DeadLetters:
+        """Select the dead letters of one tenant, or of all tenants in turn (O01).
+
+        `kind` is one or more of "effect", "event" and "delivery". `since` (inclusive) and `until` (exclusive) filter on
+        the time of dead-lettering. Iterate over the result, or call its `page`, `count`, `replay` or `discard`. Raises
+        InvalidInputError for an invalid filter.
+        """
+        query = dead_filter(
+            kind=kind,
+            bot=bot,
+            subscription=as_id(subscription),
+            consumer=consumer,
+            error_class=error_class,
+            since=since,
+            until=until,
+        )
+        return DeadLetters(self._letters, self.runtime, as_id(tenant), query)
+
+    def dead_letter(self, letter_id: str) -> WholeLetter:
+        """Return a dead letter in full, even if it was replayed or discarded. Raises LetterNotFoundError."""
+        return whole_letter(self._letters, letter_id)
+
+    def replay_letters(
+        self,
+        *letter_ids: str,
+        by: str,
+        why: str,
+        rate: int = DEFAULT_RATE,
+        stopping: Callable[[], bool] | None = None,
+    ) -> SettleReport:
+        """Replay dead letters by id; see `DeadLetters.replay`. Raises LetterNotFoundError before any write."""
+        settling, request = Settling.REPLAY, {"by": by, "why": why}
+        return settle_letters(
+            self._letters, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping
+        )
+
+    def discard_letters(
+        self,
+        *letter_ids: str,
+        by: str,
+        why: str,
+        rate: int = DEFAULT_RATE,
+        stopping: Callable[[], bool] | None = None,
+    ) -> SettleReport:
+        """Discard dead letters by id; see `DeadLetters.discard`. Raises LetterNotFoundError before any write."""
+        settling, request = Settling.DISCARD, {"by": by, "why": why}
+        return settle_letters(
+            self._letters, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping
+        )
+
+    def explain(  # noqa: PLR0913 - one keyword per kind of target
+        self,
+        tenant: Id,
+        *,
+        event: Id | None = None,
+        card: Id | None = None,
+        subscription: str | None = None,
+        effect: str | None = None,
+        task: Id | None = None,
+        before: int | None = None,
+        limit: int | None = None,
+        data: bool = False,
+    ) -> Explanation:
+        """Explain what happened to one event (by id or sequence number), card, subscription, effect or task.
+
+        `limit` is the number of a card's events to show (default 20) below sequence number `before`, or of log entries
+        to test a subscription against (default 100). `data` includes the event's payload. Raises a DefinitiveError if
+        the target does not exist.
+        """
+        return explain(
+            self.tenant(tenant),
+            self.runtime.limits,
+            self.store.pauses.all(),
+            event=event if isinstance(event, int) else as_id(event),
+            card=as_id(card),
+            subscription=as_id(subscription),
+            effect=effect,
+            task=as_id(task),
+            before=before,
+            limit=limit,
+            data=data,
+        )
+
+    def audit(
+        self, tenant: Id, *, first_seq: int = 1, last_seq: int | None = None, tell: Tell | None = None
+    ) -> AuditReport:
+        """Verify that each event up to the cursor, or `last_seq`, has its effects or a recorded skip reason (O03).
+
+        Read-only. A million events may take minutes. See `audit.tenant`.
+        """
+        require_callbacks(tell=tell)
+        return audit_tenant(self.tenant(tenant), self.runtime, first_seq=first_seq, last_seq=last_seq, tell=tell)
+
+    def repair(
+        self,
+        tenant: Id,
+        *,
+        by: str,
+        why: str,
+        first_seq: int = 1,
+        last_seq: int | None = None,
+        tell: Tell | None = None,
+    ) -> AuditReport:
+        """Audit the tenant and recreate missing effects, recording `by` and `why` for each.
+
+        Idempotent. See `audit.repair`.
+        """
+        store, request = self.tenant(tenant), operator_request(by, why, self.runtime.entropy.token())
+        require_callbacks(tell=tell)
+        return repair_tenant(store, self.runtime, request, first_seq=first_seq, last_seq=last_seq, tell=tell)
+
+
+class PauseMethods(Wiring):
+    """Pause and resume work. Paused work is kept, uses no worker time, and resumes where it stopped (O09).
+
+    Each change is audited with `by` and `why`, one line each. Pausing returns False if already paused. Resuming reports
+    whether a pause was lifted and how many effects became due. Any call may raise TransientError and is safe to retry.
+    """
+
+    def pause_tenant(self, tenant: str, *, by: str, why: str) -> bool:
+        """Stop draining a tenant's events and running its effects. Appends and consumers continue."""
+        return self.pause(Scope(PauseKind.TENANT, tenant), by=by, why=why)
+
+    def resume_tenant(self, tenant: str, *, by: str, why: str) -> Resumed:
+        """Resume draining a tenant's events and running its effects, in their original order."""
+        return self.resume(Scope(PauseKind.TENANT, tenant), by=by, why=why)
+
+    def pause_subscription(self, tenant: str, sub_id: str, *, by: str, why: str) -> bool:
+        """Keep creating a subscription's effects, but do not run them. Raises SubscriptionNotFoundError.
+
+        Disabling the subscription would instead skip new events and drop queued effects.
+        """
+        return self.pause(Scope(PauseKind.SUBSCRIPTION, tenant, sub_id), by=by, why=why)
+
+    def resume_subscription(self, tenant: str, sub_id: str, *, by: str, why: str) -> Resumed:
+        """Resume a subscription's effects, earliest due first."""
+        return self.resume(Scope(PauseKind.SUBSCRIPTION, tenant, sub_id), by=by, why=why)
+
+    def pause_bot(self, bot_id: str, tenant: str | None = None, *, by: str, why: str) -> bool:
+        """Pause a bot's effects for one tenant or all tenants, including those of subscriptions created later."""
+        return self.pause(scope_of_bot(bot_id, tenant), by=by, why=why)
+
+    def resume_bot(self, bot_id: str, tenant: str | None = None, *, by: str, why: str) -> Resumed:
+        """Lift a bot's pause for one tenant, or its global pause. The two are independent."""
+        return self.resume(scope_of_bot(bot_id, tenant), by=by, why=why)
+
+    def pause_consumer(self, tenant: str, consumer_id: str, *, by: str, why: str) -> bool:
+        """Pause a consumer at its cursor. Raises ConsumerNotFoundError or ConsumerRetiredError."""
+        return self.pause(Scope(PauseKind.CONSUMER, tenant, consumer_id), by=by, why=why)
+
+    def resume_consumer(self, tenant: str, consumer_id: str, *, by: str, why: str) -> Resumed:
+        """Resume a consumer after its last acknowledged event."""
+        return self.resume(Scope(PauseKind.CONSUMER, tenant, consumer_id), by=by, why=why)
+
+    def paused(self) -> Sequence[Pause]:
+        """Return all active pauses."""
+        store, postgres = self._process.store, self._process.postgres
+        pauses = store.pauses.all() if store else ()
+        if postgres:
+            pauses = [*(one for one in pauses if one.scope.kind is not PauseKind.CONSUMER), *postgres.pauses()]
+        return sorted(pauses, key=lambda pause: pause.scope.key)
+
+    def pause(self, scope: Scope, *, by: str, why: str) -> bool:
+        """Pause a scope; see `pausing.operations`."""
+        forbid_in_observer("pause")
+        request = operator_request(by, why, self.runtime.entropy.token())
+        return pause_work(self._database_of(scope), self.runtime, scope, request)
+
+    def resume(self, scope: Scope, *, by: str, why: str, tell: Callable[[int], object] | None = None) -> Resumed:
+        """Resume a scope; see `pausing.operations`."""
+        forbid_in_observer("resume")
+        require_callbacks(tell=tell)
+        request = operator_request(by, why, self.runtime.entropy.token())
+        return resume_work(self._database_of(scope), self.runtime, scope, request, tell=tell)
+
+    def _database_of(self, scope: Scope) -> Store:
+        """Pausing a consumer uses only the part of a store that PostgreSQL has too."""
+        return cast("Store", self.lifecycle) if scope.kind is PauseKind.CONSUMER else self.store

@@ -1,0 +1,1 @@
+"""Verify that every drained event has its effects."""

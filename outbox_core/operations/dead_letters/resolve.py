@@ -1,0 +1,263 @@
+"""Replay or discard a tenant's dead letters in rate-limited pages, each once even with concurrent operators."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar, cast
+
+from outbox_core.common.ids import dead_event_key, join_key
+from outbox_core.common.waiting import retry_transient
+from outbox_core.effects.dead_letters import DeadFilter, LetterKind, SettleReport, Settling
+from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.states import State
+from outbox_core.errors import DefinitiveError, RowsRefusedError
+from outbox_core.events.model import Event, Tombstone, Undecodable
+from outbox_core.events.planning import match_event, read_match_context
+from outbox_core.operations.dead_letters.queries import list_dead_letters
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from outbox_core.effects.dead_letters import DeadLetter, OperatorRequest
+    from outbox_core.lifecycle.store import LifecycleStore
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
+
+_T = TypeVar("_T")
+
+_log = logging.getLogger("outbox.dead")
+
+TOGETHER = 100
+"""Dead letters per page and per transaction."""
+
+_MAX_SLEEP_S = 0.5
+
+
+class RateLimiter:
+    """Limits a command to `rate` dead letters per second across tenants, with no burst after a stall."""
+
+    def __init__(self, runtime: Runtime, rate: int) -> None:
+        self.rate = rate
+        self._runtime = runtime
+        self._free_at = runtime.clock.monotonic()
+
+    def wait(self, letters: int) -> bool:
+        """Wait until this many dead letters may be settled. Return False if the process is stopping."""
+        clock = self._runtime.clock
+        while not self._runtime.stopping():
+            remaining = self._free_at - clock.monotonic()
+            if remaining <= 0:
+                self._free_at = clock.monotonic() + letters / self.rate
+                return True
+            clock.sleep(min(remaining, _MAX_SLEEP_S))
+        return False
+
+
+def settle_dead_letters(
+    store: LifecycleStore,
+    runtime: Runtime,
+    settling: Settling,
+    said: OperatorRequest,
+    letters: DeadFilter | Sequence[DeadLetter],
+    *,
+    pace: RateLimiter,
+    tell: Callable[[SettleReport], object] | None = None,
+) -> SettleReport:
+    """Settle the given dead letters, or those matching a filter, and report the results.
+
+    A filter must set `until`, so that one command never replays a dead letter that fails again. One that failed again
+    after its page was listed is also skipped. Each page of effects commits with its audit records in one transaction,
+    and only one of several concurrent operators settles each dead letter.
+
+    `tell` is called after each page. A shutdown or crash leaves complete pages; repeat the call to continue. Raises
+    TransientError if the store is unavailable for GAP_GRACE. Completed work remains committed and audited.
+    """
+    settler, report = _PageSettler(store, runtime, settling, said), SettleReport()
+    for page in _pages(store, runtime, letters, min(TOGETHER, pace.rate)):
+        if not pace.wait(len(page)):
+            return report + SettleReport(ended=False)
+        report += settler.settle(page)
+        if tell is not None:
+            tell(report)
+    return report
+
+
+def _pages(
+    store: LifecycleStore, runtime: Runtime, letters: DeadFilter | Sequence[DeadLetter], size: int
+) -> Iterator[Sequence[DeadLetter]]:
+    if not isinstance(letters, DeadFilter):
+        for start in range(0, len(letters), size):
+            yield letters[start : start + size]
+        return
+    criteria, after = letters, None
+    while True:
+        page = _with_retries(runtime, partial(list_dead_letters, store, criteria, after=after, limit=size))
+        if page.letters:
+            yield page.letters
+        if page.next is None:
+            return
+        after = page.next
+
+
+class _PageSettler:
+    """Settles pages of dead letters under one operation id."""
+
+    def __init__(self, store: LifecycleStore, runtime: Runtime, settling: Settling, request: OperatorRequest) -> None:
+        self._store = cast("TenantStore", store)  # Any other store has only deliveries.
+        self._runtime = runtime
+        self._settling = settling
+        self._request = request
+
+    def settle(self, page: Sequence[DeadLetter]) -> SettleReport:
+        """Settle a page and dispatch the work that became due."""
+        replays = self._settling is Settling.REPLAY
+        rows = [
+            letter
+            for letter in page
+            if letter.kind is LetterKind.EFFECT or (letter.kind is LetterKind.EVENT and not replays)
+        ]
+        report = self._effects(rows)
+        due = report.settled if replays else 0
+        for letter in page:
+            if letter.kind is LetterKind.EVENT and replays:
+                report += self._event(letter)
+        due += report.rows
+        deliveries = SettleReport()
+        for letter in page:
+            if letter.kind is LetterKind.DELIVERY:
+                deliveries += self._delivery(letter)
+        if due:
+            hint_queue(self._runtime, self._store.tenant_id)
+        if deliveries.settled and replays:
+            self._runtime.hints.wake(self._store.tenant_id)
+        return report + deliveries
+
+    def _effects(self, letters: Sequence[DeadLetter]) -> SettleReport:
+        """Settle failed effects in one transaction, or individually if the store rejects any of them."""
+        if not letters:
+            return SettleReport()
+        try:
+            settled = _with_retries(self._runtime, lambda: self._commit(letters))
+        except DefinitiveError as error:
+            if len(letters) == 1:
+                return _failed(letters[0], error)
+            report = SettleReport()
+            for letter in letters:
+                report += self._effects([letter])
+            return report
+        count = sum(letter.letter_id in settled for letter in letters)
+        if count:
+            _log.info(
+                "tenant %s: %s of %d dead letters by %s", self._store.tenant_id, self._settling, count, self._request.by
+            )
+        return SettleReport(settled=count, taken=len(letters) - count)
+
+    def _commit(self, letters: Sequence[DeadLetter]) -> frozenset[str]:
+        effects, upto = self._store.effects, max(letter.parked_at for letter in letters)
+        settle = effects.replay if self._settling is Settling.REPLAY else effects.discard
+        with self._store.transactions.begin() as transaction:
+            settled = settle(transaction, [letter.key for letter in letters], self._request, upto=upto)
+            transaction.commit()
+        return settled
+
+    def _event(self, letter: DeadLetter) -> SettleReport:
+        try:
+            result = rematch_event(self._store, self._runtime, letter, self._request)
+        except DefinitiveError as error:
+            return _failed(letter, error)
+        if result.why:
+            return SettleReport(failed=1, rows=result.rows, failures={letter.letter_id: result.why})
+        return SettleReport(settled=int(result.settled), taken=int(not result.settled), rows=result.rows)
+
+    def _delivery(self, letter: DeadLetter) -> SettleReport:
+        consumers, request = self._store.consumers, self._request
+        settle = consumers.ask_replay if self._settling is Settling.REPLAY else consumers.resolve
+        try:
+            args = (letter.consumer_id, letter.event_id, request.by, request.why, request.operation)
+            settled = _with_retries(self._runtime, lambda: settle(*args, upto=letter.parked_at))
+        except DefinitiveError as error:
+            return _failed(letter, error)
+        return SettleReport(settled=int(settled), taken=int(not settled))
+
+
+def _failed(letter: DeadLetter, error: Exception) -> SettleReport:
+    return SettleReport(failed=1, failures={letter.letter_id: " ".join(str(error).split())})
+
+
+def _with_retries(runtime: Runtime, call: Callable[[], _T]) -> _T:
+    return retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), call)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rematched:
+    """The result of replaying a dead event. `rows` counts the effects created.
+
+    If `settled` is False, `why` says why the event is still dead, or is empty if another operator settled it.
+    """
+
+    settled: bool = False
+    rows: int = 0
+    why: str = ""
+
+
+def rematch_event(store: TenantStore, runtime: Runtime, letter: DeadLetter, said: OperatorRequest) -> Rematched:
+    """Match a dead event again, create its effects, and settle its dead letter with an audit record (O01).
+
+    As in a drain, its card must still exist and subscription horizons apply. Existing effects are unchanged, and a
+    finished launch is not repeated. If matching fails again, the dead letter is unchanged. Effects may be created even
+    if another operator settles it concurrently. After a crash between the two writes, repeat the call.
+
+    Raises TransientError if the store is unavailable for GAP_GRACE.
+    """
+    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+    created: set[str] = set()
+    result = retry_transient(runtime.clock, deadline, lambda: _rematch(store, runtime, letter, said, created))
+    return replace(result, rows=len(created))
+
+
+def _rematch(
+    store: TenantStore, runtime: Runtime, letter: DeadLetter, request: OperatorRequest, created: set[str]
+) -> Rematched:
+    """Make one attempt. `created` accumulates effect ids across attempts, including interrupted ones."""
+    found = store.log.read_after(letter.seq - 1, 1) if letter.seq > 0 else []
+    entry = found[0] if found else None
+    if store.effects.rows([letter.letter_id]).get(letter.letter_id, {}).get("state") != State.FAILED:
+        # Already settled by another operator or by an earlier attempt of this call.
+        return Rematched(settled=_settle(store, letter, request, 0))
+    if entry is None or isinstance(entry, Tombstone) or _key_of(store, entry) != letter.letter_id:
+        return Rematched(why=f"the log has no such event at sequence {letter.seq}")
+    if isinstance(entry, Undecodable):
+        return Rematched(why=f"it still cannot be read: {entry.error}")
+    context = read_match_context(store, runtime, [entry])
+    verdict = match_event(store, runtime, entry, context, again=True)
+    if verdict.failure:
+        return Rematched(why=f"it still fails: {verdict.failure}")
+    if verdict.rows:
+        # As in a drain, store the subscriptions first so that every effect can be traced to them.
+        store.subscriptions.remember(context.enabled)
+        try:
+            created |= store.effects.materialize(verdict.rows, store.progress.load().now)
+        except RowsRefusedError as error:
+            reason = next(iter(error.reasons.values()), str(error))
+            created |= error.inserted
+            return Rematched(why=f"the store rejected its effects: {reason}")
+    settled = _settle(store, letter, request, len(verdict.rows))
+    if settled:
+        _log.info("tenant %s: event %d matched again: %d new effects", store.tenant_id, letter.seq, len(created))
+    return Rematched(settled=settled)
+
+
+def _settle(store: TenantStore, letter: DeadLetter, request: OperatorRequest, rows: int) -> bool:
+    with store.transactions.begin() as transaction:
+        settled = store.effects.rematched(transaction, letter.letter_id, request, rows)
+        transaction.commit()
+    return settled
+
+
+def _key_of(store: TenantStore, entry: Event | Undecodable) -> str:
+    """Return the dead letter id for an entry. Sequence numbers can be reused after a database restore."""
+    if isinstance(entry, Event):
+        return dead_event_key(store.tenant_id, join_key(store.tenant_id, entry.event_id))
+    return dead_event_key(store.tenant_id, entry.document_id)

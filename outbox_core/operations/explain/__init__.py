@@ -1,0 +1,1 @@
+"""Explain what happened to an event, card, subscription or effect."""

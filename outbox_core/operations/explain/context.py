@@ -1,0 +1,116 @@
+"""Tenant state that explanations read: the cursor, journal, past and current subscriptions, and pauses."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.effects.flow import limited_bot
+from outbox_core.effects.pauses import PauseKind
+from outbox_core.effects.states import State
+from outbox_core.events.store import Cursor
+from outbox_core.operations.explain.history import moment
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.effects.pauses import Pause
+    from outbox_core.events.model import LogEntry
+    from outbox_core.events.store import JournalEntry
+    from outbox_core.events.subscriptions import Subscription
+    from outbox_core.store import TenantStore
+
+_MAX_ENTRIES = 100
+"""Maximum batches read per event. An event is drained again if the cursor is rewound."""
+
+
+class ExplainContext:
+    """A view of one tenant. The head and cursor are read first, everything else on demand.
+
+    Effects and journal entries must be read after the cursor, or a concurrent drain could make an event appear drained
+    without its effects. `now` is server time.
+    """
+
+    def __init__(self, store: TenantStore, limits: Limits, pauses: Sequence[Pause]) -> None:
+        self.store = store
+        self.limits = limits
+        head = store.log.head()
+        self.cursor = store.progress.look() or Cursor(seq=0, rev=0, now=head.now)
+        self.head = head.last_seq if head.last_seq >= self.cursor.seq else store.log.head().last_seq
+        self.now: datetime = self.cursor.now
+        self._pauses = pauses
+        self.unreadable: list[str] = []
+        self._card_exists: dict[str, bool] = {}
+        self._sets: dict[str, Mapping[str, Subscription] | None] = {}
+
+    @cached_property
+    def rules(self) -> Mapping[str, Subscription]:
+        """Current subscriptions, including disabled ones. Decoding errors are collected in `unreadable`."""
+        return {rule.sub_id: rule for rule in self.store.subscriptions.all(self.unreadable.append)}
+
+    def rule(self, sub_id: str) -> Subscription | str | None:
+        """Return a current subscription, its decoding error, or None if it does not exist."""
+        return self.rules.get(sub_id) or self.store.subscriptions.get([sub_id]).get(sub_id)
+
+    @cached_property
+    def ahead(self) -> Sequence[LogEntry]:
+        """The entries that the next drain batch would read."""
+        return self.store.log.read_after(self.cursor.seq, self.limits.event_batch, bare=True)
+
+    def stands(self, card_id: str) -> bool:
+        """Return whether a card exists and is not deleted."""
+        if card_id not in self._card_exists:
+            self._card_exists[card_id] = card_id in self.store.cards.standing({card_id})
+        return self._card_exists[card_id]
+
+    def entries_of(self, seq: int) -> Sequence[JournalEntry]:
+        """Return the journal entries that cover a sequence number, oldest first."""
+        found = self.store.progress.journal(seq - 1, seq, _MAX_ENTRIES)
+        covering = [entry for entry in found if entry.first_seq <= seq <= entry.last_seq]
+        # Entries without a timestamp predate all entries that have one.
+        return sorted(covering, key=lambda entry: (entry.drained_at is not None, entry.drained_at or self.now))
+
+    def rules_of(self, entry: JournalEntry) -> Mapping[str, Subscription] | None:
+        """Return the subscriptions that a batch was matched against, or None if unknown."""
+        if entry.rules is None:
+            return None
+        if entry.rules not in self._sets:
+            stored = self.store.subscriptions.remembered(entry.rules) if entry.rules else ()
+            self._sets[entry.rules] = None if stored is None else {rule.sub_id: rule for rule in stored}
+        return self._sets[entry.rules]
+
+    def flow_wait(self, row: Mapping[str, Any]) -> str:
+        """Describe the ordering key or limit that an effect waits for, or return "" if there is none."""
+        if row.get("state") == State.BLOCKED:
+            holder = self.store.effects.key_holder(str(row.get("ordering_key")))
+            if holder is None:
+                return "the key is free, so the next sweep will unblock its first effect"
+            if holder.get("state") == State.FAILED:
+                return f"the dead letter {holder['_id']} holds the key until it is replayed or discarded"
+            return f"{holder['_id']} holds the key and is {holder.get('state')}"
+        bot_id = limited_bot(str(row.get("queue"))) if row.get("state") == State.PENDING else ""
+        if not bot_id or (limiter := self.store.effects.limiter(bot_id)) is None:
+            return ""
+        return f"limited to {limiter.limits}; the last start was at {moment(limiter.granted_at)}"
+
+    def tenant_paused(self) -> str:
+        """Describe the tenant's pause, or return "" if there is none."""
+        return self._describe_pause(lambda pause: pause.scope.kind is PauseKind.TENANT)
+
+    def paused(self, sub_id: str, bot_id: str) -> str:
+        """Describe the pause of a subscription or its bot, or return "" if there is none."""
+        return self._describe_pause(
+            lambda pause: (
+                (pause.scope.kind is PauseKind.SUBSCRIPTION and pause.scope.name == sub_id)
+                or (pause.scope.kind is PauseKind.BOT and pause.scope.name == bot_id)
+            )
+        )
+
+    def _describe_pause(self, applies: Callable[[Pause], bool]) -> str:
+        for pause in self._pauses:
+            if pause.scope.tenant_id in {"", self.store.tenant_id} and applies(pause):
+                what = f"{pause.scope.kind.value} {pause.scope.name or pause.scope.tenant_id}"
+                return f"{what} was paused at {moment(pause.at)} by {pause.by}: {pause.why}"
+        return ""

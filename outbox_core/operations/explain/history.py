@@ -1,0 +1,241 @@
+"""Describe an effect's state and history from its stored document, which may be malformed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.model import DEAD_EVENT, PROJECTION, TASK
+from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.operations.explain.model import Asked, Ran, RowStory, Try
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+OUTCOMES = {
+    "delivered": "its bot finished",
+    "promoted": "its bot was assigned to the card",
+    "subscription_not_found": "dropped: its subscription was removed before it ran",
+    "subscription_disabled": "dropped: its subscription was disabled before it ran",
+    "subscription_no_longer_matches": "dropped: its subscription was edited and no longer matched",
+    "label_spent_by_another": "dropped: another launch consumed the label",
+    "card_gone": "dropped: its card was deleted before it ran",
+    "enqueued": "its task was enqueued",
+    "revoked": "dropped: the task was revoked",
+    "expired": "dropped: the task expired before it started",
+    "ignored": "dropped: the task raised Ignore",
+    "cancelled": "cancelled by an operator",
+    "discarded": "discarded by an operator",
+    "rematched": "its event was replayed and matched again",
+}
+"""Descriptions of the outcomes of done effects."""
+
+_FINISHED = {PROJECTION: "its projector finished", TASK: "the task finished"}
+_OPERATORS = {
+    "replay": "replayed",
+    "discard": "discarded",
+    "rematch": "matched again",
+    "cancel": "cancelled",
+    "run_now": "made due",
+}
+_ENDS = {
+    "reclaim": "lease expired; the effect was reclaimed",
+    "retry": "failed; retry scheduled",
+    "retry_task": "the task requested a retry",
+    "fail": "failed; dead-lettered",
+    "park_hung": "dead-lettered without running: expired leases used up its attempts",
+    "quarantine": "held for review after a restore",
+    "refuse": "refused: the effect belongs to another tenant",
+    "park_malformed": "dead-lettered: the effect is malformed",
+    "done": "finished",
+    "drop": "dropped",
+}
+
+
+def describe_effect(row: Mapping[str, Any], now: datetime, waits: Iterable[str] = ()) -> RowStory:
+    """Describe a stored effect, including its run record if the document has a `run` key.
+
+    `now` is server time. `waits` lists external reasons why an unsettled effect is waiting.
+    """
+    history = [entry for entry in _list(row.get("history")) if isinstance(entry, Mapping)]
+    run = row.get("run")
+    return RowStory(
+        effect_id=str(row.get("_id")),
+        kind=_text(row, "kind"),
+        sub_id=_text(row, "sub_id"),
+        bot_id=_text(row, "bot_id"),
+        state=_text(row, "state"),
+        outcome=_text(row, "outcome") if row.get("state") == State.DONE else "",
+        attempts=_count(row, "attempts"),
+        claims=_count(row, "claims"),
+        text=_status_text(row, now, list(waits)),
+        created_at=_time(row, "created_at"),
+        due_at=_time(row, "not_before") if row.get("state") in UNFINISHED else None,
+        tries=tuple(_attempts(row, history, now)),
+        asked=tuple(_operator_action(entry) for entry in history if _is_operator_action(entry)),
+        run=ran(run) if isinstance(run, Mapping) else None,
+        traceback=_text(row, "traceback"),
+    )
+
+
+def ran(run: Mapping[str, Any]) -> Ran:
+    """Describe a run record. Argument values are omitted because they include subscription variables."""
+    arguments = run.get("args")
+    error = run.get("error")
+    return Ran(
+        bot_id=_text(run, "bot_id"),
+        worker=_text(run, "claimed_by"),
+        started_at=_time(run, "started_at"),
+        finished_at=_time(run, "finished_at"),
+        result=run.get("result"),
+        result_dropped=run.get("result_dropped") is True,
+        error=error if isinstance(error, str) else None,
+        arguments=tuple(sorted(map(str, arguments))) if isinstance(arguments, Mapping) else (),
+    )
+
+
+def moment(value: datetime | None) -> str:
+    """Format a UTC time to the second."""
+    return "an unknown time" if value is None else value.strftime("%Y-%m-%d %H:%M:%SZ")
+
+
+def _status_text(  # noqa: PLR0911 - one return per state
+    row: Mapping[str, Any], now: datetime, waits: Sequence[str]
+) -> str:
+    """Return one line with an effect's state and what it is waiting for."""
+    error, error_class = _text(row, "last_error"), _text(row, "error_class")
+    due, worker = _time(row, "not_before"), _text(row, "claimed_by")
+    match row.get("state"):
+        case State.DONE:
+            outcome = OUTCOMES.get(_text(row, "outcome"), f"done: {_text(row, 'outcome') or 'no outcome is stored'}")
+            if row.get("outcome") == "delivered":
+                outcome = _FINISHED.get(_text(row, "kind"), outcome)
+            return f"{outcome}, at {moment(_time(row, 'done_at'))}"
+        case State.FAILED:
+            what = "a dead event" if row.get("kind") == DEAD_EVENT else "a dead letter"
+            return f"{what} since {moment(_time(row, 'updated_at'))}: {error or 'no error is stored'}"
+        case State.CLAIMED if due is not None and due > now:
+            return f"claimed by {worker} at {moment(_time(row, 'claimed_at'))}; lease expires at {moment(due)}"
+        case State.CLAIMED:
+            return f"the lease of worker {worker} expired at {moment(due)}; waiting to be reclaimed"
+        case State.PAUSED:
+            return "paused" + _because(waits or ["no pause is active, so the next sweep will resume it"])
+        case State.BLOCKED:
+            return f"waiting for ordering key {_text(row, 'ordering_key').partition('|')[2]!r}" + _because(waits)
+        case State.PENDING:
+            if due is None:
+                return "it has no due time; the next sweep will dead-letter it"
+            why = _retry_reason(error, error_class)
+            if due > now:
+                return f"waiting until {moment(due)}{why}" + _because(waits)
+            of_queue = f" of queue {queue}" if (queue := broker_queue(_text(row, "queue"))) else ""
+            return f"due since {moment(due)}{why}" + _because(waits or [f"waiting for a worker{of_queue}"])
+        case unknown:
+            return f"unknown state: {unknown!r:.80}"
+
+
+def _retry_reason(error: str, error_class: str) -> str:
+    if not error:
+        return ""
+    reasons = {"RetryLater": "its bot requested a retry", "Unknown": "the worker had no handler for it"}
+    return f"; {reasons.get(error_class, 'last error')}: {error}"
+
+
+def _because(waits: Sequence[str]) -> str:
+    return "".join(f"; {why}" for why in waits)
+
+
+def _attempts(row: Mapping[str, Any], history: Sequence[Mapping[str, Any]], now: datetime) -> list[Try]:
+    """Return the claims in the effect's history, followed by the latest claim."""
+    attempts = [_attempt(entry) for entry in history if not _is_operator_action(entry) and entry.get("claim_id")]
+    last = _text(row, "claim_id")
+    if not last or any(attempt.claim_id == last for attempt in attempts):
+        return attempts
+    attempts.extend(_last_attempt(row, last, now))
+    return attempts
+
+
+def _last_attempt(row: Mapping[str, Any], claim_id: str, now: datetime) -> list[Try]:
+    """Describe the latest claim, which has no history entry."""
+    error, error_class = _text(row, "last_error"), _text(row, "error_class")
+    due, ended_at = _time(row, "not_before"), _time(row, "updated_at")
+    match row.get("state"):
+        case State.CLAIMED:
+            ended, ended_at, error = "in hand", None, ""
+            text = "holds the lease" if due is not None and due > now else "lease expired without an outcome"
+        case State.DONE if row.get("outcome") in {"discarded", "rematched", "cancelled"}:
+            return []
+        case State.DONE:
+            ended = "done" if row.get("outcome") in {"delivered", "promoted", "enqueued"} else "drop"
+            ended_at, text, error = _time(row, "done_at"), _ENDS[ended], ""
+        case State.FAILED:
+            ended, text = "fail", _ENDS["fail"]
+        case _:
+            # A release writes no history entry, so infer its cause from the due time and error.
+            reasons = {"RetryLater": "deferred by RetryLater", "Unknown": "had no handler for it"}
+            deferred = error_class in reasons and due != row.get("due_at")
+            ended, text = "given back", reasons[error_class] if deferred else "released without running"
+            error = error if deferred else ""
+    return [
+        Try(
+            worker=_text(row, "claimed_by"),
+            claim_id=claim_id,
+            claimed_at=_time(row, "claimed_at"),
+            ended_at=ended_at,
+            ended=ended,
+            text=text,
+            error=error,
+            error_class=error_class if error else "",
+        )
+    ]
+
+
+def _attempt(entry: Mapping[str, Any]) -> Try:
+    edge = _text(entry, "edge")
+    return Try(
+        worker=_text(entry, "claimed_by"),
+        claim_id=_text(entry, "claim_id"),
+        claimed_at=_time(entry, "claimed_at"),
+        ended_at=_time(entry, "at"),
+        ended=edge,
+        text=_ENDS.get(edge, edge),
+        error=_text(entry, "error"),
+        error_class=_text(entry, "error_class"),
+    )
+
+
+def _is_operator_action(entry: Mapping[str, Any]) -> bool:
+    """Return whether a history entry records an operator's replay, discard or repair."""
+    return entry.get("edge") in _OPERATORS or bool(entry.get("by"))
+
+
+def _operator_action(entry: Mapping[str, Any]) -> Asked:
+    edge = _text(entry, "edge")
+    return Asked(
+        what=_OPERATORS.get(edge, "made again"),
+        at=_time(entry, "at"),
+        by=_text(entry, "by"),
+        why=_text(entry, "why"),
+        operation=_text(entry, "operation"),
+    )
+
+
+def _list(value: object) -> list[Any]:
+    return value if isinstance(value, list) else []
+
+
+def _text(document: Mapping[str, Any], name: str) -> str:
+    value = document.get(name)
+    return value if isinstance(value, str) else ""
+
+
+def _count(document: Mapping[str, Any], name: str) -> int:
+    value = document.get(name)
+    return int(value) if isinstance(value, int | float) and value == value and abs(value) < 2**53 else 0  # noqa: PLR0124 - NaN check
+
+
+def _time(document: Mapping[str, Any], name: str) -> datetime | None:
+    value = document.get(name)
+    return value if isinstance(value, datetime) else None

@@ -1,0 +1,337 @@
+"""Result types of `explain`, and descriptions of why a subscription did not match.
+
+Each `text` and each top-level `verdict` is one human-readable line. Only the names of `vars` are shown.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.events.subscriptions import Term, mismatch
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.boards.model import Card
+    from outbox_core.effects.model import Attributes
+    from outbox_core.events.subscriptions import Subscription
+
+
+class Stands(StrEnum):
+    """The drain status of a sequence number."""
+
+    DRAINED = "drained"
+    """The cursor has passed it, and any effects have been created."""
+
+    WAITING = "waiting"
+    """Ahead of the cursor, waiting for a drain or for an earlier sequence number."""
+
+    MISSING = "missing"
+    """Allocated, but no event is stored."""
+
+
+class Verdict(StrEnum):
+    """The result of matching one subscription against one event."""
+
+    MATCHED = "matched"
+    TERM = "term"
+    """A term did not match; `term` names the first one."""
+
+    HORIZON = "horizon"
+    """The event was already in the log when the subscription was created or enabled."""
+
+    LATER = "made_later"
+    """The subscription was created after the event was drained."""
+
+    DISABLED = "disabled"
+    """The subscription was disabled or unreadable when the event was drained."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RuleVerdict:
+    """The match result for one subscription.
+
+    `version` is the version evaluated, or "" if unknown. `since` lists later changes to the subscription. `row`
+    describes its effect if that is missing.
+    """
+
+    sub_id: str
+    bot_id: str
+    verdict: Verdict
+    text: str
+    term: str = ""
+    version: str = ""
+    since: tuple[str, ...] = ()
+    row: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Drained:
+    """The batch that drained the event. `rules_known` is true if its subscriptions were stored and evaluated.
+
+    `skip` is the recorded reason why the event launches nothing, regardless of subscriptions. `times` counts the
+    batches that drained it, which exceeds one if the cursor was rewound.
+    """
+
+    entry_id: str
+    at: datetime | None
+    rules_known: bool
+    skip: str = ""
+    times: int = 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Try:
+    """One claim of an effect. `ended` is an edge name, or `in hand` while it is still claimed.
+
+    `claimed_at` is None for older claims, whose start is not stored.
+    """
+
+    worker: str
+    claim_id: str
+    claimed_at: datetime | None
+    ended_at: datetime | None
+    ended: str
+    text: str
+    error: str = ""
+    error_class: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Asked:
+    """An operator's action on an effect."""
+
+    what: str
+    at: datetime | None
+    by: str
+    why: str
+    operation: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ran:
+    """A run record: argument names, timing and result."""
+
+    bot_id: str
+    worker: str
+    started_at: datetime | None
+    finished_at: datetime | None
+    result: Any = None
+    result_dropped: bool = False
+    error: str | None = None
+    arguments: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RowStory:
+    """An effect's status and its last 20 attempts, oldest first."""
+
+    effect_id: str
+    kind: str
+    sub_id: str
+    bot_id: str
+    state: str
+    outcome: str
+    attempts: int
+    claims: int
+    text: str
+    created_at: datetime | None
+    due_at: datetime | None = None
+    tries: tuple[Try, ...] = ()
+    asked: tuple[Asked, ...] = ()
+    run: Ran | None = None
+    traceback: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeftRow:
+    """A missing effect, known only from its run record or its batch."""
+
+    effect_id: str
+    kind: str
+    sub_id: str
+    text: str
+    run: Ran | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventTold:
+    """A stored event. Unreadable fields are None, and `data` is included only on request."""
+
+    attributes: Attributes | None
+    recorded_at: datetime | None = None
+    occurred_at: datetime | None = None
+    data: Mapping[str, Any] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventExplanation:
+    """The drain status, match results and effects (existing and removed) of one sequence number."""
+
+    tenant_id: str
+    seq: int
+    event_id: str
+    verdict: str
+    stands: Stands
+    text: str
+    event: EventTold
+    drained: Drained | None = None
+    rules: tuple[RuleVerdict, ...] = ()
+    rows: tuple[RowStory, ...] = ()
+    left: tuple[LeftRow, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CardExplanation:
+    """The current card (None if missing) and a page of its events, newest first.
+
+    The next page starts below the sequence number `next_before`, which is None on the last page.
+    """
+
+    tenant_id: str
+    card_id: str
+    verdict: str
+    card: Card | None
+    events: tuple[EventExplanation, ...]
+    next_before: int | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reason:
+    """Why a group of events launched nothing, with the newest as an example."""
+
+    name: str
+    count: int
+    text: str
+    seq: int
+    event_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SubscriptionExplanation:
+    """The current subscription (None if removed) and its results for the most recently drained events.
+
+    `rows` counts the effects of matching events by state, done effects by outcome, and removed ones as `gone`.
+    """
+
+    tenant_id: str
+    sub_id: str
+    verdict: str
+    rule: Subscription | None
+    paused: str
+    first_seq: int
+    last_seq: int
+    matched: int
+    reasons: tuple[Reason, ...]
+    rows: Mapping[str, int]
+
+    @property
+    def looked_at(self) -> int:
+        """How many sequence numbers were examined."""
+        return self.matched + sum(reason.count for reason in self.reasons)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EffectExplanation:
+    """An effect with its attempts, subscription, event and card, if any.
+
+    `row` is None if the effect was removed; `run` may outlive it. `asked` lists operator actions from the audit log,
+    oldest first.
+    """
+
+    tenant_id: str
+    effect_id: str
+    verdict: str
+    row: RowStory | None
+    run: Ran | None
+    rule: RuleVerdict | None
+    event: EventExplanation | None
+    card: Card | None
+    asked: tuple[Asked, ...] = ()
+
+
+SKIPS = {
+    "void": "there is no event: the sequence number was allocated but never used",
+    "undecodable": "its stored document cannot be read; it is a dead letter",
+    "poison": "no drain could match it; it is a dead letter",
+    "card_gone": "its card was gone when it was drained",
+    "observational": "it reports on a run, so it launches nothing",
+    "machine_caused": "it reports an automatic change, so it launches nothing",
+}
+"""Descriptions of the recorded skip reasons."""
+
+
+def skip_text(reason: str) -> str:
+    """Describe a recorded skip reason."""
+    return SKIPS.get(reason, f"it was skipped: {reason}")
+
+
+def judged(rule: Subscription, attributes: Attributes, seq: int, *, then: bool) -> RuleVerdict:
+    """Match an enabled subscription against an event, reporting the first term that fails."""
+    term = mismatch(rule, attributes)
+    # As in the drain, reasons that apply to every subscription take precedence.
+    if term not in {Term.OBSERVATIONAL, Term.MACHINE} and rule.horizon.covers(seq):
+        verdict, text = Verdict.HORIZON, "was created or enabled after the event was appended"
+    elif term is not None:
+        verdict, text = Verdict.TERM, term_text(rule, attributes, term)
+    else:
+        verdict, text = Verdict.MATCHED, "matched" if then else "matches"
+    term_name = "" if term is None or verdict is Verdict.HORIZON else term.value
+    return RuleVerdict(
+        sub_id=rule.sub_id, bot_id=rule.bot_id, verdict=verdict, text=text, term=term_name, version=rule.version
+    )
+
+
+def term_text(rule: Subscription, attributes: Attributes, term: Term) -> str:
+    """Describe what a term requires and what the event had."""
+    snapshot, match = attributes.snapshot, rule.match
+    comparisons: Mapping[Term, tuple[Sequence[str], Sequence[str] | str]] = {
+        Term.REPO: ([rule.repo], snapshot.repo),
+        Term.SOURCE: (match.sources, attributes.source),
+        Term.TYPE: (match.types, attributes.type),
+        Term.ACTION: (match.actions, attributes.action),
+        Term.REPOS: (match.repos, snapshot.repo),
+        Term.AUTHOR: (match.authors, snapshot.author),
+        Term.STATE: (match.subject_states, snapshot.state),
+        Term.LABELS: (match.labels, snapshot.labels),
+    }
+    if term is Term.OBSERVATIONAL:
+        return f"launches nothing for an event that reports on a run (run_id {attributes.run_id!r})"
+    if term is Term.MACHINE:
+        return f"launches nothing for an automatic change ({attributes.reason})"
+    expected, actual = comparisons[term]
+    return (
+        f"needs {term.value} {listed(expected)}, the event had {actual!r}"
+        if isinstance(actual, str)
+        else (f"needs {term.value} {listed(expected)}, the event had {listed(actual)}")
+    )
+
+
+HIDDEN = "***"
+
+
+def names_alone(values: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Replace every value with HIDDEN, because bot arguments may be secrets."""
+    return dict.fromkeys(values, HIDDEN)
+
+
+_SHOWN = 8
+
+
+def listed(values: Sequence[str]) -> str:
+    """Format values as an abbreviated list."""
+    more = f", and {len(values) - _SHOWN} more" if len(values) > _SHOWN else ""
+    return "[" + ", ".join(values[:_SHOWN]) + more + "]"
+
+
+_NEARNESS = {term: index for index, term in enumerate(Term)}
+
+
+def nearness(verdict: RuleVerdict) -> int:
+    """Rank how close a subscription came to matching. Failing on a later term ranks higher."""
+    if verdict.verdict is Verdict.HORIZON:
+        return len(_NEARNESS)
+    return _NEARNESS[Term(verdict.term)] if verdict.term else -1

@@ -1,0 +1,184 @@
+"""List the effects of one tenant, or of all tenants in time order, with indexed pagination."""
+
+from __future__ import annotations
+
+import heapq
+import re
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import TASKS, dead_event_key, join_key, launch_key, split_key, task_key
+from outbox_core.effects.order import BY_EVENT, EffectPosition, in_ms, parse_position, position_text
+from outbox_core.effects.store import MAX_SCANNED, EffectPage
+from outbox_core.errors import InvalidInputError
+from outbox_core.events.model import Event, Undecodable
+from outbox_core.store import FINISHED_AT
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from outbox_core.effects.states import State
+    from outbox_core.events.model import LogEntry
+    from outbox_core.store import Store, TenantStore
+
+
+MOST_LOOKED_AT = 10_000
+"""Maximum effects or events that one call scans."""
+
+_EVENT_BATCH = 200
+_MAX_SEQ = 2**62
+
+_CURSOR = re.compile(r"(-?\d{1,15})\|([\w.-]+)\|([#\w.-]*)\|(\d{1,9})", re.ASCII)
+_EARLIEST, _LATEST = datetime.min.replace(tzinfo=UTC), datetime.max.replace(microsecond=999_000, tzinfo=UTC)
+_MAX_READS = 150
+
+_Position = tuple[int, str, str, int]
+"""Milliseconds (negated if newest is first), tenant, subscription, and the count of earlier effects with all three."""
+
+
+def list_effects(
+    store: TenantStore, *, state: str | None = None, sub_id: str | None = None, after: str = "", limit: int = 100
+) -> EffectPage:
+    """Return up to `limit` effects, in the index order of `state` if given, otherwise newest event first.
+
+    Effects of one event are ordered by id, as are tasks, which come last. A call scans at most MOST_LOOKED_AT, so a
+    short page may not be the last. Raises InvalidInputError if `after` comes from a different listing.
+    """
+    if state is not None:
+        return _of_state(store, state, sub_id, after, limit)
+    prefix = task_key(store.tenant_id, "")
+    page = EffectPage([], "", 0) if after.startswith(prefix) else _by_event(store, sub_id, after, limit)
+    if page.next_after or sub_id not in {None, TASKS}:
+        return page
+    found = store.effects.list(after=after if after.startswith(prefix) else prefix, limit=limit - len(page.rows))
+    rows = [*page.rows, *(row for row in found if row["_id"].startswith(prefix))]
+    return EffectPage(rows, rows[-1]["_id"] if len(rows) == limit else "", page.looked + len(rows) - len(page.rows))
+
+
+def _of_state(store: TenantStore, state: str, sub_id: str | None, after: str, limit: int) -> EffectPage:
+    rows: list[Mapping[str, Any]] = []
+    scanned = 0
+    while True:
+        page = store.effects.page(state, sub_id=sub_id, after=after, limit=limit - len(rows))
+        rows += page.rows
+        scanned, after = scanned + page.looked, page.next_after
+        if len(rows) == limit or not after or scanned >= MOST_LOOKED_AT:
+            return EffectPage(rows, after, scanned)
+
+
+def _by_event(store: TenantStore, sub_id: str | None, after: str, limit: int) -> EffectPage:
+    cursor = parse_position(after, BY_EVENT)
+    below, skip = (_MAX_SEQ, 0) if cursor is None else (min(cursor.number, _MAX_SEQ) + 1, cursor.skip)
+    rows: list[Mapping[str, Any]] = []
+    # Start small: an event may have many effects, and a page should not read far more than it returns.
+    scanned, batch_size = 0, max(1, limit // 10)
+    while scanned < MOST_LOOKED_AT:
+        entries = store.log.read_before(below, batch_size if sub_id is None else _EVENT_BATCH, bare=True)
+        if not entries:
+            return EffectPage(rows, "", scanned)
+        found = _rows_of(store, entries, sub_id)
+        for entry in entries:
+            scanned += 1
+            shown = found.get(entry.seq, ())[skip : skip + limit - len(rows)]
+            rows += shown
+            if len(rows) == limit:
+                return EffectPage(rows, position_text(EffectPosition(BY_EVENT, entry.seq, skip + len(shown))), scanned)
+            skip = 0
+        below, batch_size = entries[-1].seq, min(2 * batch_size, _EVENT_BATCH)
+    return EffectPage(rows, position_text(EffectPosition(BY_EVENT, below - 1, 0)), scanned)
+
+
+def _rows_of(
+    store: TenantStore, entries: Sequence[LogEntry], sub_id: str | None
+) -> Mapping[int, Sequence[Mapping[str, Any]]]:
+    """Return the entries' effects, keyed by sequence number and ordered by id."""
+    tenant = store.tenant_id
+    seq_by_event = {event_id: entry.seq for entry in entries if (event_id := event_id_of(tenant, entry))}
+    if sub_id is not None:
+        keys = {launch_key(tenant, event_id, sub_id): seq for event_id, seq in seq_by_event.items()}
+        return {keys[key]: [row] for key, row in store.effects.rows(keys).items()}
+    return rows_of(store, entries)
+
+
+def rows_of(store: TenantStore, entries: Sequence[LogEntry]) -> Mapping[int, Sequence[Mapping[str, Any]]]:
+    """Read the entries' effects in bulk, keyed by sequence number."""
+    tenant = store.tenant_id
+    seq_by_event = {event_id: entry.seq for entry in entries if (event_id := event_id_of(tenant, entry))}
+    broken = {entry.document_id: entry.seq for entry in entries if isinstance(entry, Undecodable)}
+    dead = {dead_event_key(tenant, document): seq for document, seq in broken.items()}
+    dead |= {dead_event_key(tenant, join_key(tenant, event_id)): seq for event_id, seq in seq_by_event.items()}
+    found: dict[int, list[Mapping[str, Any]]] = {}
+    for row in store.effects.history_of(seq_by_event, broken):
+        seq = dead[row["_id"]] if row["_id"] in dead else seq_by_event[split_key(row["_id"])[1]]
+        found.setdefault(seq, []).append(row)
+    return found
+
+
+def event_id_of(tenant_id: str, entry: LogEntry) -> str:
+    """Return an entry's event id, or "" if it has none. For an undecodable event, use its document key."""
+    if isinstance(entry, Event):
+        return entry.event_id
+    if isinstance(entry, Undecodable):
+        parts = split_key(entry.document_id)
+        return parts[1] if len(parts) == 2 and parts[0] == tenant_id else ""  # noqa: PLR2004 - tenant and event
+    return ""
+
+
+class Timeline:
+    """One read of the effects in a state, optionally within an inclusive time range."""
+
+    def __init__(self, store: Store, state: State, since: datetime | None, until: datetime | None) -> None:
+        self._store = store
+        self._state = state
+        self._sign = -1 if state in FINISHED_AT else 1
+        self._start, self._end = sorted(self._sign * in_ms(at) for at in (since or _EARLIEST, until or _LATEST))
+        self._reads = 0
+
+    def page(self, tenant_id: str | None, bot_id: str | None, after: str, limit: int) -> EffectPage:
+        """Return a page. No index has the bot, so a page can end early after a bounded search."""
+        rows: list[Mapping[str, Any]] = []
+        looked = 0
+        for position, row in self._merged(tenant_id, max(_parse(after), (self._start, "", "", 0))):
+            if len(rows) == limit or (looked and (looked >= MOST_LOOKED_AT or self._reads >= _MAX_READS)):
+                return EffectPage(rows, "|".join(map(str, position)), looked)
+            looked += 1
+            if bot_id is None or row.get("bot_id") == bot_id:
+                rows.append(row)
+        return EffectPage(rows, "", looked)
+
+    def _merged(self, tenant_id: str | None, start: _Position) -> Iterator[tuple[_Position, Mapping[str, Any]]]:
+        """Yield the effects from a position on. A tenant is read only once its head is next."""
+        first, last = sorted(EffectPosition("", self._sign * ms, 0).at for ms in (start[0], self._end))
+        heap: list[tuple[_Position, Any, Any]] = []
+        for at, tenant, sub_id in self._store.search.heads(self._state, tenant_id, first, last):
+            head = (self._sign * in_ms(at), tenant, sub_id, 0)
+            if head < start:
+                head = start if head[1:3] == start[1:3] else (start[0] + 1, tenant, sub_id, 0)
+            heapq.heappush(heap, (head, None, self._listing(head)))
+        while heap and heap[0][0][0] <= self._end:
+            position, row, listing = heapq.heappop(heap)
+            if row is not None:
+                yield position, row
+            if following := next(listing, None):
+                heapq.heappush(heap, (*following, listing))
+
+    def _listing(self, start: _Position) -> Iterator[tuple[_Position, Mapping[str, Any]]]:
+        ms, tenant, sub_id, skip = start
+        after, size = position_text(EffectPosition(self._state.value, self._sign * ms, skip, sub_id)), 16
+        while after:
+            self._reads += 1
+            page = self._store.tenant(tenant).effects.page(self._state, sub_id=sub_id or None, after=after, limit=size)
+            for row in page.rows:
+                at = self._sign * in_ms(row[FINISHED_AT.get(self._state, "not_before")])
+                ms, skip = at, skip if at == ms else 0
+                yield (ms, tenant, sub_id, skip), row
+                skip += 1
+            after, size = page.next_after, min(4 * size, MAX_SCANNED)
+
+
+def _parse(after: str) -> _Position:
+    if not after:
+        return -(2**63), "", "", 0
+    if (found := _CURSOR.fullmatch(after)) is None:
+        raise InvalidInputError(f"after: {after!r:.80} is not a pagination cursor; use the previous page's next_after")
+    return int(found[1]), found[2], found[3], int(found[4])

@@ -1,0 +1,175 @@
+"""Prometheus metric definitions, shared by the exporter, the documentation and the alert rules."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+
+from outbox_core.effects.dead_letters import LetterKind
+from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.telemetry.meters import Alarm, Count
+from outbox_core.telemetry.metrics import REST
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+    from datetime import timedelta
+
+    from prometheus_client.core import Metric
+
+    from outbox_core.telemetry.metrics import Overview
+
+    Samples = Mapping[tuple[str, ...], float]
+
+
+@dataclass(frozen=True, slots=True)
+class Gauge:
+    """A gauge's name, help text, labels and sample function."""
+
+    name: str
+    documentation: str
+    labels: tuple[str, ...]
+    samples: Callable[[Overview], Samples]
+
+
+def _ages(ages: Mapping[str, timedelta]) -> Samples:
+    return {(name,): age.total_seconds() for name, age in ages.items()}
+
+
+def _counts(counts: Mapping[str, int]) -> Samples:
+    return {(name,): float(count) for name, count in counts.items()}
+
+
+def _rows(overview: Overview) -> Samples:
+    """Include zero counts, because a missing series looks like an exporter outage."""
+    states = (*UNFINISHED, State.FAILED)
+    present = {state for state, _ in overview.rows}
+    samples: dict[tuple[str, ...], float] = {key: float(rows) for key, rows in overview.rows.items()}
+    return samples | {(state.value, REST): 0.0 for state in states if state.value not in present}
+
+
+GAUGES = (
+    Gauge(
+        "outbox_rows",
+        "Effects that are not done, by state and tenant. Tenants beyond --top are grouped as _other.",
+        ("state", "tenant"),
+        _rows,
+    ),
+    Gauge(
+        "outbox_oldest_due_seconds",
+        "Seconds that the tenant's oldest due effect has been waiting to run.",
+        ("tenant",),
+        lambda overview: _ages(overview.oldest_due),
+    ),
+    Gauge(
+        "outbox_due_tenants", "Tenants with effects due to run.", (), lambda overview: {(): float(overview.due_tenants)}
+    ),
+    Gauge(
+        "outbox_due_effects",
+        "Effects that wait only for a worker, by queue. Excludes limited bots and paused tenants.",
+        ("queue",),
+        lambda overview: _counts({"": 0, **overview.due}),
+    ),
+    Gauge(
+        "outbox_dead_letters",
+        "Dead letters (failed work awaiting replay or discard), by kind.",
+        ("kind",),
+        lambda overview: {(kind.value,): float(overview.dead.get(kind.value, 0)) for kind in LetterKind},
+    ),
+    Gauge(
+        "outbox_dead_letters_by_class",
+        "Dead letters (failed work awaiting replay or discard), by error class.",
+        ("error_class",),
+        lambda overview: _counts(overview.dead_by_class),
+    ),
+    Gauge(
+        "outbox_undrained_events",
+        "Events not yet matched against subscriptions, counted by allocated sequence number.",
+        ("tenant",),
+        lambda overview: _counts(overview.undrained) or {(REST,): 0.0},
+    ),
+    Gauge(
+        "outbox_oldest_undrained_seconds",
+        "Age of the tenant's oldest event not yet matched against subscriptions.",
+        ("tenant",),
+        lambda overview: _ages(overview.oldest_undrained),
+    ),
+    Gauge(
+        "outbox_undrained_tenants",
+        "Tenants with events not yet matched against subscriptions.",
+        (),
+        lambda overview: {(): float(overview.undrained_tenants)},
+    ),
+    Gauge(
+        "outbox_tick_overdue_seconds",
+        "Seconds that a periodic task is overdue. Grows if beat is down or no worker consumes its queue.",
+        ("tick",),
+        lambda overview: _ages(overview.ticks_overdue),
+    ),
+    Gauge("outbox_paused", "Active pauses, by kind.", ("kind",), lambda overview: _counts(overview.paused)),
+    Gauge(
+        "outbox_oldest_pause_seconds",
+        "Age of the oldest active pause.",
+        (),
+        lambda overview: {(): overview.oldest_pause.total_seconds()},
+    ),
+    Gauge(
+        "outbox_consumer_lag",
+        "Lifecycle events that a consumer has not acknowledged.",
+        ("tenant", "consumer"),
+        lambda overview: {key: float(lag) for key, lag in overview.lags.items()} or {(REST, REST): 0.0},
+    ),
+    Gauge(
+        "outbox_consumer_waiting_seconds",
+        "Age of the oldest lifecycle event that a consumer has not acknowledged.",
+        ("tenant", "consumer"),
+        lambda overview: {key: age.total_seconds() for key, age in overview.waiting.items()},
+    ),
+    Gauge(
+        "outbox_consumers_stopped",
+        "Consumers stopped until an operator intervenes.",
+        (),
+        lambda overview: {(): float(overview.consumers_stopped)},
+    ),
+    Gauge(
+        "outbox_schema_steps_pending",
+        "Schema migrations not yet applied.",
+        (),
+        lambda overview: {(): float(overview.schema_steps_pending)},
+    ),
+    Gauge(
+        "outbox_alarms",
+        "Active alarm conditions, by alarm.",
+        ("alarm",),
+        lambda overview: {(alarm.value,): float(overview.alarms.get(alarm.value, 0)) for alarm in Alarm},
+    ),
+)
+
+COUNTERS: dict[Count, tuple[str, str, str]] = {
+    Count.FENCED_OUT: ("outbox_fenced_out", "Writes rejected because the worker had lost its claim.", ""),
+    Count.HOLES_FILLED: ("outbox_holes_filled", "Sequence gaps closed with a tombstone after OUTBOX_GAP_GRACE.", ""),
+    Count.ROWS_MADE: ("outbox_rows_made", "Effects created by matching events against subscriptions.", ""),
+    Count.EVENTS_DRAINED: ("outbox_events_drained", "Events processed by subscription matching, including gaps.", ""),
+    Count.SETTLED: ("outbox_settled", "Effect outcomes recorded, by state transition.", "edge"),
+    Count.RUNS: ("outbox_runs", "Finished runs, by bot.", "bot"),
+    Count.RUN_SECONDS: ("outbox_run_seconds", "Total run time in seconds, by bot.", "bot"),
+}
+"""Metric name (without `_total`), help text and label name of each worker counter."""
+
+
+def families(seen: Overview) -> Iterator[Metric]:
+    """Yield every metric family, including those without samples."""
+    for gauge in GAUGES:
+        family = GaugeMetricFamily(gauge.name, gauge.documentation, labels=gauge.labels)
+        for labels, value in gauge.samples(seen).items():
+            family.add_metric(labels, value)
+        yield family
+    for count, (name, documentation, label) in COUNTERS.items():
+        counter = CounterMetricFamily(name, documentation, labels=(label,) if label else ())
+        found = {
+            label_value: value for (count_name, label_value), value in seen.counts.items() if count_name == count.value
+        }
+        for label_value, value in (found or ({} if label else {"": 0.0})).items():
+            counter.add_metric((label_value,) if label else (), value)
+        yield counter

@@ -1,0 +1,72 @@
+"""Prepare a restored backup, so that an operator can review its unfinished work before any of it runs (O10)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Protocol
+
+from outbox_core.effects.hints import NoHints
+from outbox_core.errors import TransientError
+from outbox_core.events.drain import drain_step
+from outbox_core.events.schedules import fire_schedules
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantStore
+
+_MAX_STALLS = 50
+_MOMENT = timedelta(milliseconds=1)
+
+
+class RestoreWriter(Protocol):
+    """Every call may raise TransientError."""
+
+    def tenants(self) -> Iterable[str]:
+        """Return every tenant with stored work or numbers, even if its counters are missing."""
+        ...
+
+    def lift_counters(self, tenant_id: str) -> int:
+        """Raise each counter to the highest number in use, and return how many were lower."""
+        ...
+
+    def quarantine(self, tenant_id: str, request: OperatorRequest) -> int:
+        """Audit the restore, dead-letter every unfinished effect except revoked tasks, and return their number."""
+        ...
+
+
+def declare_restore(store: Store, writer: RestoreWriter, runtime: Runtime, request: OperatorRequest) -> Counter[str]:
+    """Return the numbers of lifted `counters`, held `effects` and `consumers` that must reconcile.
+
+    Missed occurrences and undrained events first become effects, so that they are reviewed like the others.
+    """
+    # The writers of gaps are gone, and a failing event can be replayed, so the drain waits for neither.
+    limits = replace(runtime.limits, op_timeout=_MOMENT, gap_grace=2 * _MOMENT, poison_interval=_MOMENT, poison_ticks=1)
+    runtime = replace(runtime, hints=NoHints())
+    counts = Counter(counters=sum(map(writer.lift_counters, writer.tenants())), effects=0, consumers=0)
+    while fire_schedules(store, runtime, strict=True):
+        pass
+    for tenant in map(store.tenant, writer.tenants()):
+        writer.lift_counters(tenant.tenant_id)  # A schedule may have created the tenant.
+        _drain(tenant, replace(runtime, limits=limits))
+        counts["effects"] += writer.quarantine(tenant.tenant_id, request)
+        for consumer in tenant.consumers.all():
+            if consumer.retired_at is None:
+                tenant.consumers.require_reconcile(consumer.consumer_id, request.by, request.why)
+                counts["consumers"] += 1
+    return counts
+
+
+def _drain(store: TenantStore, runtime: Runtime) -> None:
+    """Drain the whole log, even if the tenant is paused."""
+    stalled = 0
+    while (cursor := store.progress.load()).seq < store.log.head().last_seq:
+        stalled = 0 if drain_step(store, runtime, cursor).reached_seq > cursor.seq else stalled + 1
+        if stalled > _MAX_STALLS:
+            raise TransientError(f"tenant {store.tenant_id}: the drain does not pass sequence {cursor.seq}; try again")
+        runtime.clock.sleep(stalled * runtime.limits.gap_grace.total_seconds())
+    store.log.clear_undrained(cursor.seq)

@@ -1,0 +1,61 @@
+"""Statistics on a tenant's log, cursor, effects and subscriptions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.states import LIVE
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import datetime
+
+    from outbox_core.store import TenantStore
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TenantStats:
+    """A tenant's progress. `last_seq` is the highest allocated sequence number and `drained_seq` is the cursor.
+
+    `rows` counts effects by state, with done effects under `done:<outcome>`. `next_due` is the earliest due time of a
+    live effect. `now` is server time.
+    """
+
+    tenant_id: str
+    now: datetime
+    last_seq: int
+    drained_seq: int
+    rows: Mapping[str, int]
+    next_due: datetime | None
+    subscriptions: int
+    enabled: int
+
+    @property
+    def undrained(self) -> int:
+        """The count of sequence numbers not yet drained."""
+        return self.last_seq - self.drained_seq
+
+    @property
+    def live(self) -> int:
+        """The count of pending and claimed effects."""
+        return sum(self.rows.get(state.value, 0) for state in LIVE)
+
+
+def tenant_stats(store: TenantStore) -> TenantStats:
+    """Read a tenant's statistics. The reads are not atomic. Raises TransientError."""
+    # Read the head, then the cursor, then the effects, so every event reported as drained has its effects counted.
+    head = store.log.head()
+    cursor = store.progress.look()
+    drained_seq = 0 if cursor is None else cursor.seq
+    subscriptions = store.subscriptions.all()
+    return TenantStats(
+        tenant_id=store.tenant_id,
+        now=head.now,
+        last_seq=max(head.last_seq, drained_seq),
+        drained_seq=drained_seq,
+        rows=store.effects.counts(),
+        next_due=store.effects.next_due(),
+        subscriptions=len(subscriptions),
+        enabled=sum(subscription.enabled for subscription in subscriptions),
+    )

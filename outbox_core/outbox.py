@@ -1,0 +1,127 @@
+"""`Outbox`, the public entry point for applications and operators."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Self
+
+from outbox_core.boards.api import Boards
+from outbox_core.common.ids import Id, as_id
+from outbox_core.effects.hints import NoHints
+from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.events.api import EventMethods
+from outbox_core.events.append import append_events
+from outbox_core.lifecycle.api import Consumers, Rows
+from outbox_core.lifecycle.listeners import ProcessListeners
+from outbox_core.operations.api import OperatorMethods, PauseMethods
+from outbox_core.runtime import RunScope, no_scope
+from outbox_core.settings import Settings, load_settings
+from outbox_core.sources.cloudevents import read_bodies, read_body
+from outbox_core.sources.deliveries import Ignored
+from outbox_core.sources.github import read_delivery
+from outbox_core.sources.ingest import ingest_delivery
+from outbox_core.tasks.api import TaskMethods
+from outbox_core.worker.api import WorkerMethods
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.effects.hints import Hints
+    from outbox_core.events.append import Appended
+    from outbox_core.lifecycle.consumers import PollReport
+    from outbox_core.lifecycle.events import LifecycleEvent
+    from outbox_core.local import BotsGiven, LocalOutbox, ProjectorsGiven
+    from outbox_core.sources.ingest import Ingested
+
+
+class Outbox(WorkerMethods, TaskMethods, OperatorMethods, PauseMethods, EventMethods):
+    """An outbox on one database.
+
+    Thread-safe and fork-safe: each process connects on first use. Any method that uses the store may raise
+    TransientError, and can then be retried.
+    """
+
+    @classmethod
+    def from_settings(
+        cls,
+        settings: Settings | None = None,
+        *,
+        hints: Hints | None = None,
+        offers: Hints | None = None,
+        stopping: Callable[[], bool] | None = None,
+        notice: Callable[[LifecycleEvent], object] | None = None,
+        sink: Callable[[PollReport], object] | None = None,
+        scope: RunScope = no_scope,
+    ) -> Self:
+        """Create an outbox from `settings`, or from the environment. Raises ConfigurationError for invalid settings.
+
+        Workers find new work themselves. `hints` is an object of your own that is also told about it, and `offers` is
+        told about the work that ticks find; it defaults to `hints`. `stopping` returns whether the process is shutting
+        down. `scope(name, run_id)` returns a context manager that wraps each call of a bot, projector or observer.
+
+        `notice` is called at most once for each deletion and restore that this process commits, and `sink` with the
+        report of each consumer poll. Both are best effort, and are awaited for at most AUDIT_BOUND (L16).
+        """
+        resolved = settings or load_settings()
+        listeners = ProcessListeners(resolved.limits.audit_bound, notice=notice, sink=sink)
+        is_stopping = stopping or (lambda: False)
+        return cls(
+            resolved,
+            hints=hints or NoHints(),
+            offers=offers or hints or NoHints(),
+            stopping=is_stopping,
+            outlets=listeners,
+            scope=scope,
+        )
+
+    @staticmethod
+    def local(
+        *,
+        bots: BotsGiven | None = None,
+        projectors: ProjectorsGiven | None = None,
+        limits: Limits | None = None,
+    ) -> LocalOutbox:
+        """Return an in-memory outbox that needs no services and runs effects during `append`.
+
+        `bots` is a mapping of ids to functions, or a list of `@bot` functions; `projectors` is the same by kind. Both
+        default to everything registered. See `outbox_core.local.LocalOutbox`.
+        """
+        from outbox_core.local import LocalOutbox  # noqa: PLC0415 - circular import
+
+        return LocalOutbox(bots=bots, projectors=projectors, limits=limits)
+
+    def boards(self, tenant: Id) -> Boards:
+        """Return the API for a tenant's boards and cards. Raises InvalidInputError for an invalid id."""
+        return Boards(self.tenant(tenant), self.runtime)
+
+    def consumers(self, tenant: Id) -> Consumers:
+        """Return the API for a tenant's consumers. Raises InvalidInputError for an invalid id."""
+        return Consumers(self.lifecycle.tenant(as_id(tenant)))
+
+    def rows(self, tenant: Id = DEFAULT_TENANT) -> Rows:
+        """Return the API that deletes and restores a tenant's rows in the table OUTBOX_POSTGRES_TABLE."""
+        return Rows(self.postgres.writer, tenant, self.runtime.writer)
+
+    def ingest_github(self, tenant: Id, headers: Mapping[str, str], raw: bytes) -> Ingested | Ignored:
+        """Ingest a GitHub webhook delivery from its headers and unmodified body.
+
+        Verifies the signature if OUTBOX_GITHUB_SECRET is set, and deduplicates redeliveries. Raises InvalidInputError,
+        with nothing written.
+        """
+        store, secret = self.tenant(tenant), self._settings.github_secret
+        delivery = read_delivery(headers, raw, secret=secret.get_secret_value() if secret else None)
+        return delivery if isinstance(delivery, Ignored) else ingest_delivery(store, self.runtime, delivery)
+
+    def ingest_cloudevent(self, tenant: Id, headers: Mapping[str, str], body: bytes) -> Appended:
+        """Ingest an HTTP request with one CloudEvent 1.0, in structured or binary content mode.
+
+        Events are deduplicated by source and id. CloudEvents are unsigned, so the caller must authenticate the sender.
+        Raises InvalidInputError, with nothing written.
+        """
+        store = self.tenant(tenant)
+        return append_events(store, self.runtime, [read_body(headers, body, self._settings.limits)])[0]
+
+    def ingest_cloudevents(self, tenant: Id, headers: Mapping[str, str], body: bytes) -> Sequence[Appended]:
+        """Ingest an HTTP request in any CloudEvents JSON mode, including batch. One invalid event rejects them all."""
+        store = self.tenant(tenant)
+        return append_events(store, self.runtime, read_bodies(headers, body, self._settings.limits))

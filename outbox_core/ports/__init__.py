@@ -1,1 +1,0 @@
-"""Interfaces that adapters implement. Their docstrings are the contract."""

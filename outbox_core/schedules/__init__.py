@@ -1,1 +1,0 @@
-"""Cron schedules, which append one event per occurrence."""

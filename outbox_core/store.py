@@ -1,0 +1,241 @@
+"""The store, its handles for one tenant or several, and its operations across tenants."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from outbox_core.effects.states import State
+from outbox_core.lifecycle.store import CardEntities, LifecycleMaintenance
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.boards.model import BoardStore, CardStore
+    from outbox_core.common.transactions import Transaction, Transactions
+    from outbox_core.effects.limits import LimiterStore
+    from outbox_core.effects.pauses import PauseStore, Scope
+    from outbox_core.effects.store import EffectStore, EffectWriter
+    from outbox_core.events.model import Event, LogEntry, Undecodable
+    from outbox_core.events.schedules import ScheduleStore
+    from outbox_core.events.store import Cursor, DrainProgress, EventLog, JournalEntry, SubscriptionStore
+    from outbox_core.events.subscriptions import Subscription
+    from outbox_core.lifecycle.events import LifecycleEvent
+    from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
+    from outbox_core.telemetry.metrics import MetricsStore
+
+
+MAX_SUBSCRIPTIONS = 50
+"""A tenant with more enabled subscriptions would delay the others, so a group does not read it."""
+
+FINISHED_AT = {State.FAILED: "updated_at", State.DONE: "done_at"}
+"""Finished effects are listed by these fields, newest first. The others are listed by `not_before`, oldest first."""
+
+OWNED = {"subscriptions": "trigger_subscriptions", "consumers": "lifecycle_consumer_cursors"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TenantStore:
+    """The ports bound to one tenant. They never read or change another tenant's data."""
+
+    tenant_id: str
+    log: EventLog
+    progress: DrainProgress
+    effects: EffectStore
+    subscriptions: SubscriptionStore
+    boards: BoardStore
+    cards: CardStore
+    stream: LifecycleStream
+    consumers: ConsumerStore
+    audit: AuditLog
+    transactions: Transactions
+
+    @property
+    def entities(self) -> CardEntities:
+        """The cards as consumers see them. With this, the handle is a LifecycleStore."""
+        return CardEntities(self.cards)
+
+
+class Store(Protocol):
+    """All tenants of one database."""
+
+    @property
+    def maintenance(self) -> Maintenance:
+        """Operations that span tenants."""
+        ...
+
+    @property
+    def metrics(self) -> MetricsStore:
+        """Deployment-wide metrics."""
+        ...
+
+    @property
+    def pauses(self) -> PauseStore:
+        """The pauses of all tenants."""
+        ...
+
+    @property
+    def search(self) -> Search:
+        """Lookups across tenants."""
+        ...
+
+    @property
+    def limiters(self) -> LimiterStore:
+        """Concurrency and rate limits."""
+        ...
+
+    @property
+    def schedules(self) -> ScheduleStore:
+        """The cron schedules of all tenants."""
+        ...
+
+    def tenant(self, tenant_id: str) -> TenantStore:
+        """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""
+        ...
+
+    def group(self, tenant_ids: Sequence[str]) -> TenantGroup:
+        """Return a handle for several tenants. Raises InvalidInputError for an invalid id. No I/O."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Undrained:
+    """A tenant's cursor, the log entries after it and its enabled subscriptions, read in that order."""
+
+    cursor: Cursor
+    entries: Sequence[LogEntry]
+    subscriptions: Sequence[Subscription]
+
+
+class TenantGroup(Protocol):
+    """A handle for the named tenants only (L21). Every call may raise TransientError, even if partly applied."""
+
+    @property
+    def effects(self) -> EffectWriter:
+        """The effects of these tenants."""
+        ...
+
+    def read(self, limit: int) -> Mapping[str, Undrained]:
+        """Read up to `limit` entries per tenant from a majority.
+
+        Omits a tenant that is paused, has no readable cursor, or has unreadable or more than
+        MAX_SUBSCRIPTIONS subscriptions.
+        """
+        ...
+
+    def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
+        """Move each unchanged cursor to the end of its entry, as `DrainProgress.commit` does. Return who moved."""
+        ...
+
+    def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
+        """Clear the flag of each tenant whose counter equals its number. Return the tenants that have more to drain."""
+        ...
+
+    def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
+        """Return `EventLog.get` of each tenant's event ids."""
+        ...
+
+    def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
+        """Return `Subscriptions.get` of each tenant's subscription ids."""
+        ...
+
+    def pauses(self) -> Mapping[str, frozenset[Scope]]:
+        """Return each tenant's active pauses: its own, and those of its subscriptions and bots."""
+        ...
+
+
+class Maintenance(LifecycleMaintenance, Protocol):
+    """Every call may raise TransientError. Pages of tenants are in ascending order after `after`."""
+
+    def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
+        """Return tenants whose undrained flag is set. Idle tenants add no cost."""
+        ...
+
+    def due_tenants(self) -> Sequence[str]:
+        """Return tenants with a live effect that is due or can never become due, longest due first."""
+        ...
+
+    def tenants_to_unblock(self) -> Sequence[str]:
+        """Return the tenants with an ordering key that has changed since it was last checked."""
+        ...
+
+    def due_queues(self, for_s: float = 0) -> Mapping[str, Sequence[str]]:
+        """Return the tenants with an effect that has been due for `for_s` seconds, for each named queue with any."""
+        ...
+
+    def unfinished_tenants(self) -> Sequence[str]:
+        """Return tenants with a pending, claimed or paused effect."""
+        ...
+
+    def remember_revoked(self, keys: Sequence[str]) -> None:
+        """Store revocations for at least RUN_TTL; see `NewTask.revocation_keys`."""
+        ...
+
+    def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
+        """Return unflagged tenants whose counter is ahead of their cursor, and the last tenant scanned.
+
+        Scans up to `limit` counters after `after`. The second value is "" when none remain.
+        """
+        ...
+
+    def tenants(self, after: str, limit: int) -> Sequence[str]:
+        """Return tenants that have a log, a cursor or effects."""
+        ...
+
+
+class FirstEffect(NamedTuple):
+    """The time of the first effect in a tenant's listing. Paused effects have a listing per subscription."""
+
+    at: datetime
+    tenant_id: str
+    sub_id: str
+
+
+class Search(Protocol):
+    """Every call reads about one index key per tenant, and may raise TransientError."""
+
+    def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
+        """Return the heads of one tenant's listings, or of all, within an inclusive time range."""
+        ...
+
+    def locate(self, tenant_ids: Sequence[str], item_id: str) -> Sequence[str]:
+        """Return those of the tenants that have an event or a task with this id."""
+        ...
+
+    def owners(self, kind: str, after: str, limit: int) -> Sequence[str]:
+        """Return a page of the tenants that have something of a kind in OWNED."""
+        ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AuditRecord:
+    """What was done, to what, by whom and why. `subject` is a card, or a consumer; `detail` holds ids and counts."""
+
+    tenant_id: str
+    audit_id: str
+    code: str
+    subject: str
+    at: datetime
+    by: str = ""
+    why: str = ""
+    detail: Mapping[str, str | int]
+
+
+class AuditLog(Protocol):
+    """Immutable records in run_audit. Every call may raise TransientError."""
+
+    def record(self, event: LifecycleEvent, by: str, why: str, transaction: Transaction) -> None:
+        """Record a change in the transaction, with the event type as its code.
+
+        Raises ContentionError if another writer has already recorded the event.
+        """
+        ...
+
+    def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRecord]:
+        """Return audit records, newest first."""
+        ...
+
+    def subjects(self, codes: Iterable[str], among: Iterable[str]) -> frozenset[str]:
+        """Return the subjects in `among` that have a record with one of `codes`."""
+        ...

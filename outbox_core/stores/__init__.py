@@ -1,0 +1,1 @@
+"""The MongoDB, in-memory and PostgreSQL stores."""

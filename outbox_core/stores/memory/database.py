@@ -1,0 +1,209 @@
+"""The in-memory database: collections, unique indexes and transactions behind one lock.
+
+Writes replace documents and never mutate them, so a snapshot is a shallow copy of the tables. A transaction buffers its
+writes until it commits. As in MongoDB, it locks the keys it writes, and a second transaction that writes them gets
+ContentionError. A non-transactional write, which would block in MongoDB, raises TransientError immediately.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable
+from datetime import datetime
+from threading import RLock
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.limits import DONE_TTL, RUN_TTL
+from outbox_core.effects.states import State
+from outbox_core.errors import ContentionError, TransientError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from outbox_core.stores.memory.clock import MemoryClock
+
+Document = dict[str, Any]
+Table = dict[Hashable, Any]
+
+UNIQUE: dict[str, tuple[tuple[str, ...], ...]] = {
+    "board_events": (("tenant_id", "event_id"), ("tenant_id", "seq")),
+    "lifecycle_outbox": (("tenant_id", "event_id"), ("tenant_id", "sequence")),
+}
+"""The unique indexes besides the one on `_id`, by collection."""
+
+TIME_TO_LIVE = {
+    "trigger_effects": ("done_at", DONE_TTL, State.DONE),
+    "runs": ("finished_at", RUN_TTL, None),
+}
+"""TTL settings: retention period, timestamp field and required state."""
+
+
+class MemoryDatabase:
+    """The documents of all tenants. Callers must hold `lock`, which is reentrant."""
+
+    def __init__(self, clock: MemoryClock) -> None:
+        self.clock = clock
+        self.lock = RLock()
+        self._tables: defaultdict[str, Table] = defaultdict(dict)
+        self._holders: dict[tuple[str, Hashable], MemoryTransaction] = {}
+
+    def begin(self) -> MemoryTransaction:
+        """Start a transaction on a snapshot of the current data."""
+        return MemoryTransaction(self, {name: dict(table) for name, table in self._tables.items()})
+
+    def documents(self, collection: str) -> Mapping[Hashable, Document]:
+        """Return a collection's committed documents by `_id`."""
+        return self._tables[collection]
+
+    def get(self, collection: str, key: Hashable, transaction: MemoryTransaction | None = None) -> Document | None:
+        """Return a document by id. A transaction sees its snapshot and its own writes."""
+        if transaction is None:
+            return self._tables[collection].get(key)
+        document: Document | None = transaction.read(collection, key)
+        return document
+
+    def entry(
+        self, collection: str, transaction: MemoryTransaction | None = None, /, **unique: Hashable
+    ) -> Hashable | None:
+        """Look up an id in a unique index, as seen by the transaction if one is given."""
+        table, values = _index(collection, tuple(unique)), tuple(unique.values())
+        key: Hashable | None = (
+            self._tables[table].get(values) if transaction is None else transaction.read(table, values)
+        )
+        return key
+
+    def insert(
+        self, collection: str, document: Document, transaction: MemoryTransaction | None = None
+    ) -> tuple[str, ...] | None:
+        """Insert a document. Return the key pattern of the violated unique index, or None on success.
+
+        Uniqueness is checked against current data, regardless of the transaction's snapshot.
+        """
+        entries: list[tuple[tuple[str, ...], str, Hashable, Any]] = [(("_id",), collection, document["_id"], document)]
+        for pattern in UNIQUE.get(collection, ()):
+            values = tuple(document.get(name) for name in pattern)
+            entries.append((pattern, _index(collection, pattern), values, document["_id"]))
+        for pattern, table, key, _value in entries:
+            if key in self._tables[table] or (transaction is not None and transaction.wrote(table, key)):
+                return pattern
+        for _pattern, table, key, _value in entries:
+            self._require_free(table, key, transaction)
+        for _pattern, table, key, value in entries:
+            self._write(table, key, value, transaction)
+        return None
+
+    def put(self, collection: str, document: Document, transaction: MemoryTransaction | None = None) -> None:
+        """Insert or replace a document by `_id`, without updating unique indexes."""
+        self._require_free(collection, document["_id"], transaction)
+        self._write(collection, document["_id"], document, transaction)
+
+    def delete(self, collection: str, key: Hashable) -> bool:
+        """Remove a document and its index entries. Return whether it existed."""
+        document = self._tables[collection].pop(key, None)
+        if document is None:
+            return False
+        for pattern in UNIQUE.get(collection, ()):
+            self._tables[_index(collection, pattern)].pop(tuple(document.get(name) for name in pattern), None)
+        return True
+
+    def expire(self, now: datetime) -> None:
+        """Remove expired documents, like MongoDB's TTL indexes."""
+        for collection, (field, lives, state) in TIME_TO_LIVE.items():
+            over = [
+                key
+                for key, document in self._tables[collection].items()
+                if (state is None or document.get("state") == state)
+                and isinstance(since := document.get(field), datetime)
+                and since + lives <= now
+            ]
+            for key in over:
+                self.delete(collection, key)
+
+    def apply(self, transaction: MemoryTransaction) -> None:
+        """Make a transaction's writes visible."""
+        for (table, key), value in transaction.writes.items():
+            self._tables[table][key] = value
+
+    def let_go(self, transaction: MemoryTransaction) -> None:
+        """Release a transaction's locks."""
+        for written in transaction.writes:
+            self._holders.pop(written, None)
+
+    def _require_free(self, table: str, key: Hashable, transaction: MemoryTransaction | None) -> None:
+        """Raise if another transaction has locked the key or written it since this one's snapshot."""
+        holder = self._holders.get((table, key))
+        if transaction is None:
+            if holder is not None:
+                raise TransientError(f"{table}: this write is blocked by an open transaction")
+        elif (holder is not None and holder is not transaction) or transaction.misses(table, key, self._tables[table]):
+            transaction.undo()
+            raise ContentionError(f"{table}: write conflict with another transaction")
+
+    def _write(self, table: str, key: Hashable, value: object, transaction: MemoryTransaction | None) -> None:
+        if transaction is None:
+            self._tables[table][key] = value
+        else:
+            transaction.write(table, key, value)
+            self._holders[table, key] = transaction
+
+
+class MemoryTransaction:
+    """An open transaction with its snapshot and buffered writes."""
+
+    def __init__(self, database: MemoryDatabase, snapshot: Mapping[str, Table]) -> None:
+        self.writes: dict[tuple[str, Hashable], Any] = {}
+        self._database = database
+        self._snapshot = snapshot
+        self._undone = False
+        self._committed = False
+
+    @property
+    def session(self) -> None:
+        """Always None: the in-memory store has no sessions."""
+        return
+
+    @property
+    def database(self) -> None:
+        """Always None: the in-memory store exposes no database handle."""
+        return
+
+    def commit(self) -> None:
+        """Apply all writes atomically. Raises ContentionError if the transaction was aborted."""
+        with self._database.lock:
+            if self._committed:
+                return
+            if self._undone:
+                raise ContentionError("the transaction was aborted before its commit")
+            self._database.apply(self)
+            self._database.let_go(self)
+            self._committed = True
+
+    def undo(self) -> None:
+        """Abort the transaction unless it has committed."""
+        with self._database.lock:
+            if not self._committed:
+                self._database.let_go(self)
+                self.writes.clear()
+                self._undone = True
+
+    def read(self, table: str, key: Hashable) -> Any:  # noqa: ANN401 - a document, or an index's id
+        """Return the value that the transaction sees for a key, or None."""
+        if (table, key) in self.writes:
+            return self.writes[table, key]
+        return self._snapshot.get(table, {}).get(key)
+
+    def wrote(self, table: str, key: Hashable) -> bool:
+        """Return whether this transaction wrote the key."""
+        return (table, key) in self.writes
+
+    def misses(self, table: str, key: Hashable, stored: Table) -> bool:
+        """Return whether the key changed since the snapshot, so that writing it would lose an update."""
+        return self._undone or self._snapshot.get(table, {}).get(key) is not stored.get(key)
+
+    def write(self, table: str, key: Hashable, value: object) -> None:
+        """Buffer a write until the commit."""
+        self.writes[table, key] = value
+
+
+def _index(collection: str, pattern: tuple[str, ...]) -> str:
+    return f"{collection} by {', '.join(pattern)}"

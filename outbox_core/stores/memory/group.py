@@ -1,0 +1,134 @@
+"""A group of tenants in the in-memory store, which has no commands to share and visits them in turn."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Self
+
+from outbox_core.common.ids import split_key
+from outbox_core.effects.store import Settled
+from outbox_core.store import MAX_SUBSCRIPTIONS, Undrained
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from datetime import datetime, timedelta
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.model import Claim, NewEffect, NewTask, Revoked
+    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.effects.pauses import Scope
+    from outbox_core.effects.store import EffectStore
+    from outbox_core.events.model import Event, Undecodable
+    from outbox_core.events.store import Cursor, JournalEntry
+    from outbox_core.events.subscriptions import Subscription
+    from outbox_core.store import TenantStore
+    from outbox_core.stores.memory.database import MemoryDatabase
+
+
+class MemoryGroup:
+    """Implements ports.group.TenantGroup and its EffectWriter."""
+
+    def __init__(self, database: MemoryDatabase, stores: Iterable[TenantStore]) -> None:
+        self._database = database
+        self._stores = {store.tenant_id: store for store in stores}
+
+    @property
+    def effects(self) -> Self:
+        """See the port."""
+        return self
+
+    def read(self, limit: int) -> Mapping[str, Undrained]:
+        """See the port."""
+        found = {}
+        for tenant, store in self._stores.items():
+            cursor, stored = store.progress.look(), self._database.get("trigger_cursors", tenant) or {}
+            if cursor is None or "seq" not in stored or stored.get("paused_at"):
+                continue
+            entries, unreadable = store.log.read_after(cursor.seq, limit), list[str]()
+            subscriptions = store.subscriptions.enabled(unreadable.append)
+            if not unreadable and len(subscriptions) <= MAX_SUBSCRIPTIONS:
+                found[tenant] = Undrained(cursor, entries, subscriptions)
+        return found
+
+    def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
+        """See the port."""
+        return frozenset(
+            tenant
+            for tenant, (read, entry) in batches.items()
+            if self._stores[tenant].progress.commit(
+                read, seq=entry.last_seq, marks=read.marks, poison=read.poison, entry=entry
+            )
+        )
+
+    def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
+        """See the port."""
+        own = (store for tenant, store in self._stores.items() if tenant in reached)
+        return frozenset(store.tenant_id for store in own if not store.log.clear_undrained(reached[store.tenant_id]))
+
+    def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
+        """See the port."""
+        return frozenset(key for one in effects for key in self._outbox(one.effect_id).materialize([one], now))
+
+    def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
+        """See the port."""
+        return {tenant: store.log.get(wanted[tenant]) for tenant, store in self._stores.items() if tenant in wanted}
+
+    def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
+        """See the port."""
+        own = [tenant for tenant in self._stores if tenant in wanted]
+        return {tenant: self._stores[tenant].subscriptions.get(wanted[tenant]) for tenant in own}
+
+    def pauses(self) -> Mapping[str, frozenset[Scope]]:
+        """See the port."""
+        return {tenant: store.subscriptions.pauses() for tenant, store in self._stores.items()}
+
+    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
+        """See the port."""
+        return min(self._outbox(task.tenant_id).enqueue([task], transaction) for task in tasks)
+
+    def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
+        """See the port."""
+        return [task for store in self._stores.values() for task in store.effects.revoke(task_ids)]
+
+    def claim_due(
+        self,
+        limit: int,
+        *,
+        worker: str,
+        lease: timedelta,
+        crowded: bool = False,
+        queue: str = "",
+        suspects: bool = True,
+    ) -> Claim:
+        """See the port. Claims from the first tenant with due effects."""
+        remaining = list(self._stores.values())
+        while True:
+            effects = remaining.pop(0).effects
+            claim = effects.claim_due(
+                limit, worker=worker, lease=lease, crowded=crowded, queue=queue, suspects=suspects
+            )
+            if claim.effects or not remaining:
+                return replace(claim, more=claim.more or bool(remaining))
+
+    def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
+        """See the port."""
+        return sum(self._outbox(key).renew(claim, [key], lease) for key in effect_ids)
+
+    def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
+        """See the port."""
+        return sum(self._outbox(key).release(claim, [key]) for key in effect_ids)
+
+    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
+        """See the port."""
+        owned: set[str] = set()
+        fenced_out: set[str] = set()
+        for claim, settlements in claims:
+            for key, settlement in settlements.items():
+                settled = self._outbox(key).settle(claim, {key: settlement})
+                owned |= settled.owned
+                fenced_out |= settled.fenced_out
+        return Settled(frozenset(owned), frozenset(fenced_out))
+
+    def _outbox(self, effect_id: str) -> EffectStore:
+        """Return the outbox of the effect's tenant or, outside the group, one that will refuse the effect."""
+        return self._stores.get(split_key(effect_id)[0], next(iter(self._stores.values()))).effects

@@ -1,0 +1,155 @@
+"""A tenant's audit log, stored in run_audit."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from bson import ObjectId
+from pydantic import Field
+
+from outbox_core.common.ids import join_key, require_own
+from outbox_core.errors import ContentionError, InvalidInputError
+from outbox_core.lifecycle.states import MAX_WHY_CHARS
+from outbox_core.store import AuditRecord
+from outbox_core.stores.mongo.documents import StoredDocument, Text, decode, raw
+from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.stores.mongo.inserts import insert_all
+from outbox_core.stores.mongo.transactions import session_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from pymongo.database import Database
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.lifecycle.events import LifecycleEvent
+
+AUDIT = "run_audit"
+_AT_ONCE = 1_000
+
+
+class AuditDocument(StoredDocument):
+    """An audit record in run_audit."""
+
+    id: str = Field(alias="_id")
+    tenant_id: str
+    code: str
+    subject: Text = ""
+    at: datetime
+    by: Text = ""
+    why: Text = ""
+    detail: dict[str, str | int] = {}
+
+
+class MongoAuditLog:
+    """Implements ports.audit.AuditLog."""
+
+    def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
+        self._tenant = tenant_id
+        self._audit = database[AUDIT]
+
+    def record(self, event: LifecycleEvent, by: str, why: str, transaction: Transaction) -> None:
+        """See the port."""
+        require_own(self._tenant, event.tenant_id, "an event")
+        detail: dict[str, str | int] = {"event_id": event.event_id, "sequence": event.sequence}
+        if not write_audit(
+            transaction,
+            self._tenant,
+            key=event.event_id,
+            code=event.event_type,
+            subject=event.task_id,
+            at=event.occurred_at,
+            by=by,
+            why=why,
+            detail=detail,
+        ):
+            raise ContentionError(f"lifecycle event {event.event_id} already has an audit record")
+
+    def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRecord]:
+        """See the port. Malformed documents are skipped."""
+        asked = {name: value for name, value in (("code", code), ("subject", subject)) if value is not None}
+        query = {"tenant_id": self._tenant, **asked}
+        with translated():
+            found = raw(self._audit).find(query).sort([("at", -1), ("_id", -1)]).limit(limit).batch_size(limit)
+            documents = list(found)
+        rows = []
+        for document in documents:
+            try:
+                stored = AuditDocument.model_validate(decode(document))
+            except ValueError:
+                continue
+            rows.append(AuditRecord(audit_id=stored.id, **stored.model_dump(exclude={"id"})))
+        return rows
+
+    def subjects(self, codes: Iterable[str], among: Iterable[str]) -> frozenset[str]:
+        """See the port."""
+        query = {"tenant_id": self._tenant, "subject": {"$in": list(among)}, "code": {"$in": list(codes)}}
+        with translated():
+            found = self._audit.find(query, {"_id": 0, "subject": 1}).hint("by_subject").batch_size(_AT_ONCE)
+            return frozenset(row["subject"] for row in found)
+
+
+def fresh_key() -> str:
+    """Return a unique audit key, for writes that the consumer document already makes idempotent."""
+    return str(ObjectId())
+
+
+def write_audit(  # noqa: PLR0913 - one argument per stored field
+    transaction: Transaction,
+    tenant_id: str,
+    *,
+    key: str,
+    code: str,
+    subject: str,
+    at: datetime,
+    by: str = "",
+    why: str = "",
+    detail: Mapping[str, str | int],
+) -> bool:
+    """Insert an audit record. Return False if its key exists, which aborts the transaction."""
+    row = audit_document(tenant_id, key=key, code=code, subject=subject, at=at, by=by, why=why, detail=detail)
+    return write_audits(transaction, [row])
+
+
+def write_audits(transaction: Transaction, rows: Sequence[dict[str, Any]]) -> bool:
+    """Insert audit records in one command. Return False if a key exists, which aborts the transaction."""
+    refused = insert_all(transaction.database[AUDIT], rows, session_of(transaction))
+    for rejection in refused:
+        if rejection.code != DUPLICATE_KEY:
+            subject = rows[rejection.index]["subject"]
+            raise InvalidInputError(f"the audit record of {subject} cannot be stored: {rejection.reason}")
+    return not refused
+
+
+def audit_document(  # noqa: PLR0913 - one argument per stored field
+    tenant_id: str,
+    *,
+    key: str,
+    code: str,
+    subject: str,
+    at: datetime,
+    by: str,
+    why: str,
+    detail: Mapping[str, str | int],
+) -> dict[str, Any]:
+    """Build the document for an audit record."""
+    return {
+        "_id": join_key(tenant_id, key),
+        "tenant_id": tenant_id,
+        "code": code,
+        "subject": subject,
+        "at": at,
+        "by": by[:MAX_WHY_CHARS],
+        "why": why[:MAX_WHY_CHARS],
+        "detail": dict(detail),
+    }
+
+
+def audited(transaction: Transaction, tenant_id: str, keys: Sequence[str]) -> frozenset[str]:
+    """Return the keys that already have an audit record."""
+    query = {"_id": {"$in": [join_key(tenant_id, key) for key in keys]}}
+    with translated():
+        found = transaction.database[AUDIT].find(query, {"_id": 1}, session=session_of(transaction))
+        there = {row["_id"] for row in found.hint([("_id", 1)]).batch_size(len(keys) + 1)}
+    return frozenset(key for key in keys if join_key(tenant_id, key) in there)

@@ -1,0 +1,129 @@
+"""Checks that an event can safely be appended in the transaction of a caller's session."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakSet
+
+from pymongo.asynchronous.client_session import AsyncClientSession
+from pymongo.asynchronous.client_session import TransactionOptions as AsyncTransactionOptions  # type: ignore[attr-defined]
+from pymongo.client_session import ClientSession, TransactionOptions  # type: ignore[attr-defined] # exported, unseen by mypy
+from pymongo.read_preferences import Primary
+
+from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError
+from outbox_core.stores.mongo.async_session import Blocking, unwrapped
+from outbox_core.stores.mongo.errors import translated
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from pymongo import MongoClient
+    from pymongo.database import Database
+
+    from outbox_core.common.system import Clock
+
+_MAJORITY = "write_concern=WriteConcern('majority')"
+_DEFAULT_KEPT = timedelta(minutes=1)
+"""How long the server's default write concern is cached. An operator can change it at any time."""
+
+
+class CallersSessions:
+    """Validates callers' sessions and caches the server responses that this needs."""
+
+    def __init__(self, database: Database[dict[str, Any]], clock: Clock) -> None:
+        self._database = database
+        self._clock = clock
+        self._known: WeakSet[MongoClient[Any]] = WeakSet()
+        self._default: tuple[float, Mapping[str, Any]] | None = None
+
+    def validate(self, session: object) -> ClientSession:
+        """Return the session, or raise InvalidInputError if an append in it could be lost or reach another cluster.
+
+        Does not affect the caller's transaction. Raises TransientError if a server does not respond.
+        """
+        if isinstance(session, AsyncClientSession):
+            raise InvalidInputError(
+                "session: an AsyncClientSession needs an awaited call: aappend(), aapply_async() or "
+                "`async with outbox.using(session)`"
+            )
+        if not isinstance(session, ClientSession | Blocking):
+            raise InvalidInputError(f"session: expected a pymongo ClientSession, not a {type(session).__name__}")
+        session = cast("ClientSession", session)
+        if not session.in_transaction:
+            raise InvalidInputError(
+                "session: no transaction is open in it; append within session.start_transaction(), or without a session"
+            )
+        options = transaction_options(session)
+        if options.read_preference is not None and options.read_preference != Primary():
+            raise InvalidInputError(
+                "session: its transaction does not read from the primary; start it with read_preference=Primary()"
+            )
+        self._require_majority(options)
+        self._require_same_servers(session.client)
+        return session
+
+    def _require_majority(self, options: TransactionOptions) -> None:
+        given = options.write_concern
+        said = given.document if given is not None else {}
+        whose = "" if said else ", the server's default"
+        said = said or self._servers_default()
+        if said.get("w") != "majority" or said.get("j") is False:
+            shown = ", ".join(f"{name}:{said[name]}" for name in ("w", "j") if name in said) or "w:1"
+            raise InvalidInputError(
+                f"session: its transaction would commit with {shown}{whose}, which a failover may undo; "
+                f"start it with {_MAJORITY}"
+            )
+
+    def _servers_default(self) -> Mapping[str, Any]:
+        now = self._clock.monotonic()
+        if self._default is None or now - self._default[0] > _DEFAULT_KEPT.total_seconds():
+            try:
+                with translated():
+                    found = self._database.client.admin.command("getDefaultRWConcern")
+            except TransientError as error:
+                raise TransientError(
+                    "session: the server's default write concern cannot be read; start the transaction with "
+                    f"{_MAJORITY} ({error})"
+                ) from error
+            # A replica set with arbiters may report no default, which means w:1.
+            self._default = now, found.get("defaultWriteConcern") or {"w": 1}
+        return self._default[1]
+
+    def _require_same_servers(self, client: MongoClient[Any]) -> None:
+        """Reject a client of another replica set: sequence numbers are allocated over the outbox's own connection."""
+        if client is self._database.client or unwrapped(client) in self._known:
+            return
+        with translated():
+            theirs, ours = _members(client), _members(self._database.client)
+        if theirs[0] != ours[0] or (ours[1] and theirs[1].isdisjoint(ours[1])):
+            raise InvalidInputError(
+                f"session: its client is connected to {_shown(theirs)}, the outbox to {_shown(ours)}; "
+                "a transaction cannot span the two"
+            )
+        self._known.add(unwrapped(client))
+
+
+def transaction_options(session: ClientSession) -> TransactionOptions:
+    """Return the options of the session's transaction, including client defaults.
+
+    PyMongo has no public API for this. This is the only function that reads its private attributes.
+    """
+    transaction = getattr(unwrapped(session), "_transaction", None)
+    options = getattr(transaction, "opts", None)
+    if not isinstance(options, TransactionOptions | AsyncTransactionOptions):
+        raise ConfigurationError(
+            "session: this version of pymongo does not expose a transaction's write concern; append with "
+            "run_in_transaction instead"
+        )
+    return cast("TransactionOptions", options)
+
+
+def _members(client: MongoClient[Any]) -> tuple[str, frozenset[str]]:
+    """Return the replica set's configured name and members. A mongos reports neither."""
+    hello = client.admin.command("hello")
+    return str(hello.get("setName", "")), frozenset(hello.get("hosts", ()))
+
+
+def _shown(members: tuple[str, frozenset[str]]) -> str:
+    return f"{members[0] or 'a router'} ({', '.join(sorted(members[1]))})"

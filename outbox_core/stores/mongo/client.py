@@ -1,0 +1,95 @@
+"""The MongoDB connection. Every option that correctness depends on is set explicitly."""
+
+from __future__ import annotations
+
+import logging
+from datetime import UTC
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from bson.codec_options import CodecOptions, DatetimeConversion
+from pymongo import MongoClient
+from pymongo.read_concern import ReadConcern
+from pymongo.read_preferences import Primary
+from pymongo.uri_parser import split_options
+from pymongo.write_concern import WriteConcern
+
+from outbox_core.errors import ConfigurationError
+from outbox_core.stores.mongo.errors import translated
+
+if TYPE_CHECKING:
+    from pymongo.database import Database
+
+    from outbox_core.common.limits import Limits
+
+MAJORITY = ReadConcern("majority")
+LOCAL = ReadConcern("local")
+DURABLE = WriteConcern(w="majority", j=True)
+CODEC = CodecOptions[dict[str, Any]](
+    document_class=dict, tz_aware=True, tzinfo=UTC, datetime_conversion=DatetimeConversion.DATETIME_AUTO
+)
+"""Decodes dates outside Python's range as milliseconds, so that one such document does not fail its batch."""
+
+TOLERANT = CODEC.with_options(unicode_decode_error_handler="replace")
+"""For cross-tenant reads: invalid UTF-8 in one tenant's document must not fail the read for all tenants."""
+
+
+def connect(url: str, db_name: str, limits: Limits) -> Database[dict[str, Any]]:
+    """Return the database handle without sending a command.
+
+    Every operation, including driver retries, ends within OP_TIMEOUT; the server's time limit is shorter. Regardless of
+    the URL, writes are journaled on a majority, reads use the majority read concern, and both go to the primary. Raises
+    ConfigurationError for an invalid URL.
+    """
+    timeout_ms = int(limits.op_timeout.total_seconds() * 1000)
+    try:
+        with translated():
+            _require_known_options(url)
+            client: MongoClient[dict[str, Any]] = MongoClient(
+                url,
+                appname="outbox",
+                connect=False,  # Most pool processes never send a command.
+                timeoutMS=timeout_ms,
+                serverSelectionTimeoutMS=timeout_ms,
+                connectTimeoutMS=timeout_ms,
+                retryWrites=True,
+                retryReads=True,
+                maxPoolSize=20,
+                uuidRepresentation="standard",
+            )
+    except (ValueError, OSError, ConfigurationError) as error:  # An invalid port, option or TLS file.
+        raise ConfigurationError(f"OUTBOX_MONGO_URL: {' '.join(str(error).split())}") from None
+    _warn_if_ignored(client.get_default_database(db_name).name, db_name)
+    return database_of(client, db_name)
+
+
+@cache
+def _warn_if_ignored(in_url: str, used: str) -> None:
+    if in_url not in {used, "admin"}:
+        logging.getLogger("outbox.bootstrap").warning(
+            "the database %r in OUTBOX_MONGO_URL is used for authentication only; data is stored in %r. "
+            "Set OUTBOX_MONGO_DB to choose the database (existing data is not moved), or use ?authSource= in the URL",
+            in_url,
+            used,
+        )
+
+
+def database_of(client: MongoClient[Any], db_name: str) -> Database[dict[str, Any]]:
+    """Return the database with the outbox's options, overriding those of the client, which may be a caller's."""
+    return client.get_database(
+        db_name, codec_options=CODEC, read_concern=MAJORITY, write_concern=DURABLE, read_preference=Primary()
+    )
+
+
+def _require_known_options(url: str) -> None:
+    """Reject unknown URL options and invalid values, which the driver would ignore with a warning."""
+    query = url.partition("://")[2].partition("?")[2]
+    for option in filter(None, query.split("&")):
+        try:
+            with translated():
+                split_options(option, validate=True, warn=False)
+        except ConfigurationError:
+            name = option.partition("=")[0][:40]
+            raise ConfigurationError(
+                f"option {name!r} is unknown or has an invalid value; correct or remove it"
+            ) from None

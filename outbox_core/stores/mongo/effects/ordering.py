@@ -1,0 +1,116 @@
+"""Ordering keys. A unique index lets one effect hold each key, and the others are blocked.
+
+Every write that adds an effect to a key or frees it also sets `key_changed`, which is cleared only after the key's
+first blocked effect has tried to take it. The sweep finds the flags that a crash leaves.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import TYPE_CHECKING, Any
+
+from pymongo import UpdateMany, UpdateOne
+
+from outbox_core.common.ids import join_key
+from outbox_core.effects.model import Unblocked
+from outbox_core.effects.outcomes import TransitionValues
+from outbox_core.effects.states import UNBLOCK, State
+from outbox_core.stores.mongo.client import LOCAL, TOLERANT
+from outbox_core.stores.mongo.effects.rows import EffectRows
+from outbox_core.stores.mongo.effects.transitions import NOW, edge_filter, edge_update
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.inserts import write_unless_duplicate
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from pymongo.client_session import ClientSession
+    from pymongo.database import Database
+
+    from outbox_core.effects.model import NewTask
+
+_BY_ID = {"_id": 1}
+
+
+class OrderedRows(EffectRows):
+    """Passes each ordering key to its next effect."""
+
+    def unblock(self, effect_ids: Collection[str] = ()) -> Unblocked:
+        """See the port."""
+        rows, limit = self._rows.with_options(codec_options=TOLERANT), self._limits.command_rows
+        named = {"_id": {"$in": list(effect_ids)}} if effect_ids else {}
+        # The session keeps each read at least as recent as the first, across a failover.
+        with translated(), rows.database.client.start_session(causal_consistency=True) as session:
+            query: dict[str, Any] = {**named, "tenant_id": self._tenant, "key_changed": True}
+            found = rows.find(query, ["ordering_key", "state", "claims"], session=session)
+            changed = list(found.hint("_id_" if named else "key_changed").limit(limit).batch_size(limit))
+            keys = sorted({row["ordering_key"] for row in changed if isinstance(row.get("ordering_key"), str)})
+            if any(row.get("state") != State.DONE for row in changed):  # Far cheaper than the duplicate key errors.
+                query = {"tenant_id": self._tenant, "ordering_key": {"$in": keys}, "key_held": True}
+                holders = rows.find(query, ["ordering_key"], session=session).hint("key_held").batch_size(limit + 1)
+                keys = sorted(set(keys).difference(str(row["ordering_key"]) for row in holders))
+            pipeline: list[dict[str, Any]] = [
+                {"$match": {"tenant_id": self._tenant, "ordering_key": {"$in": keys}, "state": State.BLOCKED.value}},
+                {"$sort": {"ordering_key": 1, "position": 1, "_id": 1}},
+                {"$group": {"_id": "$ordering_key", "id": {"$first": "$_id"}, "queue": {"$first": "$queue"}}},
+            ]
+            heads = list(rows.aggregate(pipeline, session, hint="ordered", batchSize=limit + 1)) if keys else []
+        update = edge_update(UNBLOCK, TransitionValues())
+        writes = [UpdateOne(edge_filter(UNBLOCK, self._tenant, [one["id"]]), update, hint=_BY_ID) for one in heads]
+        held = write_unless_duplicate(self._rows, writes)
+        self._clear_flags(changed)
+        queues = frozenset(str(one["queue"] or "") for index, one in enumerate(heads) if index not in held)
+        return Unblocked(queues, more=len(changed) == limit)
+
+    def _clear_flags(self, changed: Sequence[Mapping[str, Any]]) -> None:
+        """Clear the flags that were read. An effect that has moved on since then has set its flag again."""
+        groups: dict[str, list[Mapping[str, Any]]] = defaultdict(list)
+        for row in changed:
+            groups[repr((row.get("state"), row.get("claims")))].append(row)
+        writes = []
+        for rows in groups.values():
+            unchanged = {name: {"$eq": rows[0].get(name)} for name in ("state", "claims")}
+            query = {"_id": {"$in": [row["_id"] for row in rows]}, "tenant_id": self._tenant, **unchanged}
+            writes.append(UpdateMany(query, {"$unset": {"key_changed": ""}}, hint=_BY_ID))
+        if writes:
+            with translated():
+                self._rows.bulk_write(writes, ordered=False)
+
+    def key_holder(self, key: str) -> Mapping[str, Any] | None:
+        """See the port."""
+        query = {"tenant_id": self._tenant, "ordering_key": key, "key_held": True}
+        with translated():
+            return self._rows.with_options(codec_options=TOLERANT).find_one(query, ["state"], hint="key_held")
+
+
+def task_positions(
+    database: Database[dict[str, Any]], tasks: Sequence[NewTask], session: ClientSession | None
+) -> list[int]:
+    """Number the tasks of each ordering key, above those of every call that has returned. Others get 0.
+
+    A counter never lags the time in microseconds, so it stays monotonic after it has expired.
+    """
+    ids = [(task.tenant_id, join_key(task.tenant_id, task.key.name)) if task.key else None for task in tasks]
+    remaining = Counter(filter(None, ids))
+    if not remaining:
+        return [0] * len(tasks)
+    stored = {"$convert": {"input": "$last", "to": "long", "onError": 0, "onNull": 0}}
+    last = {"$max": [stored, {"$multiply": [{"$toLong": NOW}, 1000]}]}
+    writes = [
+        UpdateOne(
+            {"_id": key},
+            [{"$set": {"tenant_id": {"$literal": tenant_id}, "last": {"$add": [last, count]}, "at": NOW}}],
+            upsert=True,
+        )
+        for (tenant_id, key), count in remaining.items()
+    ]
+    counters = database.get_collection("ordering_keys", read_concern=LOCAL)
+    with translated():
+        counters.bulk_write(writes, session=session)
+        found = counters.find({"_id": {"$in": [key for _, key in remaining]}}, ["last"], session=session)
+        reached = {one["_id"]: one["last"] for one in found.batch_size(len(writes) + 1)}
+    positions = []
+    for counter in ids:
+        positions.append(reached[counter[1]] - remaining[counter] if counter else 0)
+        remaining.subtract([counter] if counter else [])
+    return positions

@@ -1,0 +1,160 @@
+"""Filters and updates for trigger_effects, derived from the edges of the effect state machine."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
+from outbox_core.effects.model import RESTORED
+from outbox_core.effects.states import RECLAIM, REPLAY, UNBLOCK, Attempts, Edge, Fence, Flag, Guard, NotBefore, State
+from outbox_core.errors import InvariantError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from outbox_core.effects.outcomes import TransitionValues
+
+NOW = "$$NOW"
+FIRST_DATE = datetime(1, 1, 1, tzinfo=UTC)
+LAST_DATE = datetime(9999, 12, 31, 23, 59, 59, 999000, tzinfo=UTC)
+
+# A missing date compares as earlier than $$NOW, so DUE checks the type. A plain range matches only dates, so MALFORMED
+# uses $expr, with one bound per clause so that the index applies.
+DUE = {"not_before": {"$type": "date"}, "$expr": {"$lte": ["$not_before", NOW]}}
+MALFORMED = {
+    "$or": [
+        {"$expr": {"$lt": ["$not_before", FIRST_DATE]}},
+        {"$expr": {"$gt": ["$not_before", LAST_DATE]}},
+    ]
+}
+
+
+def edge_filter(
+    edge: Edge, tenant_id: str | dict[str, Any], effect_ids: Iterable[Any], claim_id: str = ""
+) -> dict[str, Any]:
+    """Return a filter that matches the given effects only if they can take this edge."""
+    if edge.fence is Fence.HOLD and not claim_id:
+        raise InvariantError(f"{edge.name} without a claim_id")
+    fence = {"claim_id": claim_id} if claim_id and edge.fence is not Fence.MINT else {}
+    sources = [source.value for source in edge.sources]
+    return {
+        "_id": {"$in": list(effect_ids)},
+        "tenant_id": tenant_id,
+        **fence,
+        "state": sources[0] if len(sources) == 1 else {"$in": sources},
+        **(DUE if edge.guard in {Guard.DUE, Guard.LEASE_OVER} else {}),
+        **(MALFORMED if edge.guard is Guard.MALFORMED and not claim_id else {}),
+    }
+
+
+def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
+    """Return an edge's update pipeline. Strings use $literal, so a leading $ is not read as a field path."""
+    # Always a pipeline: plain operators save only about 5 µs per effect and would need a second form of each edge.
+    fields: dict[str, Any] = {"state": edge.target.value, "updated_at": NOW}
+    if edge.fence is Fence.MINT:
+        if not values.claim_id:
+            raise InvariantError(f"{edge.name} without a claim_id")
+        fields |= {
+            "claim_id": {"$literal": values.claim_id},
+            "claimed_by": {"$literal": values.worker},
+            "claimed_at": NOW,
+            # A malformed count may hide an earlier claim, and a first claim skips the check for a finished run.
+            "claims": _plus_one("claims", unreadable=1),
+        }
+    if edge.attempts is not Attempts.KEEP:
+        fields["attempts"] = _plus_one("attempts") if edge.attempts is Attempts.SPEND else 0
+    if (not_before := _not_before(edge, values)) is not None:
+        fields["not_before"] = not_before
+    fields |= _flags(edge) | _ordering(edge)
+    if edge is RECLAIM:
+        fields |= _reclaim(values)
+    if values.outcome:
+        fields["outcome"] = {"$literal": values.outcome}
+    if values.error:
+        fields |= {"last_error": {"$literal": values.error}, "error_class": {"$literal": values.error_class}}
+        fields["traceback"] = {"$literal": values.traceback} if values.traceback else "$$REMOVE"
+    if values.retry is not None:
+        fields |= {name: {"$literal": value} for name, value in values.retry.call_fields().items()}
+    if values.placement is not None:
+        fields |= {name: {"$literal": value} for name, value in values.placement.fields().items()}
+    if edge.attempts is Attempts.RESET:
+        fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE"}
+    if edge.remembered:
+        fields["history"] = _history(edge, values)
+    return [{"$set": fields}]
+
+
+def _reclaim(values: TransitionValues) -> dict[str, Any]:
+    """Return the fields that end an expired claim. The effect is not blamed if its worker was asked to stop."""
+    stopped = {"$in": ["$claimed_by", {"$literal": list(values.stopped_workers)}]}
+    return {
+        "attempts": {"$cond": [stopped, "$attempts", _plus_one("attempts")]},
+        "runs_alone": {"$cond": [stopped, "$runs_alone", True]},
+        "claim_id": None,
+    }
+
+
+def _ordering(edge: Edge) -> dict[str, Any]:
+    """Return the fields that take or free an ordering key; see `Edge`."""
+    changed = {"key_changed": {"$cond": ["$ordering_key", True, "$$REMOVE"]}}
+    if edge is UNBLOCK:
+        return {"key_held": True, "key_changed": "$$REMOVE"}
+    if edge is REPLAY:
+        waits = {"$and": ["$ordering_key", {"$not": ["$key_held"]}]}
+        return {**changed, "state": {"$cond": [waits, State.BLOCKED.value, edge.target.value]}}
+    if edge.target is State.FAILED:
+        return {**changed, "key_held": {"$cond": ["$dead_blocks", "$key_held", "$$REMOVE"]}}
+    return {**changed, "key_held": "$$REMOVE"} if edge.target is State.DONE else {}
+
+
+def _flags(edge: Edge) -> dict[str, Any]:
+    """Return the fields that an edge sets or clears regardless of its parameters."""
+    first_time = {"$ifNull": ["$waiting_since", NOW]}
+    columns: list[tuple[Flag, str, Any, Any]] = [
+        (edge.due_at, "due_at", "$not_before", "$$REMOVE"),
+        (edge.runs_alone, "runs_alone", True, False),
+        (edge.consumed, "consume_marked", True, False),
+        (edge.done_at, "done_at", NOW, "$$REMOVE"),
+        (edge.waiting, "waiting_since", first_time, "$$REMOVE"),
+    ]
+    return {name: to if flag is Flag.SET else off for flag, name, to, off in columns if flag is not Flag.KEEP}
+
+
+def _history(edge: Edge, values: TransitionValues) -> dict[str, Any]:
+    """Return the history with the current claim and its outcome appended, limited to MAX_HISTORY entries."""
+    failure = {"error": values.error[:MAX_HISTORY_ERROR_CHARS], "error_class": values.error_class}
+    request = {"by": values.by, "why": values.why, "operation": values.operation}
+    entry = {
+        "edge": edge.name,
+        "at": NOW,
+        **{name: f"${name}" for name in ("claimed_by", "claimed_at", "claim_id")},
+        **{name: {"$literal": text} for name, text in {**failure, **request}.items() if text},
+    }
+    previous = {"$cond": [{"$isArray": "$history"}, "$history", []]}
+    return {"$slice": [{"$concatArrays": [previous, [entry]]}, -MAX_HISTORY]}
+
+
+def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401 - an aggregation expression
+    deadline = {"$add": [NOW, int(values.duration.total_seconds() * 1000)]}
+    match edge.not_before:
+        case NotBefore.KEEP:
+            return None
+        case NotBefore.NOW:
+            kept = {"$cond": [{"$eq": ["$error_class", RESTORED]}, "$not_before", NOW]}
+            return {"$max": [kept, NOW]} if edge is REPLAY else NOW
+        case NotBefore.AT_LEAST_NOW:
+            return {"$max": ["$not_before", NOW]}
+        case NotBefore.GIVEN_BACK:
+            # An effect claimed by an older version may lack due_at. It then waits for its lease to expire.
+            return {"$ifNull": ["$due_at", "$not_before"]}
+        case NotBefore.DELAY:
+            return deadline
+        case NotBefore.LEASE:
+            # A renewal never shortens a lease.
+            return deadline if edge.fence is Fence.MINT else {"$max": ["$not_before", deadline]}
+
+
+def _plus_one(field: str, unreadable: int = 0) -> dict[str, Any]:
+    """Increment a counter. A non-numeric value is reset so that it does not fail the whole batch."""
+    return {"$add": [{"$cond": [{"$isNumber": f"${field}"}, f"${field}", unreadable]}, 1]}

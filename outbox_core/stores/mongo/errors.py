@@ -1,0 +1,117 @@
+"""Translation of driver exceptions into transient and definitive outbox errors.
+
+Errors are classified by class, label and code, never by message. Unknown errors are transient.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from bson.errors import BSONError
+from pymongo.errors import (
+    ConfigurationError as DriverConfigurationError,
+)
+from pymongo.errors import (
+    DocumentTooLarge,
+    InvalidURI,
+    OperationFailure,
+    PyMongoError,
+    ServerSelectionTimeoutError,
+)
+
+from outbox_core.errors import (
+    AccessDeniedError,
+    ConfigurationError,
+    ContentionError,
+    OutboxError,
+    TransientError,
+    UnreachableError,
+    UnstorableRowError,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+UNAUTHORIZED = 13
+_AUTHENTICATION_FAILED = 18
+DUPLICATE_KEY = 11000
+_REFUSED_FOR_GOOD = frozenset(
+    {
+        121,  # DocumentValidationFailure
+        10334,  # BSONObjectTooLarge
+        17419,  # The updated document would be too large.
+    }
+)
+_TRANSACTION_LABEL = "TransientTransactionError"
+
+DRIVER_ERRORS = (PyMongoError, BSONError, OverflowError)
+"""Exceptions that a driver call can raise. OverflowError means an integer over 64 bits."""
+
+
+class RunAgainError(ContentionError, PyMongoError):
+    """A ContentionError in a caller's transaction. The driver's `with_transaction` retries it."""
+
+    def __init__(self, text: str) -> None:
+        PyMongoError.__init__(self, text, [_TRANSACTION_LABEL])
+
+
+def is_contention(error: BaseException) -> bool:
+    """Return whether a conflict or transient fault aborted the transaction, so that it can be retried."""
+    return isinstance(error, PyMongoError) and error.has_error_label(_TRANSACTION_LABEL)
+
+
+def is_permanent_rejection(code: int | None) -> bool:
+    """Return whether the error code is a permanent rejection of the document."""
+    return code in _REFUSED_FOR_GOOD
+
+
+def as_outbox_error(error: BaseException) -> OutboxError:
+    """Convert a driver exception to an outbox error."""
+    text = f"{type(error).__name__}: {_brief(error)}"
+    if is_contention(error):
+        return ContentionError(text)
+    if isinstance(error, BSONError | OverflowError | DocumentTooLarge):
+        return UnstorableRowError(f"MongoDB cannot store this: {_brief(error)}")
+    if isinstance(error, InvalidURI | DriverConfigurationError):
+        return ConfigurationError(f"MongoDB: {_brief(error)}")
+    if isinstance(error, ServerSelectionTimeoutError):
+        # Drop the timeouts and topology description that the driver appends.
+        said = _brief(error).split(" (configured timeouts", 1)[0].split(", Timeout:", 1)[0]
+        return UnreachableError(f"MongoDB cannot be reached: {said}")
+    if isinstance(error, OperationFailure):
+        return server_error(error.code, _brief(error), type(error).__name__)
+    return TransientError(text)
+
+
+def server_error(code: int | None, message: str, kind: str) -> OutboxError:
+    """Return the error for a code that the server reported, for a command or for one of its documents."""
+    if code == _AUTHENTICATION_FAILED:
+        return AccessDeniedError(
+            "MongoDB authentication failed; check the user name, password and authSource in OUTBOX_MONGO_URL"
+        )
+    if code == UNAUTHORIZED:
+        # The server's message quotes the whole command, which may contain application data.
+        found = re.search(r'on (\S+) to execute command \{ (\w+)(?:: "([\w.]+)")?', message)
+        action = f"{found[2]} on {'.'.join(filter(None, (found[1], found[3])))}" if found else "a command"
+        return AccessDeniedError(
+            f"MongoDB did not authorize {action}; OUTBOX_MONGO_URL needs a user whose role allows that, such as "
+            "readWrite on the database in OUTBOX_MONGO_DB; `outbox doctor` lists missing privileges"
+        )
+    if is_permanent_rejection(code):
+        return UnstorableRowError(f"MongoDB refused this: {message}")
+    return TransientError(f"{kind}: {message}")
+
+
+def _brief(error: BaseException) -> str:
+    return " ".join(str(error).split())[:300]
+
+
+@contextmanager
+def translated() -> Iterator[None]:
+    """Convert driver exceptions raised in the block to outbox errors."""
+    try:
+        yield
+    except DRIVER_ERRORS as error:
+        raise as_outbox_error(error) from error

@@ -1,0 +1,170 @@
+"""Polls and change streams that find work for a worker's dispatcher."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any, Protocol
+
+from outbox_core.common.ids import is_id
+from outbox_core.effects.model import TASK
+from outbox_core.effects.states import State
+from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.clock import estimated_now
+from outbox_core.stores.mongo.effects.transitions import FIRST_DATE, LAST_DATE, NOW
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.maintenance import distinct_values
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Mapping, Sequence
+    from datetime import timedelta
+
+    from pymongo.database import Database
+
+
+_PENDING = State.PENDING.value
+_SAMPLE = 100
+_STREAM_BATCH = 500
+_STREAM_FIELDS = ("tenant_id", "queue", "state", "not_before", "created_at")
+
+
+class Watched(StrEnum):
+    """What a worker can watch for inserts."""
+
+    EFFECTS = "trigger_effects"
+    EVENTS = "board_events"
+    LIFECYCLE = "lifecycle_outbox"
+
+
+@dataclass(frozen=True, slots=True)
+class Inserted:
+    """A new document. An effect is either `blocked` by its ordering key, or due in `queue` after `delay_s`."""
+
+    tenant_id: str
+    queue: str = ""
+    delay_s: float = 0.0
+    blocked: bool = False
+
+
+class WorkFinder(Protocol):
+    """Reads across tenants, in time that does not grow with history. Every call may raise TransientError."""
+
+    def queues(self) -> Sequence[str]:
+        """Return the stored queues that have pending effects, apart from the default one."""
+        ...
+
+    def due_within(self, queue: str, horizon: timedelta) -> Mapping[str, float]:
+        """Return, by tenant, the seconds until its first pending effect in a queue is due, if within `horizon`."""
+        ...
+
+    def expired_tenants(self) -> Sequence[str]:
+        """Return the tenants that have an expired lease."""
+        ...
+
+    def is_tick_overdue(self, name: str, margin: timedelta) -> bool:
+        """Return whether a tick has been due for `margin`, or has no valid time."""
+        ...
+
+    def scheduled(self, queues: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
+        """Return up to `limit` pending tasks in these queues that are not due yet."""
+        ...
+
+    def watch(self, watched: Watched) -> Generator[Sequence[Inserted]]:
+        """Yield the inserts committed from now on, in batches. The first batch is empty, and others may be.
+
+        Raises an OutboxError if the deployment or the user's privileges do not allow it.
+        """
+        ...
+
+
+class MongoWorkFinder:
+    """Implements ports.finding.WorkFinder."""
+
+    def __init__(self, database: Database[dict[str, Any]], timeout: timedelta) -> None:
+        self._database = database.with_options(codec_options=TOLERANT)
+        self._effects = self._database["trigger_effects"]
+        self._await_ms = max(1, int(timeout.total_seconds() * 1000 / 2))
+
+    def queues(self) -> Sequence[str]:
+        """See the port."""
+        return distinct_values(self._database, "queue", {"queue": {"$gt": ""}, "state": _PENDING}, "queued")
+
+    def due_within(self, queue: str, horizon: timedelta) -> Mapping[str, float]:
+        """See the port. Reads a bounded sample and, if there is more, one index key for each tenant with due effects.
+
+        A tenant beyond the sample is reported only once it is due, as 0 seconds.
+        """
+        now = estimated_now(self._database)
+        # A comparison with null would make the server fetch every document.
+        pending = {"queue": queue or {"$not": {"$gt": ""}}, "tenant_id": {"$gt": ""}, "state": _PENDING}
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {**pending, "not_before": {"$gte": FIRST_DATE, "$lte": now + horizon}}},
+            {"$limit": _SAMPLE},
+            {"$group": {"_id": "$tenant_id", "due": {"$min": "$not_before"}, "rows": {"$sum": 1}}},
+            {"$project": {"ms": {"$subtract": ["$due", NOW]}, "rows": 1}},
+            {"$sort": {"ms": 1}},
+        ]
+        with translated():
+            sample = list(self._effects.aggregate(pipeline, hint="queued"))
+            delays = {one["_id"]: one["ms"] / 1000 for one in sample if is_id(one["_id"])}
+            if sum(one["rows"] for one in sample) == _SAMPLE:
+                # For the default queue, only `distinct` skips over a tenant's keys; a $group reads them all.
+                due = self._effects.distinct("tenant_id", {**pending, "not_before": {"$gte": FIRST_DATE, "$lte": now}})
+                delays |= {tenant_id: min(delays.get(tenant_id, 0.0), 0.0) for tenant_id in filter(is_id, due)}
+        return delays
+
+    def expired_tenants(self) -> Sequence[str]:
+        """See the port."""
+        expired = {"$lte": estimated_now(self._database)}
+        query = {"tenant_id": {"$gt": ""}, "state": State.CLAIMED.value, "not_before": expired}
+        return list(filter(is_id, distinct_values(self._database, "tenant_id", query, "live")))
+
+    def is_tick_overdue(self, name: str, margin: timedelta) -> bool:
+        """See the port. A time far ahead means that the server clock has stepped back."""
+        with translated():
+            found = self._database["ticks"].find_one({"_id": name}, {"next_at": 1, "now": NOW})
+        if found is None or not isinstance(found.get("next_at"), datetime):
+            return True
+        ahead: timedelta = found["next_at"] - found["now"]
+        return not -margin < ahead < 10 * margin
+
+    def scheduled(self, queues: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
+        """See the port."""
+        later = {"$gt": estimated_now(self._database), "$lte": LAST_DATE}
+        stored = [queue or None for queue in queues]
+        query = {"queue": {"$in": stored}, "state": _PENDING, "not_before": later, "kind": TASK}
+        fields = ["event_id", "bot_id", "queue", "message", "not_before"]
+        with translated():
+            return list(self._effects.find(query, fields).hint("queued").limit(limit).batch_size(limit + 1))
+
+    def watch(self, watched: Watched) -> Generator[Sequence[Inserted]]:
+        """See the port."""
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {"operationType": "insert"}},
+            {"$project": {name: f"$fullDocument.{name}" for name in _STREAM_FIELDS}},
+        ]
+        collection = self._database[watched.value]
+        with (
+            translated(),
+            collection.watch(pipeline, max_await_time_ms=self._await_ms, batch_size=_STREAM_BATCH) as stream,
+        ):
+            yield []
+            while stream.alive:
+                changes = []
+                while (change := stream.try_next()) is not None:
+                    changes.append(change)
+                    if not stream._cursor._has_next():  # noqa: SLF001 - another call would wait for the next batch
+                        break
+                yield [_inserted(change) for change in changes if is_id(change.get("tenant_id"))]
+
+
+def _inserted(change: Mapping[str, Any]) -> Inserted:
+    due, created, queue = change.get("not_before"), change.get("created_at"), change.get("queue")
+    delayed = isinstance(due, datetime) and isinstance(created, datetime)
+    return Inserted(
+        tenant_id=change["tenant_id"],
+        queue=queue if isinstance(queue, str) else "",
+        delay_s=(change["not_before"] - change["created_at"]).total_seconds() if delayed else 0.0,
+        blocked=change.get("state") == State.BLOCKED,
+    )

@@ -1,0 +1,168 @@
+"""Several tenants' cursors, logs and effects, with one command per step."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from bson.raw_bson import RawBSONDocument
+from pymongo import UpdateOne
+from pymongo.errors import BulkWriteError
+
+from outbox_core.errors import InvariantError
+from outbox_core.events.model import Event, Undecodable
+from outbox_core.events.subscriptions import Subscription
+from outbox_core.store import MAX_SUBSCRIPTIONS, Undrained
+from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
+from outbox_core.stores.mongo.drain_progress import CURSOR_FIELDS, MongoDrainProgress
+from outbox_core.stores.mongo.effects.outbox import MongoEffectStore
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.event_log import decode_entry
+from outbox_core.stores.mongo.subscriptions import decode_subscription
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping, Sequence
+
+    from pymongo.database import Database
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.common.system import Clock, Entropy
+    from outbox_core.effects.pauses import Scope
+    from outbox_core.events.store import Cursor, JournalEntry
+    from outbox_core.stores.mongo.pauses import MongoPauses
+
+
+class MongoGroup:
+    """Implements ports.group.TenantGroup."""
+
+    def __init__(
+        self,
+        database: Database[dict[str, Any]],
+        tenants: Sequence[str],
+        limits: Limits,
+        clock: Clock,
+        entropy: Entropy,
+        pauses: MongoPauses,
+    ) -> None:
+        self.effects = MongoEffectStore(database, tenants[0], limits, clock, entropy, tenants[1:])
+        self._database = database
+        self._tenants = tenants
+        self._pauses = pauses
+        self._cursors = database["trigger_cursors"]
+        self._sequences = database["event_sequences"]
+
+    @cached_property
+    def _progress(self) -> dict[str, MongoDrainProgress]:
+        return {one: MongoDrainProgress(self._database, one) for one in self._tenants}
+
+    def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
+        """See the port."""
+        found: dict[str, dict[str, Event | Undecodable]] = {tenant: {} for tenant in self._tenants if tenant in wanted}
+        for tenant, event_id, document in self._find("board_events", "event_id", wanted, "by_event_id"):
+            entry = decode_entry(document)
+            if isinstance(entry, Event | Undecodable):
+                found[tenant][event_id] = entry
+        return found
+
+    def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
+        """See the port."""
+        found: dict[str, dict[str, Subscription | str]] = {tenant: {} for tenant in self._tenants if tenant in wanted}
+        for tenant, sub_id, document in self._find("trigger_subscriptions", "sub_id", wanted):
+            found[tenant][sub_id] = decode_subscription(_detached(document))
+        return found
+
+    def _find(
+        self, collection: str, field: str, wanted: Mapping[str, Collection[str]], index: str | None = None
+    ) -> Iterator[tuple[str, str, RawBSONDocument]]:
+        """Yield the tenant, the id and the document for each wanted id, with one command."""
+        branches = [{"tenant_id": one, field: {"$in": list(wanted[one])}} for one in self._tenants if wanted.get(one)]
+        if not branches:
+            return
+        size = sum(map(len, wanted.values())) + 1
+        with translated():
+            documents = list(raw(self._database[collection]).find({"$or": branches}, hint=index).batch_size(size))
+        for document in documents:
+            fields = decode_leniently(document)
+            if isinstance(fields.get("tenant_id"), str):
+                yield fields["tenant_id"], str(fields.get(field)), document
+
+    def pauses(self) -> Mapping[str, frozenset[Scope]]:
+        """See the port."""
+        return self._pauses.by_tenant(self._tenants)
+
+    def read(self, limit: int) -> Mapping[str, Undrained]:
+        """See the port."""
+        entries = [{"$match": {"$expr": {"$gt": ["$seq", "$$seq"]}}}, {"$sort": {"seq": 1}}, {"$limit": limit}]
+        enabled = [{"$match": {"enabled": {"$ne": False}}}, {"$sort": {"sub_id": 1}}, {"$limit": MAX_SUBSCRIPTIONS + 1}]
+        idle = {"paused_at": None, "seq": {"$gte": 0}}
+        join = {"localField": "_id", "foreignField": "tenant_id"}
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {"_id": {"$in": list(self._progress)}, **idle}},
+            {"$project": CURSOR_FIELDS},
+            {"$project": {"cursor": "$$ROOT"}},
+            {
+                "$lookup": {
+                    **join,
+                    "from": "board_events",
+                    "let": {"seq": "$cursor.seq"},
+                    "pipeline": entries,
+                    "as": "log",
+                }
+            },
+            {"$lookup": {**join, "from": "trigger_subscriptions", "pipeline": enabled, "as": "subscriptions"}},
+        ]
+        found = {}
+        with translated():
+            for document in raw(self._cursors).aggregate(pipeline):
+                with suppress(ValueError, InvariantError):
+                    found[document["_id"]] = self._decode(document)
+        return found
+
+    def _decode(self, document: RawBSONDocument) -> Undrained:
+        cursor = self._progress[document["_id"]].decode(decode(_detached(document["cursor"])))
+        stored = [decode_subscription(_detached(one)) for one in document["subscriptions"]]
+        subscriptions = [one for one in stored if isinstance(one, Subscription)]
+        if not len(stored) == len(subscriptions) <= MAX_SUBSCRIPTIONS:
+            raise ValueError("unreadable or too many subscriptions")
+        entries = [entry for one in document["log"] if (entry := decode_entry(_detached(one))) is not None]
+        return Undrained(cursor, entries, subscriptions)
+
+    def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
+        """See the port."""
+        prepared = [
+            self._progress[tenant].prepare_commit(
+                read, seq=entry.last_seq, marks=read.marks, poison=read.poison, entry=entry
+            )
+            for tenant, (read, entry) in batches.items()
+        ]
+        writes = [write for write in prepared if write is not None]
+        with translated():
+            try:
+                moved = self._cursors.bulk_write(writes, ordered=False).modified_count if writes else 0
+            except BulkWriteError as error:
+                moved = error.details["nModified"]  # A damaged cursor must not hold back the others.
+                if not moved or error.details.get("writeConcernErrors"):
+                    raise
+            if moved in {0, len(batches)}:
+                return frozenset(batches if moved else ())
+            entry_ids = [entry.entry_id for _, entry in batches.values()]
+            found = self._cursors.find({"_id": {"$in": list(batches)}, "entry_id": {"$in": entry_ids}}, {"_id": 1})
+            return frozenset(cursor["_id"] for cursor in found)
+
+    def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
+        """See the port."""
+        tenants = [tenant for tenant in self._progress if tenant in reached]
+        writes = [UpdateOne({"_id": one, "last_seq": reached[one]}, {"$set": {"undrained": False}}) for one in tenants]
+        with translated():
+            cleared = self._sequences.bulk_write(writes, ordered=False).matched_count if writes else 0
+            if cleared in {0, len(tenants)}:
+                return frozenset(() if cleared else tenants)
+            # A majority read could miss the allocation that kept a flag set, but not the flag itself.
+            found = self._sequences.find({"_id": {"$in": tenants}, "undrained": True}, {"_id": 1})
+            return frozenset(counter["_id"] for counter in found)
+
+
+def _detached(document: RawBSONDocument) -> RawBSONDocument:
+    """Copy an embedded document, which the driver may return as a view of its parent's buffer."""
+    return RawBSONDocument(bytes(document.raw))

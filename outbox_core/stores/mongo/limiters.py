@@ -1,0 +1,111 @@
+"""Concurrency and rate limits, stored in limiters."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, cast
+
+from pymongo import ReturnDocument
+
+from outbox_core.common.ids import ID_PATTERN, split_key
+from outbox_core.effects.limits import BURST_S, ROW_FIELDS, Limiter, Permit
+from outbox_core.effects.states import State
+from outbox_core.stores.mongo.client import LOCAL, TOLERANT
+from outbox_core.stores.mongo.clock import server_now
+from outbox_core.stores.mongo.effects.rows import BY_ID, CLAIM_ORDER, EPOCH
+from outbox_core.stores.mongo.effects.transitions import NOW
+from outbox_core.stores.mongo.errors import translated
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from pymongo.database import Database
+
+    from outbox_core.effects.limits import PermitRequest
+
+_IS_ID = {"$regex": f"^{ID_PATTERN}\\z"}
+
+
+class MongoLimiters:
+    """Implements ports.limiters.Limiters."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database
+        latest = database.with_options(codec_options=TOLERANT, read_concern=LOCAL)
+        self._limiters, self._rows = latest["limiters"], latest["trigger_effects"]
+
+    def read(self, key: str) -> Limiter:
+        """See the port."""
+        with translated():
+            found = next(self._limiters.aggregate([{"$match": {"_id": key}}, {"$set": {"now": NOW}}]), None)
+        return Limiter.of(found or {}, found["now"] if found else server_now(self._database))
+
+    def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
+        """See the port."""
+        ids = [permit.effect_id for permit in limiter.permits]
+        query = {"_id": {"$in": ids}, "tenant_id": {"$in": list({split_key(key)[0] for key in ids})}}
+        with translated():
+            return list(self._rows.find(query, ROW_FIELDS).hint(BY_ID).batch_size(len(ids) + 1)) if ids else []
+
+    def waiting(
+        self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
+    ) -> Sequence[Mapping[str, Any]]:
+        """See the port."""
+        query = {
+            "queue": queue or None,
+            "state": State.PENDING.value,
+            "not_before": {"$lte": limiter.now},
+            "_id": {"$nin": [permit.effect_id for permit in limiter.permits]},
+        }
+        with translated():
+            for after in (limiter.last_tenant, ""):
+                if tenant_id is None:
+                    later = {**query, "tenant_id": {"$gt": after, "$nin": list(paused), **_IS_ID}}
+                    first = self._rows.find_one(later, ["tenant_id"], sort=[("tenant_id", 1)], hint="queued")
+                    tenant_id = None if first is None else first["tenant_id"]
+            if tenant_id is None:
+                return []
+            found = self._rows.find({**query, "tenant_id": tenant_id}, ROW_FIELDS).sort(CLAIM_ORDER).hint("queued")
+            return list(found.limit(limit).batch_size(limit))
+
+    def grant(self, key: str, request: PermitRequest) -> Limiter:
+        """See the port."""
+        with translated():
+            found = self._limiters.find_one_and_update(
+                {"_id": key}, _granting(request), upsert=True, return_document=ReturnDocument.AFTER
+            )
+        stored = cast("dict[str, Any]", found)  # An upsert always returns one.
+        return Limiter.of(stored, stored["granted_at"])
+
+
+def _granting(request: PermitRequest) -> list[dict[str, Any]]:
+    """Return the update for a request. It computes `Limiter.owed_now` and `Limiter.available` on the server."""
+    flow, burst = request.flow, 1 + request.flow.rate * BURST_S
+    since = {"$cond": [_has_type("$granted_at", "date"), "$granted_at", EPOCH]}
+    covered = {"$multiply": [{"$max": [0, {"$subtract": [NOW, since]}]}, flow.rate / 1000]}
+    owed = {"$min": [{"$cond": [{"$isNumber": "$owed"}, "$owed", 0]}, burst]}
+    ended = {"$in": [[f"$$this.{name}" for name in Permit._fields], {"$literal": list(map(list, request.ended))}]}
+    valid = map(_has_type, (f"$$this.{name}" for name in Permit._fields), ("string", "string", "date"))
+    live = {"$and": [*valid, {"$not": [ended]}]}
+    offers = {"$literal": [offer._asdict() for offer in request.offers]}
+    free = {"$filter": {"input": offers, "cond": {"$not": [{"$in": ["$$this.effect_id", "$permits.effect_id"]}]}}}
+    bounds: list[object] = [request.count, {"$size": "$free"}]
+    if flow.rate:
+        bounds.append({"$floor": {"$subtract": [burst, "$owed"]}})
+    if flow.concurrency:
+        bounds.append({"$subtract": [flow.concurrency, {"$size": "$permits"}]})
+    before = {
+        "owed": {"$max": [0, {"$subtract": [owed, covered]}]},
+        "permits": {"$filter": {"input": {"$cond": [{"$isArray": "$permits"}, "$permits", []]}, "cond": live}},
+        "granted_at": {"$max": [NOW, since]},  # $$NOW is when the command began, which may precede another's write.
+    }
+    after = {
+        "owed": {"$add": ["$owed", "$granted"]},
+        "permits": {"$concatArrays": ["$permits", {"$slice": ["$free", "$granted"]}]},
+        **{name: {"$literal": value} for name, value in request.fields().items()},
+    }
+    stages = (before, {"free": free}, {"granted": {"$max": [0, {"$min": bounds}]}}, after)
+    return [*({"$set": stage} for stage in stages), {"$unset": ["free", "granted"]}]
+
+
+def _has_type(value: str, name: str) -> dict[str, Any]:
+    return {"$eq": [{"$type": value}, name]}

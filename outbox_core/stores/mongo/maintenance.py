@@ -1,0 +1,211 @@
+"""Cross-tenant maintenance operations."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from bson.datetime_ms import DatetimeMS
+from pymongo import UpdateOne
+from pymongo.errors import DuplicateKeyError
+
+from outbox_core.common.ids import is_id
+from outbox_core.effects.states import LIVE, UNFINISHED, State
+from outbox_core.lifecycle.consumers import LetterState
+from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.clock import server_now
+from outbox_core.stores.mongo.effects.rows import STATE_INDEX
+from outbox_core.stores.mongo.effects.transitions import LAST_DATE, NOW
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.lifecycle.due import due_consumers
+from outbox_core.stores.mongo.lifecycle.rows import LETTERS
+from outbox_core.stores.mongo.lifecycle.stream import SEQUENCES
+from outbox_core.stores.mongo.schema import apply_steps, pending_steps
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from pymongo.collection import Collection
+    from pymongo.database import Database
+
+    from outbox_core.common.limits import Limits
+
+
+class MongoMaintenance:
+    """Implements ports.maintenance.Maintenance."""
+
+    def __init__(self, database: Database[dict[str, Any]], limits: Limits) -> None:
+        self._database = database
+        self._limits = limits
+
+    def now(self) -> datetime:
+        """See the port."""
+        return server_now(self._database)
+
+    def tick_due(self, name: str, interval: timedelta) -> bool:
+        """See the port."""
+        ticks, ahead = self._tolerant("ticks"), int(interval.total_seconds() * 1000)
+        # $$NOW is the start time of the read. Another beat process may have recorded a tick since then.
+        reach = ahead + int(self._limits.op_timeout.total_seconds() * 1000)
+        with translated():
+            found = ticks.find_one({"_id": name}, {"next_at": 1, "now": NOW, "latest": {"$add": [NOW, reach]}})
+            next_at = None if found is None else found.get("next_at")
+            # An invalid time counts as elapsed, because all tenants depend on this tick.
+            if found is not None and isinstance(next_at, datetime) and found["now"] < next_at <= found["latest"]:
+                return False
+            update = [{"$set": {"next_at": {"$add": [NOW, ahead]}}}]
+            if found is not None:
+                # A non-date value may not round-trip exactly, so match it by type.
+                read = next_at if isinstance(next_at, datetime | DatetimeMS) else {"$not": {"$type": "date"}}
+                return ticks.update_one({"_id": name, "next_at": read}, update).modified_count == 1
+            try:
+                return ticks.update_one({"_id": name, "next_at": None}, update, upsert=True).upserted_id is not None
+            except DuplicateKeyError:
+                return False
+
+    def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
+        """See the port."""
+        query = {"undrained": True, "tenant_id": {"$gt": after}}
+        with translated():
+            found = self._tolerant("event_sequences").find(query, {"_id": 0, "tenant_id": 1})
+            tenants = [document["tenant_id"] for document in found.sort("tenant_id", 1).limit(limit)]
+        return [tenant for tenant in tenants if is_id(tenant)]
+
+    def due_tenants(self) -> Sequence[str]:
+        """See the port."""
+        due: dict[str, float] = {}
+        for order, asked in ((1, {"$lte": ["$due", NOW]}), (-1, {"$gt": ["$due", LAST_DATE]})):
+            # Scan one state at a time, with the tenant predicate, so that the scan reads one key per tenant: the first
+            # for due effects, the last for out-of-range due times.
+            scan: list[dict[str, Any]] = [
+                {"$sort": dict.fromkeys(("tenant_id", "state", "not_before"), order)},
+                {"$group": {"_id": "$tenant_id", "due": {"$first": "$not_before"}}},
+                {"$match": {"$expr": asked}},
+            ]
+            pending, claimed = ([{"$match": {"tenant_id": {"$gt": ""}, "state": one.value}}, *scan] for one in LIVE)
+            pipeline = [*pending, {"$unionWith": {"coll": "trigger_effects", "pipeline": claimed}}]
+            with translated():
+                for found in self._tolerant("trigger_effects").aggregate(pipeline):
+                    tenant, place = found["_id"], _due_order(found.get("due"))
+                    if is_id(tenant):
+                        due[tenant] = min(place, due.get(tenant, place))
+        return sorted(due, key=lambda tenant: (due[tenant], tenant))
+
+    def tenants_to_unblock(self) -> Sequence[str]:
+        """See the port."""
+        query = {"tenant_id": {"$gt": ""}, "key_changed": True}
+        return list(filter(is_id, distinct_values(self._database, "tenant_id", query, "key_changed")))
+
+    def due_queues(self, for_s: float = 0) -> Mapping[str, Sequence[str]]:
+        """See the port."""
+        live = {"state": {"$in": [state.value for state in LIVE]}}
+        queues = distinct_values(self._database, "queue", {"queue": {"$gt": ""}, **live}, "queued")
+        if not queues:
+            return {}
+        query = {"tenant_id": {"$gt": ""}, **live, "not_before": {"$lte": self.now() - timedelta(seconds=for_s)}}
+        due = {
+            queue: distinct_values(self._database, "tenant_id", {"queue": queue, **query}, "queued") for queue in queues
+        }
+        return {queue: list(filter(is_id, tenants)) for queue, tenants in due.items() if tenants}
+
+    def unfinished_tenants(self) -> Sequence[str]:
+        """See the port."""
+        return sorted(filter(is_id, self._with_effects(UNFINISHED, "")))
+
+    def _with_effects(self, states: Iterable[State], after: str) -> set[str]:
+        return {
+            tenant
+            for state in states
+            for tenant in distinct_values(
+                self._database, "tenant_id", {"tenant_id": {"$gt": after}, "state": state.value}, STATE_INDEX[state]
+            )
+        }
+
+    def remember_revoked(self, keys: Sequence[str]) -> None:
+        """See the port."""
+        writes = [UpdateOne({"_id": key}, {"$currentDate": {"at": True}}, upsert=True) for key in keys]
+        with translated():
+            self._database["revocations"].bulk_write(writes)
+
+    def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
+        """See the port."""
+        with translated():
+            counters = list(
+                self._tolerant("event_sequences")
+                .find({"_id": {"$gt": after}}, {"last_seq": _number("last_seq"), "undrained": 1})
+                .sort("_id", 1)
+                .limit(limit)
+            )
+            ids = [counter["_id"] for counter in counters]
+            cursors = self._database["trigger_cursors"].find({"_id": {"$in": ids}}, {"seq": _number("seq")})
+            reached = {cursor["_id"]: cursor["seq"] for cursor in cursors}
+        lagging = [
+            counter["_id"]
+            for counter in counters
+            if is_id(counter["_id"])
+            and counter.get("undrained") is not True
+            and counter["last_seq"] > reached.get(counter["_id"], 0)
+        ]
+        return lagging, ids[-1] if len(ids) == limit else ""
+
+    def _tolerant(self, collection: str) -> Collection[dict[str, Any]]:
+        return self._database[collection].with_options(codec_options=TOLERANT)
+
+    def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> Sequence[tuple[str, str]]:
+        """See the port."""
+        return due_consumers(self._database, self._limits, consumer_ids, hold, limit)
+
+    def tenants(self, after: str, limit: int) -> Sequence[str]:
+        """See the port."""
+        tenants = self._with_effects(State, after)
+        with translated():
+            for collection in ("event_sequences", "trigger_cursors"):
+                found = self._tolerant(collection).find({"_id": {"$gt": after}}, {"_id": 1}).sort("_id", 1).limit(limit)
+                tenants |= {document["_id"] for document in found.batch_size(limit + 1)}
+        return sorted(filter(is_id, tenants))[:limit]
+
+    def dead_tenants(self, after: str, limit: int) -> Sequence[str]:
+        """See the port."""
+        found: set[Any] = set()
+        for collection, state in (("trigger_effects", State.FAILED), (LETTERS, LetterState.UNRESOLVED)):
+            pipeline: list[dict[str, Any]] = [
+                {"$match": {"tenant_id": {"$gt": after}, "state": state.value}},
+                {"$group": {"_id": "$tenant_id"}},
+                {"$sort": {"_id": 1}},
+                {"$limit": limit},
+            ]
+            with translated():
+                found |= {one["_id"] for one in self._tolerant(collection).aggregate(pipeline, hint="dead")}
+        return sorted(filter(is_id, found))[:limit]
+
+    def lifecycle_tenants(self, after: str, limit: int) -> Sequence[str]:
+        """See the port."""
+        with translated():
+            found = self._database[SEQUENCES].find({"_id": {"$gt": after}}, {"_id": 1}).sort("_id", 1).limit(limit)
+            return [counter["_id"] for counter in found.batch_size(limit + 1)]
+
+    def ensure_schema(self) -> Sequence[str]:
+        """See the port."""
+        return apply_steps(self._database)
+
+    def pending_schema(self) -> Sequence[str]:
+        """See the port."""
+        return pending_steps(self._database)
+
+
+def distinct_values(database: Database[dict[str, Any]], field: str, query: dict[str, Any], index: str) -> list[str]:
+    """Return the values of a field in the matching effects, reading about one index key for each."""
+    pipeline = [{"$match": query}, {"$group": {"_id": f"${field}"}}]
+    effects = database.get_collection("trigger_effects", codec_options=TOLERANT)
+    with translated():
+        return sorted(one["_id"] for one in effects.aggregate(pipeline, hint=index) if isinstance(one["_id"], str))
+
+
+def _number(field: str) -> dict[str, Any]:
+    """Read a counter, using 0 if it is missing or malformed so that the scan continues."""
+    return {"$convert": {"input": f"${field}", "to": "long", "onError": 0, "onNull": 0}}
+
+
+def _due_order(due: Any) -> float:  # noqa: ANN401 - any stored value
+    """Sort invalid due times first, so that the next claim dead-letters those effects."""
+    return due.timestamp() if hasattr(due, "timestamp") else float("-inf")

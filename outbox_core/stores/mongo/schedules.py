@@ -1,0 +1,59 @@
+"""Cron schedules, stored in schedules."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import is_id, join_key
+from outbox_core.errors import InvalidInputError
+from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.effects.transitions import NOW
+from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.stores.mongo.inserts import insert_all
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from pymongo.database import Database
+
+
+class MongoSchedules:
+    """Implements ports.schedules.Schedules."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._schedules = database.get_collection("schedules", codec_options=TOLERANT)
+
+    def find(self, tenant_id: str, schedule_id: str | None = None) -> Sequence[Mapping[str, Any]]:
+        """See the port."""
+        query = {"_id": join_key(tenant_id, schedule_id)} if schedule_id else {"tenant_id": tenant_id}
+        with translated():
+            return sorted(self._schedules.find(query), key=lambda one: str(one["_id"]))
+
+    def due(self, limit: int) -> Sequence[Mapping[str, Any]]:
+        """See the port."""
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {"$expr": {"$lte": ["$check_at", NOW]}}},
+            {"$sort": {"check_at": 1}},
+            {"$limit": limit},
+            {"$set": {"now": NOW}},
+        ]
+        with translated():
+            return list(self._schedules.aggregate(pipeline, hint="due"))
+
+    def add(self, document: Mapping[str, Any]) -> bool:
+        """See the port."""
+        rejections = insert_all(self._schedules, [dict(document)])
+        if rejections and rejections[0].code != DUPLICATE_KEY:
+            raise InvalidInputError(f"the schedule cannot be stored: {rejections[0].reason}")
+        return not rejections
+
+    def update(self, read: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
+        """See the port."""
+        query = {"_id": read["_id"], **({"revision": read["revision"]} if is_id(read.get("revision")) else {})}
+        with translated():
+            return self._schedules.update_one(query, {"$set": changes}).matched_count == 1
+
+    def remove(self, tenant_id: str, schedule_id: str) -> bool:
+        """See the port."""
+        with translated():
+            return self._schedules.delete_one({"_id": join_key(tenant_id, schedule_id)}).deleted_count == 1

@@ -1,0 +1,447 @@
+"""Collections, validators and indexes, applied in numbered steps that are recorded in schema_versions.
+
+Never change a released step. Add a new one, so that new and upgraded databases are identical. The comment on each index
+names the query it serves.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+import pymongo
+from pymongo import ASCENDING, IndexModel
+from pymongo.errors import DuplicateKeyError, OperationFailure
+
+from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
+from outbox_core.effects.limits import LIMITER_TTL
+from outbox_core.effects.model import BOARD
+from outbox_core.effects.states import LIVE, State
+from outbox_core.errors import ConfigurationError
+from outbox_core.lifecycle.consumers import LetterState
+from outbox_core.stores.mongo.errors import UNAUTHORIZED, translated
+from outbox_core.telemetry.metrics import ACTIVITY_TTL
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from pymongo.database import Database
+
+INDEX_BUILD_S = 6 * 3_600
+"""Building an index on a large collection takes far longer than OP_TIMEOUT."""
+
+_OLDEST_SERVER = (6, 0)
+_NO_SUCH_INDEX = 27
+_NAMESPACE_EXISTS = 48
+_log = logging.getLogger("outbox.schema")
+_OF_TENANT: dict[str, Any] = {
+    "validator": {
+        "$jsonSchema": {"required": ["tenant_id"], "properties": {"tenant_id": {"bsonType": "string", "minLength": 1}}}
+    },
+    # Explicit server defaults, so that existing and new collections get the same options.
+    "validationLevel": "strict",
+    "validationAction": "error",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Collection:
+    """A collection in a step. Tenant collections require tenant_id. `replaces` names indexes of earlier steps."""
+
+    name: str
+    indexes: tuple[IndexModel, ...] = ()
+    of_tenant: bool = True
+    replaces: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Step:
+    """One numbered step."""
+
+    number: int
+    name: str
+    collections: tuple[Collection, ...]
+
+
+def _index(name: str, *fields: str, **options: Any) -> IndexModel:  # noqa: ANN401 - the driver's options
+    return IndexModel([(field, ASCENDING) for field in fields], name=name, **options)
+
+
+_LOG = (
+    Collection(
+        name="event_sequences",
+        # The drain tick. Contains only tenants with undrained events.
+        indexes=(_index("undrained", "tenant_id", partialFilterExpression={"undrained": True}),),
+    ),
+    Collection(
+        name="board_events",
+        indexes=(
+            # Drain reads after the cursor. Keeps sequence numbers unique.
+            _index("by_seq", "tenant_id", "seq", unique=True),
+            # Deduplicating appends, and reading the events of a claimed batch.
+            _index("by_event_id", "tenant_id", "event_id", unique=True),
+        ),
+    ),
+)
+_DRAIN = (
+    Collection(name="trigger_cursors"),
+    # Which batch drained an event.
+    Collection(name="drain_journal", indexes=(_index("by_range", "tenant_id", "last_seq"),)),
+    Collection(
+        name="trigger_subscriptions",
+        indexes=(_index("by_sub_id", "tenant_id", "sub_id", unique=True),),
+    ),
+)
+_EFFECTS = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # Sweeps, counts and the search for invalid due times. Does not grow with history.
+            _index(
+                "live",
+                "tenant_id",
+                "state",
+                "not_before",
+                partialFilterExpression={"state": {"$in": [state.value for state in LIVE]}},
+            ),
+            # Expires done effects. Live and failed effects are not in this index.
+            _index(
+                "done_ttl",
+                "done_at",
+                expireAfterSeconds=int(DONE_TTL.total_seconds()),
+                partialFilterExpression={"state": State.DONE.value},
+            ),
+            # Dead letters, newest last.
+            _index("failed", "tenant_id", "updated_at", partialFilterExpression={"state": State.FAILED.value}),
+        ),
+    ),
+    Collection(
+        name="runs",
+        indexes=(_index("run_ttl", "finished_at", expireAfterSeconds=int(RUN_TTL.total_seconds())),),
+    ),
+)
+_BOARD = (
+    # Finding a pull request's card from a comment, which carries only the link.
+    Collection(name="board_cards", indexes=(_index("by_link", "tenant_id", "link"),)),
+)
+_PACE = (Collection(name="tenant_slots"), Collection(name="ticks", of_tenant=False))
+
+_BOARDS = (
+    Collection(name="boards", indexes=(_index("by_board_id", "tenant_id", "board_id", unique=True),)),
+    Collection(
+        name="board_cards",
+        indexes=(
+            # Moving cards when their column is renamed or removed.
+            _index("by_column", "tenant_id", "board", "state"),
+            # A page of a board.
+            _index("by_board", "tenant_id", "board", "card_id"),
+        ),
+    ),
+)
+_LIFECYCLE = (
+    # One counter per tenant, which serializes the tenant's deletions.
+    Collection(name="lifecycle_sequences"),
+    Collection(
+        name="lifecycle_outbox",
+        indexes=(
+            # Consumer reads and pruning. Keeps sequence numbers unique.
+            _index("by_sequence", "tenant_id", "sequence", unique=True),
+            # One event per deletion or restore.
+            _index("by_event_id", "tenant_id", "event_id", unique=True),
+        ),
+    ),
+    Collection(
+        name="lifecycle_consumer_cursors",
+        indexes=(
+            # Consumer lag and the pruning limit. Keeps registrations unique.
+            _index("by_consumer_id", "tenant_id", "consumer_id", unique=True),
+            # The consumer tick: due consumers across tenants. Contains only active consumers.
+            _index(
+                "due", "next_poll_at", "consumer_id", partialFilterExpression={"retired_at": None, "paused_at": None}
+            ),
+        ),
+    ),
+    Collection(
+        name="lifecycle_dead_letters",
+        indexes=(
+            # Pages of dead letters by state, for operators and replaying consumers.
+            _index("by_state", "tenant_id", "state", "_id"),
+            # The consumer tick: pending replays across tenants. Contains only those dead letters.
+            _index(
+                "replaying", "tenant_id", "consumer_id", partialFilterExpression={"state": LetterState.REPLAYING.value}
+            ),
+            # Pruning old resolved dead letters.
+            _index(
+                "resolved", "tenant_id", "settled_at", partialFilterExpression={"state": LetterState.RESOLVED.value}
+            ),
+        ),
+    ),
+    Collection(
+        name="run_audit",
+        indexes=(
+            # The newest audit records.
+            _index("by_time", "tenant_id", "at", "_id"),
+            # The newest audit records by code, and the history of a card or consumer.
+            _index("by_code", "tenant_id", "code", "at", "_id"),
+            _index("by_subject", "tenant_id", "subject", "at", "_id"),
+        ),
+    ),
+    Collection(
+        name="board_cards",
+        # Reconciliation reads live cards by id without scanning deleted ones.
+        indexes=(_index("live", "tenant_id", "card_id", partialFilterExpression={"deleted_at": None}),),
+    ),
+)
+
+_OPERATORS = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # Each index ends with the state. Otherwise the server may fetch every document to count them.
+            #
+            # Dead letters by time. The keys also cover the other filters.
+            _index(
+                "dead",
+                "tenant_id",
+                "updated_at",
+                "_id",
+                "kind",
+                "sub_id",
+                "bot_id",
+                "error_class",
+                "state",
+                partialFilterExpression={"state": State.FAILED.value},
+            ),
+            # Subscriptions with paused effects, and each one's effects in due order.
+            _index(
+                "paused",
+                "tenant_id",
+                "sub_id",
+                "not_before",
+                "state",
+                partialFilterExpression={"state": State.PAUSED.value},
+            ),
+            # The newest done effects, and counts by outcome.
+            _index(
+                "done", "tenant_id", "done_at", "outcome", "state", partialFilterExpression={"state": State.DONE.value}
+            ),
+        ),
+        # That index lacks the keys for pagination and filtering.
+        replaces=("failed",),
+    ),
+    Collection(
+        name="lifecycle_dead_letters",
+        # Dead letters by time, as above.
+        indexes=(_index("dead", "tenant_id", "state", "parked_at", "_id", "consumer_id", "failure_class"),),
+    ),
+    Collection(
+        name="drain_journal",
+        # Batches that overlap a range of sequence numbers, found from the keys.
+        indexes=(_index("range", "tenant_id", "last_seq", "first_seq"),),
+        replaces=("by_range",),
+    ),
+    Collection(
+        name="board_events",
+        # A card's history, newest first.
+        indexes=(_index("by_card", "tenant_id", "subject", "seq", partialFilterExpression={"source": BOARD}),),
+    ),
+    Collection(
+        name="trigger_subscriptions",
+        # A bot's subscriptions in one or all tenants, for pausing and resuming it.
+        indexes=(_index("by_bot", "bot_id", "tenant_id"),),
+    ),
+    Collection(
+        name="lifecycle_consumer_cursors",
+        # Paused consumers across tenants.
+        indexes=(_index("paused", "paused_at", partialFilterExpression={"paused_at": {"$type": "date"}}),),
+    ),
+    # The subscription sets that journal entries refer to, read only by id.
+    Collection(name="rule_sets"),
+    # Subscription versions, read by id or by subscription.
+    Collection(name="rule_versions", indexes=(_index("by_sub_id", "tenant_id", "sub_id"),)),
+    Collection(
+        name="pauses",
+        # The sweep: recently lifted pauses. Listings and metrics read all active pauses.
+        indexes=(_index("lifted", "lifted_at", partialFilterExpression={"lifted_at": {"$type": "date"}}),),
+        of_tenant=False,
+    ),
+    # Counters and conditions reported by workers. These few documents are read in full.
+    Collection(name="counters", of_tenant=False),
+    Collection(
+        name="alarms",
+        indexes=(_index("alarm_ttl", "last_at", expireAfterSeconds=int(ALARM_TTL.total_seconds())),),
+        of_tenant=False,
+    ),
+)
+
+_QUEUES = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # Claims, and the sweep of named queues.
+            _index(
+                "queued",
+                "queue",
+                "tenant_id",
+                "state",
+                "rank",
+                "not_before",
+                partialFilterExpression={"state": {"$in": [state.value for state in LIVE]}},
+            ),
+        ),
+    ),
+    Collection(
+        name="revocations",
+        indexes=(_index("revocation_ttl", "at", expireAfterSeconds=int(RUN_TTL.total_seconds())),),
+        of_tenant=False,
+    ),
+)
+
+_ACTIVITY = (
+    Collection(
+        name="activity",
+        # The charts.
+        indexes=(_index("activity_ttl", "minute", expireAfterSeconds=int(ACTIVITY_TTL.total_seconds())),),
+        of_tenant=False,
+    ),
+)
+
+_BLOCKED: dict[str, Any] = {"partialFilterExpression": {"state": State.BLOCKED.value}}
+_FLOW = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # The first blocked effect of each ordering key.
+            _index("ordered", "tenant_id", "ordering_key", "position", "_id", "state", **_BLOCKED),
+            # Listings and counts of blocked effects.
+            _index("blocked", "tenant_id", "state", "not_before", **_BLOCKED),
+            # Lets one effect hold each ordering key.
+            _index("key_held", "tenant_id", "ordering_key", unique=True, partialFilterExpression={"key_held": True}),
+            # Ordering keys that may be free.
+            _index("key_changed", "tenant_id", "key_changed", partialFilterExpression={"key_changed": True}),
+        ),
+    ),
+    Collection(
+        name="ordering_keys", indexes=(_index("key_ttl", "at", expireAfterSeconds=int(DONE_TTL.total_seconds())),)
+    ),
+    Collection(
+        name="limiters",
+        indexes=(_index("limiter_ttl", "granted_at", expireAfterSeconds=int(LIMITER_TTL.total_seconds())),),
+        of_tenant=False,
+    ),
+    # The sweep, and a tenant's schedules.
+    Collection(name="schedules", indexes=(_index("due", "check_at"), _index("by_tenant", "tenant_id"))),
+)
+
+STEPS = (
+    Step(number=1, name="log", collections=_LOG),
+    Step(number=2, name="drain", collections=_DRAIN),
+    Step(number=3, name="effects", collections=_EFFECTS),
+    Step(number=4, name="board", collections=_BOARD),
+    Step(number=5, name="pace", collections=_PACE),
+    Step(number=6, name="boards", collections=_BOARDS),
+    Step(number=7, name="lifecycle", collections=_LIFECYCLE),
+    Step(number=8, name="operators", collections=_OPERATORS),
+    Step(number=9, name="queues", collections=_QUEUES),
+    Step(number=10, name="activity", collections=_ACTIVITY),
+    Step(number=11, name="flow", collections=_FLOW),
+)
+
+
+def pending_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
+    """Return the names of the steps that are not recorded or lack an index, as after a restore without indexes."""
+
+    @cache
+    def existing(collection: str) -> set[str]:
+        return {index["name"] for index in database[collection].list_indexes()}
+
+    def is_indexed(step: Step) -> bool:
+        return all(model.document["name"] in existing(one.name) for one in step.collections for model in _indexes(one))
+
+    with translated():
+        applied = {found["_id"] for found in database["schema_versions"].find({}, {"_id": 1})}
+        return [step.name for step in STEPS if step.number not in applied or not is_indexed(step)]
+
+
+def apply_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
+    """Apply the pending steps in order and return their names. Safe to call concurrently.
+
+    Raises ConfigurationError if the server is too old or not a replica set, because transactions would not work.
+    """
+    require_fit(database)
+    names = pending_steps(database)
+    for step in STEPS:
+        if step.name not in names:
+            continue
+        with translated():
+            for collection in step.collections:
+                _ensure(database, collection)
+            # A duplicate key means that another process applied the step concurrently.
+            with suppress(DuplicateKeyError):
+                database["schema_versions"].insert_one(
+                    {"_id": step.number, "name": step.name, "applied_at": datetime.now(UTC)}
+                )
+    return names
+
+
+def ensure_shard_indexes(database: Database[dict[str, Any]]) -> None:
+    """Index the tenant where no complete index starts with it. Not a step, because only a sharded cluster needs it."""
+    for name in ("trigger_effects", "runs"):
+        _ensure(database, Collection(name=name, indexes=(_index("shard_key", "tenant_id"),)))
+
+
+def _indexes(collection: Collection) -> list[IndexModel]:
+    """Return the indexes that no later step replaces."""
+    replaced = {
+        name for step in STEPS for later in step.collections if later.name == collection.name for name in later.replaces
+    }
+    return [model for model in collection.indexes if model.document["name"] not in replaced]
+
+
+def _create(database: Database[dict[str, Any]], name: str, options: dict[str, Any]) -> None:
+    try:
+        database.create_collection(name, check_exists=False, **options)
+    except OperationFailure as error:
+        if error.code != _NAMESPACE_EXISTS:
+            raise
+    else:
+        return
+    if options.items() <= database[name].options().items():
+        return
+    try:
+        database.command("collMod", name, **options)
+    except OperationFailure as error:
+        if error.code != UNAUTHORIZED:
+            raise
+        # The readWrite role lacks collMod. The validator only guards against writes by other programs.
+        _log.warning("%s already existed and gets no tenant_id validator: this MongoDB user may not run collMod", name)
+
+
+def _ensure(database: Database[dict[str, Any]], collection: Collection) -> None:
+    _create(database, collection.name, _OF_TENANT if collection.of_tenant else {})
+    if indexes := _indexes(collection):
+        with pymongo.timeout(INDEX_BUILD_S):
+            database[collection.name].create_indexes(indexes)
+    for name in collection.replaces:
+        try:
+            database[collection.name].drop_index(name)
+        except OperationFailure as error:
+            if error.code != _NO_SUCH_INDEX:
+                raise
+
+
+def require_fit(database: Database[dict[str, Any]]) -> None:
+    """Raise ConfigurationError if the server is too old or has no transactions."""
+    with translated():
+        hello = database.command("hello")
+        version = tuple(database.client.server_info()["versionArray"][:2])
+    if "setName" not in hello and hello.get("msg") != "isdbgrid":
+        raise ConfigurationError(
+            "MongoDB is not a replica set, so it has no transactions; start mongod with --replSet and initiate it"
+        )
+    if version < _OLDEST_SERVER:
+        raise ConfigurationError(f"MongoDB {version[0]}.{version[1]} is too old; 6.0 or newer is needed")

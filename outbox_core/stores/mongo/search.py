@@ -1,0 +1,64 @@
+"""Cross-tenant lookups for operators."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import TASKS, is_id, join_key, task_key
+from outbox_core.effects.states import State
+from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
+from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.effects.rows import STATE_INDEX
+from outbox_core.stores.mongo.errors import translated
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from pymongo.database import Database
+
+
+class MongoSearch:
+    """Implements ports.search.Search."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database.with_options(codec_options=TOLERANT)
+
+    def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
+        """See the port."""
+        time = FINISHED_AT.get(state, "not_before")
+        query = {"tenant_id": tenant_id or {"$gt": ""}, "state": state.value, time: {"$gte": first, "$lte": last}}
+        between = () if state in FINISHED_AT else ("sub_id",) if state is State.PAUSED else ("state",)
+        order = dict.fromkeys(("tenant_id", *between, time), -1 if state in FINISHED_AT else 1)
+
+        def first_by(field: str, **narrowed: object) -> list[tuple[str, datetime]]:
+            group = {"_id": f"${field}", "at": {"$first": f"${time}"}}
+            pipeline: list[dict[str, Any]] = [{"$match": {**query, **narrowed}}, {"$sort": order}, {"$group": group}]
+            with translated():
+                found = list(self._database["trigger_effects"].aggregate(pipeline, hint=STATE_INDEX[state]))
+            valid = (one for one in found if is_id(one["_id"]) or (field, one["_id"]) == ("sub_id", TASKS))
+            return [(one["_id"], one["at"]) for one in valid if isinstance(one["at"], datetime)]
+
+        tenants = first_by("tenant_id")
+        if state is not State.PAUSED:
+            return [FirstEffect(at, tenant, "") for tenant, at in tenants]
+        return [
+            FirstEffect(at, one, sub)
+            for one, _ in tenants
+            for sub, at in first_by("sub_id", tenant_id=one, sub_id={"$gt": ""})
+        ]
+
+    def locate(self, tenant_ids: Sequence[str], item_id: str) -> Sequence[str]:
+        """See the port."""
+        found = set()
+        with translated():
+            for collection, key in (("board_events", join_key), ("trigger_effects", task_key)):
+                keys = {key(tenant, item_id): tenant for tenant in tenant_ids}
+                found |= {keys[one] for one in self._database[collection].distinct("_id", {"_id": {"$in": list(keys)}})}
+        return sorted(found)
+
+    def owners(self, kind: str, after: str, limit: int) -> Sequence[str]:
+        """See the port."""
+        with translated():
+            found = self._database[OWNED[kind]].distinct("tenant_id", {"tenant_id": {"$gt": after}})
+        return sorted(filter(is_id, found))[:limit]

@@ -1,0 +1,191 @@
+"""Transactions on a replica set."""
+
+from __future__ import annotations
+
+import time
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import pymongo
+from pymongo.read_concern import ReadConcern
+from pymongo.read_preferences import Primary
+
+from outbox_core.errors import (
+    ContentionError,
+    EventConflictError,
+    InvalidInputError,
+    InvariantError,
+    UnclearCommitError,
+)
+from outbox_core.stores.mongo.callers_session import transaction_options
+from outbox_core.stores.mongo.client import database_of
+from outbox_core.stores.mongo.errors import DRIVER_ERRORS, RunAgainError, as_outbox_error, is_contention, translated
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from pymongo.client_session import ClientSession
+    from pymongo.database import Database
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.common.system import Clock, Entropy
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.stores.mongo.callers_session import CallersSessions
+
+_T = TypeVar("_T")
+
+_RETRY_DELAY = 0.02
+_MAX_RETRY_DELAY = 0.05
+"""Short, because a busy document stays busy: only the number of attempts improves the odds."""
+
+
+class MongoTransaction:
+    """Implements ports.transactions.Transaction over one session."""
+
+    def __init__(self, database: Database[dict[str, Any]], session: ClientSession, limits: Limits) -> None:
+        self._database = database
+        self._session = session
+        self._limits = limits
+        self._committed = False
+
+    @property
+    def session(self) -> ClientSession:
+        """The driver's session."""
+        return self._session
+
+    @property
+    def database(self) -> Database[dict[str, Any]]:
+        """The driver's database handle."""
+        return self._database
+
+    def commit(self) -> None:
+        """See the port."""
+        if self._committed:
+            return
+        _require_open(self._session)
+        deadline = time.monotonic() + 2 * self._limits.op_timeout.total_seconds()
+        while True:
+            try:
+                self._session.commit_transaction()
+            except DRIVER_ERRORS as error:
+                if is_contention(error):
+                    raise as_outbox_error(error) from error
+                # After any other error, the transaction may be committed or still open. Resending the commit is safe
+                # and returns the actual result.
+                if time.monotonic() >= deadline:
+                    raise UnclearCommitError("the response to a commit was lost") from error
+                time.sleep(0.05)
+            else:
+                self._committed = True
+                return
+
+
+class AdoptedTransaction:
+    """Implements ports.transactions.CallersTransaction over a caller's session and its client."""
+
+    def __init__(self, database: Database[dict[str, Any]], session: ClientSession) -> None:
+        self._database = database
+        self._session = session
+        self._options = transaction_options(session)
+
+    def has_ended(self) -> bool:
+        """See the port. New options mean that the session has begun its next transaction."""
+        return not self._session.in_transaction or transaction_options(self._session) is not self._options
+
+    @property
+    def session(self) -> ClientSession:
+        """The caller's session."""
+        return self._session
+
+    @property
+    def database(self) -> Database[dict[str, Any]]:
+        """The outbox database on the caller's client. A session works only with the client that started it."""
+        return self._database
+
+    def commit(self) -> None:
+        """See the port."""
+        raise InvariantError("only the caller can commit a transaction that it started")
+
+
+class MongoTransactions:
+    """Implements ports.transactions.Transactions."""
+
+    def __init__(self, database: Database[dict[str, Any]], limits: Limits, callers: CallersSessions) -> None:
+        self._database = database
+        self._limits = limits
+        self._callers = callers
+
+    @contextmanager
+    def begin(self) -> Iterator[Transaction]:
+        """See the port."""
+        with translated():
+            session = self._database.client.start_session()
+        try:
+            # Leaving the block aborts an uncommitted transaction.
+            with session:
+                session.start_transaction(
+                    read_concern=ReadConcern("snapshot"),
+                    # The default is the client's write concern, which the URL can change.
+                    write_concern=self._database.write_concern,
+                    read_preference=Primary(),
+                )
+                yield MongoTransaction(self._database, session, self._limits)
+        except DRIVER_ERRORS as error:
+            if is_contention(error):
+                raise as_outbox_error(error) from error
+            raise
+
+    @contextmanager
+    def adopt(self, session: object) -> Iterator[AdoptedTransaction]:
+        """See the port."""
+        # The caller's client may have no timeout.
+        with pymongo.timeout(self._limits.op_timeout.total_seconds()):
+            validated = self._callers.validate(session)
+            try:
+                yield AdoptedTransaction(database_of(validated.client, self._database.name), validated)
+            except (ContentionError, EventConflictError) as error:
+                raise RunAgainError(f"the session's transaction was aborted; run it again: {error}") from error
+
+
+def transacted(
+    transactions: MongoTransactions,
+    clock: Clock,
+    entropy: Entropy,
+    limits: Limits,
+    write: Callable[[Transaction], _T],
+) -> _T:
+    """Run a short internal transaction. `write` may run more than once, and an exception from it aborts.
+
+    Raises UnclearCommitError if the commit response is lost. Repeating the call then detects the earlier commit.
+    """
+    deadline = clock.monotonic() + limits.op_timeout.total_seconds()
+    delay = _RETRY_DELAY
+    while True:
+        try:
+            with transactions.begin() as transaction:
+                result = write(transaction)
+                transaction.commit()
+                return result
+        except ContentionError:
+            if clock.monotonic() >= deadline:
+                raise
+        clock.sleep(delay * entropy.jitter())
+        delay = min(2 * delay, _MAX_RETRY_DELAY)
+
+
+def session_of(transaction: Transaction | None) -> ClientSession | None:
+    """Return the transaction's session, or None if there is no transaction.
+
+    Raises InvalidInputError if the body has ended the transaction. Further writes would commit individually and could
+    mark an effect done although its writes were aborted.
+    """
+    if transaction is None:
+        return None
+    session: ClientSession = transaction.session
+    _require_open(session)
+    return session
+
+
+def _require_open(session: ClientSession) -> None:
+    if not session.in_transaction:
+        raise InvalidInputError("the transaction was ended by its own body; only the outbox commits or aborts it")

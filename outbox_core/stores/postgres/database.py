@@ -1,0 +1,212 @@
+"""Connections, transactions and error translation.
+
+Every statement is sent together with the settings that it needs, including its tenant for row-level security. That
+costs no extra round trip and leaves no tenant on the connection.
+"""
+
+from __future__ import annotations
+
+import math
+import select
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+import psycopg
+from psycopg import errors, sql
+from psycopg.conninfo import conninfo_to_dict
+from psycopg.pq import TransactionStatus
+from psycopg.rows import dict_row
+
+from outbox_core.common.redaction import redact
+from outbox_core.errors import (
+    AccessDeniedError,
+    ConfigurationError,
+    ContentionError,
+    DefinitiveError,
+    OutboxError,
+    TransientError,
+    UnclearCommitError,
+    UnreachableError,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.common.transactions import Transaction
+
+Row: TypeAlias = dict[str, Any]
+Connection: TypeAlias = psycopg.Connection[Any]
+
+_MAX_IDLE = 4
+_MS = timedelta(milliseconds=1)
+_CONFLICTS = (errors.SerializationFailure, errors.DeadlockDetected, errors.LockNotAvailable)
+_SERVER_FAULTS = ("08", "25", "26", "28", "40", "53", "55", "57", "58", "72", "F0", "XX")
+"""The SQLSTATE classes that describe the connection or the server rather than the data."""
+
+
+def quoted(*names: str) -> str:
+    """Return a quoted identifier for a statement that takes parameters."""
+    return sql.Identifier(*names).as_string().replace("%", "%%")
+
+
+def translated(error: psycopg.Error, *, user_code: bool = False) -> OutboxError:
+    """Return the error to raise for a driver error. Unknown errors are transient.
+
+    `user_code` means that the application's triggers and constraints ran, which can raise any SQLSTATE.
+    """
+    text = "PostgreSQL: " + " ".join(redact(error.diag.message_primary or str(error)).split())[:300]
+    if isinstance(error, _CONFLICTS):
+        return ContentionError(text)
+    if isinstance(error, errors.InsufficientPrivilege):
+        return AccessDeniedError(text)
+    refused = user_code and error.sqlstate and not error.sqlstate.startswith(_SERVER_FAULTS)
+    ignored_by_observer = isinstance(error, errors.InFailedSqlTransaction)
+    return DefinitiveError(text) if refused or ignored_by_observer else TransientError(text)
+
+
+class Database:
+    """One process's connections. They are opened on demand, so a failure to connect is reported at once."""
+
+    def __init__(self, url: str, schema: str, limits: Limits) -> None:
+        self.schema = schema
+        self.limits = limits
+        self._quoted_schema = quoted(schema)
+        timeout_ms = limits.op_timeout // _MS
+        self._options: dict[str, Any] = {
+            "connect_timeout": math.ceil(timeout_ms / 1_000),
+            "tcp_user_timeout": timeout_ms,
+            "keepalives_idle": 10,
+            "keepalives_interval": 5,
+            "fallback_application_name": "effect-outbox",
+            "client_encoding": "utf8",
+        }
+        try:
+            self._options.update(conninfo_to_dict(url))
+        except psycopg.Error:
+            raise ConfigurationError(
+                "OUTBOX_POSTGRES_URL is invalid; use postgresql://user@host:5432/database"
+            ) from None
+        # The idle timeout frees the row locks of a frozen process.
+        self.preamble = (
+            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;"
+            f"SET LOCAL statement_timeout = {timeout_ms};"
+            f"SET LOCAL idle_in_transaction_session_timeout = {limits.longest_consumer_lease // _MS};"
+            "SET LOCAL outbox.tenant = %(tenant)s;"
+        )
+        self._idle: list[Connection] = []
+
+    def qualified(self, statement: str) -> str:
+        """Replace the `OUTBOX.` before table names with the configured schema."""
+        return statement.replace(" OUTBOX.", f" {self._quoted_schema}.")
+
+    def connect(self) -> Connection:
+        """Open a connection that the caller closes. Raises UnreachableError."""
+        try:
+            connection = psycopg.connect(autocommit=True, prepare_threshold=None, **self._options)
+            connection.execute("SET DateStyle = ISO; SET TimeZone = 'UTC'")  # psycopg decodes times by these.
+        except psycopg.Error as error:
+            raise UnreachableError(f"{translated(error)}; check OUTBOX_POSTGRES_URL") from error
+        return connection
+
+    @contextmanager
+    def connection(self) -> Iterator[Connection]:
+        """Yield an idle or new connection."""
+        connection = self._reusable() or self.connect()
+        try:
+            yield connection
+        finally:
+            if connection.pgconn.transaction_status == TransactionStatus.IDLE and len(self._idle) < _MAX_IDLE:
+                self._idle.append(connection)
+            else:
+                connection.close()
+
+    def _reusable(self) -> Connection | None:
+        with suppress(IndexError):
+            while True:
+                connection, readable = self._idle.pop(), select.poll()
+                readable.register(connection, select.POLLIN)
+                if not readable.poll(0):  # Otherwise the server has closed it.
+                    return connection
+                connection.close()
+        return None
+
+    def close(self) -> None:
+        """Close the idle connections."""
+        while connection := self._reusable():
+            connection.close()
+
+
+@dataclass(frozen=True, slots=True)
+class PostgresTransaction:
+    """Implements ports.transactions.Transaction. `session` is the psycopg connection."""
+
+    session: Connection
+    finish: Callable[[], object]
+    database: None = None
+
+    def commit(self) -> None:
+        """See the port."""
+        try:
+            self.finish()
+        except psycopg.Error as error:
+            raise (
+                UnclearCommitError(str(translated(error))) if self.session.closed else translated(error, user_code=True)
+            ) from error
+
+
+@dataclass(frozen=True, slots=True)
+class Queries:
+    """Runs statements for one tenant, which they can use as `%(tenant)s`, or for ALL_TENANTS."""
+
+    database: Database
+    tenant_id: str
+
+    def __call__(self, statement: str, transaction: Transaction | None = None, /, **values: object) -> list[Row]:
+        """Run a statement in `transaction` or in one of its own, and return its rows."""
+        if transaction is not None:
+            return self._run(transaction.session, statement, values)
+        with self.database.connection() as connection:
+            return self._run(connection, statement, values)
+
+    def _run(self, connection: Connection, statement: str, values: Row) -> list[Row]:
+        try:
+            cursor = psycopg.ClientCursor(connection, row_factory=dict_row)
+            cursor.execute(
+                self.database.preamble + self.database.qualified(statement), {**values, "tenant": self.tenant_id}
+            )
+            while cursor.nextset():
+                pass
+            return cursor.fetchall() if cursor.rownumber is not None else []
+        except (psycopg.DataError, UnicodeEncodeError) as error:
+            raise DefinitiveError(f"PostgreSQL cannot store a value: {type(error).__name__}") from error
+        except psycopg.Error as error:
+            raise translated(error) from error
+
+    @contextmanager
+    def begin(self) -> Iterator[PostgresTransaction]:
+        """Open a transaction that is rolled back unless committed. The connection refuses its own `commit()`."""
+        with self.database.connection() as connection:
+            try:
+                with ExitStack() as stack:
+                    block = stack.enter_context(connection.transaction())
+                    transaction = PostgresTransaction(connection, stack.close)
+                    self("SELECT", transaction)  # An observer's statements need the settings too.
+                    try:
+                        yield transaction
+                    except psycopg.Rollback as error:  # The block would suppress it, as if it had committed.
+                        raise DefinitiveError("the observer rolled its transaction back") from error
+                    block.force_rollback = True
+            except psycopg.Error as error:
+                if connection.broken or isinstance(error, _CONFLICTS):
+                    raise translated(error) from error
+                raise
+
+    @contextmanager
+    def atomic(self) -> Iterator[PostgresTransaction]:
+        """Open a transaction that commits at the end of the block."""
+        with self.begin() as transaction:
+            yield transaction
+            transaction.commit()

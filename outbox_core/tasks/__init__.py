@@ -1,0 +1,1 @@
+"""Durable tasks: DurableTask, its calls, and how a claimed call runs."""

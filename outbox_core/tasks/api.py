@@ -1,0 +1,172 @@
+"""Store task calls (at once, in a transaction or in batches) and revoke them."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import TYPE_CHECKING
+
+from outbox_core.base import OutboxBase
+from outbox_core.common.ids import Id, as_id, is_event_id, task_key
+from outbox_core.common.limits import MAX_COMMAND_ROWS
+from outbox_core.common.waiting import retry_transient
+from outbox_core.effects.hints import hint_queue, hint_tasks, hint_when
+from outbox_core.effects.pauses import ALL_TENANTS
+from outbox_core.effects.running import assigned, current_transaction
+from outbox_core.errors import InvalidInputError, OutboxError
+from outbox_core.events.transaction import OutboxTransaction
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from outbox_core.effects.model import NewTask, Revoked
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+
+    Write = Callable[[Sequence[NewTask], object], None]
+    InThread = Callable[[Callable[[object], None], object], Awaitable[None]]
+
+
+_KEYS_PER_REVOKE = 10_000
+
+current_batch: ContextVar[TaskBlock | None] = ContextVar("outbox_batch", default=None)
+
+
+class TaskMethods(OutboxBase):
+    """Stores and revokes task calls."""
+
+    def using(self, session: object) -> TaskBlock:
+        """Return a context manager in which task calls join the session's transaction.
+
+        For an AsyncMongoClient's session, use `async with` inside the transaction.
+        """
+        if session is None:
+            raise InvalidInputError("session: expected a pymongo session, not None")
+        return TaskBlock(self._store_tasks, self._in_thread, session, buffered=False)
+
+    def batch(self, session: object = None) -> TaskBlock:
+        """Return a context manager that buffers task calls and stores them in bulk. It also supports `async with`.
+
+        The calls are stored by the time the block ends, even if it raises. They are atomic only in a transaction:
+        that of `session`, or the one that was current when the block began.
+        """
+        return TaskBlock(self._store_tasks, self._in_thread, session, buffered=True)
+
+    def enqueue(self, task: NewTask, session: object = None) -> None:
+        """Store a call that `DurableTask` has built, in the current batch and transaction if there are any."""
+        within, batch = transaction_of(session), current_batch.get()
+        if batch is None or not batch.add(self._store_tasks, task, within):
+            self._store_tasks([task], within)
+
+    def _store_tasks(self, tasks: Sequence[NewTask], within: object) -> None:
+        enqueue_tasks(self.store, self.runtime, tasks, within)
+
+    def revoke(self, *task_ids: Id, tenant: Id | None = None) -> Sequence[Revoked]:
+        """Revoke unfinished tasks of one tenant, or of any, and return them. A claimed task may still run once."""
+        valid = [task_id for task_id in map(as_id, task_ids) if is_event_id(task_id)]
+        if not valid or not self._has_store:
+            return []
+        # First, for the steps of a chain that are not stored yet.
+        scope = ALL_TENANTS if tenant is None else self.tenant(tenant).tenant_id
+        self.store.maintenance.remember_revoked([task_key(scope, task_id) for task_id in valid])
+        tenants = self.store.maintenance.unfinished_tenants() if tenant is None else [as_id(tenant)]
+        size = max(1, _KEYS_PER_REVOKE // len(valid))
+        groups = (self.store.group(tenants[start : start + size]) for start in range(0, len(tenants), size))
+        revoked = [task for group in groups for task in group.effects.revoke(valid)]
+        for task in revoked:
+            hint_queue(self.runtime, task.tenant_id, task.queue)
+        return revoked
+
+
+def enqueue_tasks(store: Store, runtime: Runtime, tasks: Sequence[NewTask], within: object = None) -> None:
+    """Store tasks, and send hints once they are committed. `within` is an OutboxTransaction, a session or None.
+
+    Raises the same errors as an append.
+    """
+    tenant_ids = list(dict.fromkeys(task.tenant_id for task in tasks))
+    tenant = store.tenant(tenant_ids[0])
+    effects = tenant.effects if len(tenant_ids) == 1 else store.group(tenant_ids).effects
+    if within is None:
+        deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+        hint_tasks(runtime, tasks, retry_transient(runtime.clock, deadline, lambda: effects.enqueue(tasks)))
+    elif isinstance(within, OutboxTransaction):
+        within.on_commit(partial(hint_tasks, runtime, tasks, effects.enqueue(tasks, within.transaction)))
+    else:
+        with tenant.transactions.adopt(within) as transaction:
+            now = effects.enqueue(tasks, transaction)
+        hint_when(runtime, transaction.has_ended, partial(hint_tasks, runtime, tasks, now))
+
+
+def transaction_of(session: object) -> object:
+    """Return the session if there is one, and otherwise the current transaction or None."""
+    if session is not None:
+        return session
+    current = current_transaction.get()
+    return next(iter(current), None) if isinstance(current, list) else current
+
+
+class TaskBlock:
+    """The context manager of `Outbox.using` and `Outbox.batch`.
+
+    `async with` always buffers, and writes only at the end, so that a call never blocks the event loop.
+    """
+
+    def __init__(self, write: Write, in_thread: InThread, session: object, *, buffered: bool) -> None:
+        self._write = write
+        self._in_thread = in_thread
+        self._session = session
+        self._buffered = buffered
+        self._within: object = None
+        self._open = self._awaited = False
+        self._tasks: list[NewTask] = []
+        self._stack = ExitStack()
+
+    def add(self, write: Write, task: NewTask, within: object) -> bool:
+        """Buffer a call, unless it is for another outbox or transaction, which may end before this block does."""
+        if not self._open or within is not self._within or write != self._write:
+            return False
+        self._tasks.append(task)
+        if len(self._tasks) >= MAX_COMMAND_ROWS and not self._awaited:
+            self._flush(within)
+        return True
+
+    def _flush(self, within: object) -> None:
+        while self._tasks:
+            # Threads with a copy of the context may be adding calls.
+            tasks, self._tasks = self._tasks, []
+            try:
+                self._write(tasks, within)
+            except BaseException:
+                self._tasks += tasks
+                raise
+
+    def __enter__(self) -> None:
+        self._within = transaction_of(self._session)
+        if self._session is not None:
+            # Emptied at the end, because an asyncio task created in the block keeps a copy of the context.
+            holder = [self._session]
+            self._stack.enter_context(assigned(current_transaction, holder))
+            self._stack.callback(holder.clear)
+        if self._buffered or self._awaited:
+            self._open = True
+            self._stack.enter_context(assigned(current_batch, self))
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        with self._close(kind):
+            self._flush(self._within)
+
+    async def __aenter__(self) -> None:
+        self._awaited = True
+        self.__enter__()
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        with self._close(kind):
+            if self._tasks:
+                await self._in_thread(self._flush, self._within)
+
+    def _close(self, kind: type[BaseException] | None) -> AbstractContextManager[None]:
+        """Stop buffering. The block's error may have aborted its transaction, and a failed write must not hide it."""
+        self._open = False
+        self._stack.close()
+        return suppress(OutboxError) if kind is not None and self._within is not None else nullcontext()

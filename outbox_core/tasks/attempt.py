@@ -1,0 +1,249 @@
+"""Run a claimed call through Celery's tracer, which sends its signals, calls its handlers and stores its result."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+from contextvars import ContextVar
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from celery import signals, states
+from celery.app.task import Context
+from celery.app.trace import TraceInfo
+from celery.canvas import signature
+from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
+from kombu.exceptions import EncodeError
+
+from outbox_core.common.user_code import reraise_shutdown
+from outbox_core.effects.outcomes import Delivered, Dropped, DropReason, Failed, Hung, Postponed, Retried
+from outbox_core.effects.running import assigned, current_transaction, failure_from_exception
+from outbox_core.errors import BotOverstayedError, ClaimLostError, InvalidInputError, RetryLater, UnclearCommitError
+from outbox_core.tasks.calls import without_object_ids
+from outbox_core.tasks.task import around_body, outbox_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from outbox_core.effects.model import NewTask
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.tasks.running import TaskRun
+    from outbox_core.tasks.task import DurableTask
+
+current_attempt: ContextVar[Attempt | None] = ContextVar("outbox_attempt", default=None)
+
+_REQUEUE_DELAY = timedelta(seconds=1)
+_logger = logging.getLogger("outbox.run")
+
+
+class Attempt:
+    """One run of a task. Its body decides the outcome, whatever the result backend and the handlers then do.
+
+    Retries and follow-on tasks are captured for the settlement. Written at once, they would not be fenced, and the
+    tracer would turn a store error into a failure of the task.
+    """
+
+    def __init__(self, task: DurableTask, run: TaskRun, default_limits: tuple[float | None, float | None]) -> None:
+        self._task = task
+        self._run = run
+        self._default_limits = default_limits
+        self._retry: NewTask | None = None
+        self._result: object = None
+        self._outcome: Outcome | None = None
+        self._lost: Exception | None = None
+        self._body_started = self._body_ended = self._settled = False
+        self._transaction: object = None
+        self.traced: Any = None
+
+    def prepare_retry(self, task: DurableTask, options: dict[str, Any]) -> None:
+        """If a call is this task's retry, give it the row's tenant, and count its expiry from the row's creation."""
+        effect = self._run.effect
+        if task is self._task and options.get("task_id") == effect.event_id:
+            options["tenant"] = effect.tenant_id
+            if isinstance(options.get("expires"), int | float):
+                options["expires"] += (self._run.now() - effect.created_at).total_seconds()
+
+    def capture(self, call: NewTask) -> bool:
+        """Keep a retry, or a call made after the body, for the settlement. Returns False for any other call."""
+        effect = self._run.effect
+        if self._settled or call.tenant_id != effect.tenant_id:
+            return False
+        ended = self._body_ended if self._body_started else sys.exception() is not None  # `before_start` raised.
+        if (call.task_id, call.bot_id) == (effect.event_id, effect.bot_id):
+            self._retry = replace(call, key=None)  # The row keeps its key and position.
+        elif ended and current_transaction.get() in (None, self._transaction):
+            self._run.follow_ons.append(replace(call, follows=True))
+        else:
+            return False
+        return True
+
+    def trace(self, tracer: Callable[..., Any], request: dict[str, Any]) -> Outcome:
+        """Run the task. Raises if its transaction was fenced out or its commit is unclear."""
+        try:
+            _tolerate_errors(self._task.backend)
+            with assigned(current_attempt, self), assigned(around_body, (self._task, self._around_body)):
+                self.traced = traced = tracer(request["id"], request["args"], request["kwargs"], request)
+                if self._outcome is None:  # `before_start` raised.
+                    self._outcome = self._outcome_of(traced.info.retval)
+                if traced.info and isinstance(traced.info.retval, Reject) and not traced.info.retval.requeue:
+                    self._report_rejection(Context(request), traced.info.retval, traced.retval)
+        except BaseException as error:
+            reraise_shutdown(error)
+            _logger.exception("task %s[%s] raised outside Celery's error handling", self._task.name, request["id"])
+            self._outcome = self._outcome or failure_from_exception(error)
+        return self._conclude(self._outcome)
+
+    def fail(self, request: dict[str, Any], error: Exception) -> Outcome:
+        """Fail a task that the pool has ended, calling its handlers and error links as Celery's worker does."""
+        task, context = self._task, Context(request, called_directly=False)
+        self._body_started = self._body_ended = True
+        _tolerate_errors(task.backend)
+        task.request_stack.push(context)
+        try:
+            with assigned(current_attempt, self):
+                try:
+                    raise error
+                except type(error):
+                    TraceInfo(states.FAILURE, error).handle_error_state(task, context)
+                task.after_return(states.FAILURE, error, context.id, context.args, context.kwargs, None)
+        except Exception:
+            _logger.exception("task %s[%s]: a failure handler raised", task.name, context.id)
+        finally:
+            task.request_stack.pop()
+        return self._conclude(self._outcome_of(error))
+
+    def _conclude(self, outcome: Outcome) -> Outcome:
+        committed, self._settled = self._settled, True
+        if self._lost is not None:
+            raise self._lost
+        if self._retry is not None and not committed and not isinstance(outcome, Retried | Postponed | Hung):
+            # As in Celery, a retry that was sent runs even if the task then failed, or a handler sent it.
+            return Retried(self._retry, outcome if isinstance(outcome, Failed) else Failed(""))
+        return outcome
+
+    def _report_rejection(self, context: Context, error: Reject, einfo: Any) -> None:
+        """Store the failure and call the error links here, where they are captured, instead of in the main process."""
+        task = self._task
+        self._body_started = self._body_ended = True
+        store = not context.ignore_result or task.store_errors_even_if_ignored
+        task.backend.mark_as_failure(context.id, error, request=context, store_result=store)
+        signals.task_failure.send(
+            sender=task,
+            task_id=context.id,
+            exception=error,
+            args=context.args,
+            kwargs=context.kwargs,
+            traceback=einfo.traceback,
+            einfo=einfo,
+        )
+
+    def _around_body(self, body: Callable[[], Any]) -> object:
+        """Run the body inside the tracer, so that a transaction commits before the result is stored."""
+        self._body_started = True
+        try:
+            self._outcome = self._decide(body)
+        except RetryLater as error:
+            self._outcome = Postponed(error.delay, str(error))
+        except Exception as error:
+            self._run.follow_ons.clear()
+            self._outcome = Hung() if self._run.exhausted else self._outcome_of(error)
+            raise
+        finally:
+            self._body_ended = True
+        if isinstance(self._outcome, Postponed):
+            raise Ignore(self._outcome.error)
+        self._task.request.errbacks = None  # The tracer would call them if it could not encode the result.
+        return self._result
+
+    def _decide(self, body: Callable[[], Any]) -> Outcome:
+        task = self._task
+        if self._run.exhausted:
+            raise WorkerLostError(f"its worker was lost {self._run.effect.attempts} times")
+        hard, soft = time_limits(task, task.request.timelimit, self._default_limits)
+        if self._run.pool_limits:
+            return self._call(body, None, None)
+        if not task.transactional or hard is None:
+            return self._call(body, hard, soft)
+        try:
+            postponed = self._run.transact(hard, lambda: self._call(body, hard, soft))
+        except (ClaimLostError, UnclearCommitError) as error:
+            self._lost = error
+            return Postponed(timedelta(0), str(error))
+        self._settled = postponed is None
+        return postponed or Delivered()
+
+    def _call(self, body: Callable[[], Any], hard: timedelta | None, soft: timedelta | None) -> Outcome:
+        self._transaction = current_transaction.get()
+        soft_limit = (soft, SoftTimeLimitExceeded) if soft and (hard is None or soft <= hard) else None
+        try:
+            with self._run.limited(hard, soft_limit):  # Follow-on tasks continue its trace.
+                self._result = body()
+                if inspect.iscoroutine(self._result):
+                    self._result.close()
+                    raise InvalidInputError("the task returned a coroutine; use functools.wraps in its decorator")
+                if self._retry is not None:  # After `retry(throw=False)`, or a caught Retry.
+                    raise Retry
+                self._body_ended = True
+                self._call_follow_ons()
+        except BotOverstayedError as error:
+            raise TimeLimitExceeded(error.limit.total_seconds()) from error
+        return Delivered()
+
+    def _call_follow_ons(self) -> None:
+        """Call the links and the chain's next step in place of the tracer, which would do so after the commit."""
+        request, app = self._task.request, self._task.app
+        callbacks, chain, request.callbacks = request.callbacks or (), request.chain, None
+        for callback in callbacks:
+            signature(callback, app=app).apply_async((self._result,))
+        if chain:
+            signature(chain[-1], app=app).apply_async((self._result,), chain=chain[:-1])
+        request.chain = None
+
+    def _outcome_of(self, error: BaseException) -> Outcome:
+        if isinstance(error, Retry) and self._retry is not None:
+            return Retried(self._retry, failure_from_exception(error.exc or error))
+        if isinstance(error, Ignore):
+            return Dropped(DropReason.IGNORED)
+        if isinstance(error, Reject) and error.requeue:
+            return Postponed(_REQUEUE_DELAY, f"rejected: {error.reason}")
+        return replace(failure_from_exception(error), definitive=True)
+
+
+def time_limits(
+    task: DurableTask, of_call: Sequence[float | None], defaults: Sequence[float | None]
+) -> tuple[timedelta | None, timedelta | None]:
+    """Return a call's hard and soft limits. A transactional task always has a hard one."""
+    hard_s = of_call[0] or task.time_limit or defaults[0]
+    soft_s = of_call[1] or task.soft_time_limit or defaults[1]
+    hard = timedelta(seconds=hard_s) if hard_s else None
+    soft = timedelta(seconds=soft_s) if soft_s else None
+    if task.transactional:
+        ceiling = outbox_of(task).runtime.limits.transactional_time_limit
+        hard = min(hard or ceiling, ceiling)
+    return hard, soft
+
+
+def _tolerate_errors(backend: Any) -> None:
+    """Make a backend log its failures during durable runs. The tracer would fail the task, or skip its error links."""
+    store = backend.store_result
+    if hasattr(store, "tolerant"):
+        return
+    extended = backend.app.conf.result_extended  # The backend then stores the arguments too.
+
+    def store_result(task_id: str, *args: Any, **options: Any) -> Any:
+        try:
+            if (request := options.get("request")) and current_attempt.get() and extended:
+                options["request"] = Context(
+                    vars(request), **without_object_ids({"args": request.args, "kwargs": request.kwargs})
+                )
+            return store(task_id, *args, **options)
+        except Exception as error:
+            if current_attempt.get() is None or isinstance(error, EncodeError | SoftTimeLimitExceeded):
+                raise
+            _logger.exception("task %s: the result backend failed", task_id)
+            return None
+
+    vars(store_result)["tolerant"] = True
+    backend.store_result = store_result

@@ -1,0 +1,192 @@
+"""Find the durable task of a claimed call, and build its request."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import logging
+import socket
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from celery import signals
+from celery.app import trace
+from celery.app.task import Context
+from celery.utils.functional import maybe_list
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.model import MALFORMED_ROW, task_bot_id
+from outbox_core.effects.outcomes import Dropped, DropReason, Failed
+from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.attempt import Attempt
+from outbox_core.tasks.calls import build_call, decode_message
+from outbox_core.tasks.task import is_durable
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from outbox_core.effects.model import NewTask
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.tasks.running import TaskRun
+    from outbox_core.tasks.task import DurableTask
+
+
+_logger = logging.getLogger("outbox.run")
+
+
+@dataclass
+class Exchange:
+    """The `headers` that the main process has for a request, and what Celery's tracer returned for it."""
+
+    headers: Mapping[str, Any]
+    traced: Any = None
+
+
+current_exchange: ContextVar[Exchange | None] = ContextVar("outbox_exchange", default=None)
+
+
+class AppTasks:
+    """Implements ports.tasks.Tasks for a Celery app. A worker sets `hostname` and its default `time_limits`."""
+
+    def __init__(self, app: Any) -> None:
+        self.app = app
+        self.hostname = socket.gethostname()
+        self.time_limits: tuple[float | None, float | None] = (None, None)
+        self._handlers: dict[str, Handler] = {}
+
+    def get(self, bot_id: str, /) -> Handler | None:
+        """See the port."""
+        if bot_id not in self._handlers:
+            for name, task in list(self.app.tasks.items()):
+                if is_durable(task) and task_bot_id(name) == bot_id:
+                    self._handlers[bot_id] = Handler(task, self)
+        return self._handlers.get(bot_id)
+
+
+class Handler:
+    """Implements ports.tasks.TaskHandler."""
+
+    def __init__(self, task: DurableTask, worker: AppTasks) -> None:
+        self.task = task
+        self.flow = task.outbox_flow
+        self._worker = worker
+
+    def check(self, kwargs: Mapping[str, Any]) -> None:
+        """See the port."""
+        try:
+            inspect.signature(self.task.run).bind(**kwargs)
+        except TypeError as error:
+            raise InvalidInputError(f"task {self.task.name}: with these vars and args_var, {error}") from None
+
+    def call(self, tenant_id: str, task_id: str, kwargs: Mapping[str, Any]) -> NewTask:
+        """See the port."""
+        options = {**self.task._get_exec_options(), "task_id": task_id}  # noqa: SLF001 - as apply_async does
+        try:
+            return build_call(self.task, tenant_id, (), kwargs, options)
+        except Exception as error:
+            raise InvalidInputError(str(error)) from error  # Routers are user code.
+
+    @property
+    def transactional(self) -> bool:
+        """See the port."""
+        return bool(self.task.transactional)
+
+    def run(self, run: TaskRun) -> Outcome:
+        """See the port."""
+        request = self.prepare(run)
+        if not isinstance(request, dict):
+            return request
+        exchange = current_exchange.get()
+        if exchange is not None:
+            current_exchange.set(None)  # The task may run others, as `OutboxTest` does.
+            request.update(exchange.headers)
+        attempt = Attempt(self.task, run, self._worker.time_limits)
+        try:
+            return attempt.trace(self._tracer, request)
+        finally:
+            if exchange is not None:
+                exchange.traced = attempt.traced
+
+    def prepare(self, run: TaskRun, *, check_stamps: bool = False) -> dict[str, Any] | Outcome:
+        """Return the call's request, or its outcome if it is unreadable, revoked or expired."""
+        try:
+            request = self._request(run)
+            expired = bool(request.get("expires")) and datetime.fromisoformat(request["expires"]) <= run.now()
+            revoked = run.call.revoked or (check_stamps and _has_revoked_stamp(request))
+        except Exception as error:  # noqa: BLE001 - decoders of registered types are user code
+            return unreadable(error)
+        if revoked or expired:
+            return self._drop(Context(request), DropReason.REVOKED if revoked else DropReason.EXPIRED)
+        return request
+
+    @cached_property
+    def _tracer(self) -> Any:
+        return trace.build_tracer(self.task.name, self.task, hostname=self._worker.hostname, app=self.task.app)
+
+    def _request(self, run: TaskRun) -> dict[str, Any]:
+        stored, task_id = decode_message(run.call.message), run.effect.event_id
+        if isinstance(seconds := stored.get("expires"), float):
+            stored["expires"] = (run.effect.created_at + timedelta(seconds=seconds)).isoformat()
+        return {
+            "root_id": task_id,
+            "ignore_result": self.task.ignore_result,
+            "timelimit": [None, None],
+            **stored,
+            "args": list(stored["args"]),
+            "kwargs": dict(stored["kwargs"]),
+            "id": task_id,
+            "correlation_id": task_id,
+            "task": self.task.name,
+            "retries": run.call.retries,
+            "hostname": self._worker.hostname,
+            "properties": {},
+            "delivery_info": {
+                "exchange": "",
+                "routing_key": broker_queue(run.effect.queue) or self.task.app.amqp.default_queue.name,
+                "priority": stored.get("delivery_info", {}).get("priority"),
+                # If true, the tracer could skip a task whose result was stored but whose follow-on tasks were not.
+                "redelivered": False,
+            },
+        }
+
+    def _drop(self, request: Context, reason: DropReason) -> Dropped:
+        task, expired = self.task, reason is DropReason.EXPIRED
+        _logger.info("discarding %s task %s[%s]", reason, task.name, request.id)
+        try:
+            store = not request.ignore_result or task.store_errors_even_if_ignored
+            task.backend.mark_as_revoked(request.id, reason.value, request=request, store_result=store)
+        except Exception:
+            _logger.exception("task %s[%s]: the result backend failed", task.name, request.id)
+        signals.task_revoked.send(task, request=request, terminated=False, signum=None, expired=expired)
+        return Dropped(reason)
+
+
+def unreadable(error: Exception) -> Failed:
+    """Return the outcome of a call that cannot be decoded."""
+    return Failed(f"the stored call cannot be read: {error!r}", definitive=True, error_class=MALFORMED_ROW)
+
+
+def _has_revoked_stamp(request: Mapping[str, Any]) -> bool:
+    """Return whether `revoke_by_stamped_headers` has told this worker to discard the call."""
+    stamps = request.get("stamps")
+    if not stamps:
+        return False
+    from celery.worker.state import revoked_stamps  # noqa: PLC0415 - only a worker needs it
+
+    for name, values in stamps.items():
+        revoked = maybe_list(revoked_stamps.get(name)) or ()
+        if any(value in revoked for value in maybe_list(values) or ()):
+            return True
+    return False
+
+
+def read_message(message: object) -> dict[str, Any]:
+    """Read a stored call for display. `argsrepr` and `kwargsrepr` replace the arguments, which they exist to hide."""
+    try:
+        request = dict(json.loads(str(message), object_hook=lambda value: value.get("__value__", value)))
+    except (ValueError, TypeError):
+        return {}
+    return request | {name: request[f"{name}repr"] for name in ("args", "kwargs") if f"{name}repr" in request}

@@ -1,0 +1,36 @@
+"""Store revocations with their tasks. Celery keeps them only in workers' memory, and for three hours."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from celery.app.control import Control
+from celery.utils.functional import maybe_list
+from celery.utils.imports import symbol_by_name
+
+if TYPE_CHECKING:
+    from outbox_core.effects.model import Revoked
+
+
+class DurableControl(Control):
+    """The `app.control` of an app with an outbox."""
+
+    def revoke(self, task_id: Any, destination: Any = None, terminate: bool = False, *args: Any, **kwargs: Any) -> Any:  # noqa: FBT001, FBT002 - Celery's signature
+        """Mark durable tasks as revoked, and tell the workers about the others and those to terminate."""
+        task_ids, revoked = list(maybe_list(task_id) or ()), list["Revoked"]()
+        try:
+            revoked += self.app.outbox.revoke(*task_ids)
+        finally:
+            ordinary = set(map(str, task_ids)) - {task.task_id for task in revoked}
+            broadcast = ordinary or kwargs.get("reply") or (terminate and any(task.claimed for task in revoked))
+            replies = super().revoke(task_id, destination, terminate, *args, **kwargs) if broadcast else None
+        return replies
+
+
+def extend_control(app: Any) -> None:
+    """Make the app's `control` a DurableControl without creating it, which would load the configuration."""
+    own = symbol_by_name(app.control_cls)
+    if not issubclass(own, DurableControl):
+        app.control_cls = DurableControl if own is Control else type(own.__name__, (DurableControl, own), {})
+    if "control" in vars(app):
+        app.control.__class__ = app.control_cls

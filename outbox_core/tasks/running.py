@@ -1,0 +1,154 @@
+"""Run a claimed task through its handler, and collect its follow-on tasks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol, cast
+
+from outbox_core.effects.flow import Placement, limited_bot, limited_queue
+from outbox_core.effects.outcomes import Hung, PassedOver, Paused, Rerouted
+from outbox_core.effects.pauses import holds
+from outbox_core.effects.running import acting_for, contended, running
+from outbox_core.errors import EventConflictError, TransientError, UnclearCommitError
+from outbox_core.events.transaction import claim_transaction, commit_outcome
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from contextlib import AbstractContextManager
+    from datetime import datetime, timedelta
+
+    from outbox_core.common.system import SoftLimit
+    from outbox_core.effects.flow import Flow
+    from outbox_core.effects.job import Job, Stores
+    from outbox_core.effects.model import Effect, NewTask, StoredCall
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.effects.pauses import Scope
+    from outbox_core.runtime import Runtime
+
+
+class TaskRun(Protocol):
+    """One run of a claimed task. Tasks added to `follow_ons` are stored atomically with its outcome.
+
+    If it is `exhausted`, crashes have used all its attempts, and it must fail without running.
+    """
+
+    effect: Effect
+    call: StoredCall
+    follow_ons: list[NewTask]
+    exhausted: bool
+    pool_limits: bool
+    """Whether the worker's pool enforces the time limits."""
+
+    def now(self) -> datetime:
+        """Estimate the server time."""
+        ...
+
+    def limited(self, hard: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
+        """Trace and measure the task's body, and interrupt it at its time limits."""
+        ...
+
+    def transact(self, limit: timedelta, body: Callable[[], Outcome]) -> Outcome | None:
+        """Commit the body's writes with the outcome that it returns, and return None. Its errors propagate.
+
+        Returns a postponement after a conflict. Raises ClaimLostError or UnclearCommitError.
+        """
+        ...
+
+
+class TaskHandler(Protocol):
+    """A durable task that this process can run."""
+
+    @property
+    def flow(self) -> Flow:
+        """The task's limits and ordering. Its queue and priority are chosen for each call."""
+        ...
+
+    def run(self, run: TaskRun) -> Outcome:
+        """Run the task and return its outcome."""
+        ...
+
+    @property
+    def transactional(self) -> bool:
+        """Whether the task runs in a transaction."""
+        ...
+
+    def check(self, kwargs: Mapping[str, Any]) -> None:
+        """Raise InvalidInputError if the task does not accept these keyword arguments."""
+        ...
+
+    def call(self, tenant_id: str, task_id: str, kwargs: Mapping[str, Any]) -> NewTask:
+        """Build the call for a subscription. Raises InvalidInputError if it cannot be stored."""
+        ...
+
+
+class Tasks(Protocol):
+    """The durable tasks of this process."""
+
+    def get(self, bot_id: str, /) -> TaskHandler | None:
+        """Return the task with this bot id, or None."""
+        ...
+
+
+def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
+    """Return the outcome of a task that must not run here and now."""
+    effect = job.effect
+    revoked = effect.call is not None and effect.call.revoked
+    if holds(pauses, effect.sub_id, effect.bot_id) and not revoked:
+        return Paused()
+    handler = runtime.tasks.get(effect.bot_id)
+    if handler is None:
+        return _unknown(effect.bot_id)
+    if effect.attempts > runtime.limits.max_effect_attempts:  # Even its failure handlers ended their process.
+        return Hung()
+    if handler.flow.limited and not limited_bot(effect.queue):  # The sender did not know the limit.
+        return Rerouted(Placement(limited_queue(effect.queue, effect.bot_id), effect.rank))
+    return None
+
+
+def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
+    """Run a task that has passed `check_task`."""
+    handler = runtime.tasks.get(job.effect.bot_id)
+    if handler is None:
+        return _unknown(job.effect.bot_id)
+    with acting_for(job.effect.tenant_id):
+        return handler.run(ClaimedTask(stores, runtime, job))
+
+
+def _unknown(name: str) -> PassedOver:
+    return PassedOver(f"this worker does not know the task {name!r}")
+
+
+class ClaimedTask:
+    """Implements ports.tasks.TaskRun. A task has no run record, so one write settles it."""
+
+    def __init__(self, stores: Stores, runtime: Runtime, job: Job) -> None:
+        self._stores = stores
+        self._runtime = runtime
+        self._job = job
+        self.effect = job.effect
+        self.call = cast("StoredCall", job.effect.call)
+        self.follow_ons: list[NewTask] = job.result.follow_ons
+        self.exhausted = job.effect.attempts >= runtime.limits.max_effect_attempts
+        self.pool_limits = job.pool_limits
+
+    def now(self) -> datetime:
+        """See the port."""
+        return self._job.now()
+
+    def limited(self, hard: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
+        """See the port."""
+        return running(self._runtime, self._job, self.effect.bot_id, hard, soft)
+
+    def transact(self, limit: timedelta, body: Callable[[], Outcome]) -> Outcome | None:
+        """See the port."""
+        store, runtime, job = self._stores(self.effect.tenant_id), self._runtime, self._job
+        try:
+            with claim_transaction(store, runtime, job, limit) as transaction:
+                commit_outcome(store, runtime, job, transaction, body())
+        except UnclearCommitError:
+            raise
+        except (TransientError, EventConflictError) as error:
+            return contended(runtime, self.effect, self.now(), error)
+        finally:
+            if not job.result.committed:
+                self.follow_ons.clear()
+        return None

@@ -1,0 +1,193 @@
+"""`DurableTask`, the base class that stores a Celery task's calls in MongoDB."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import re
+from contextvars import ContextVar
+from functools import partial, wraps
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from celery import Task
+from celery.app.task import Context
+
+from outbox_core.common.user_code import is_async
+from outbox_core.effects.event_loop import run_coroutine
+from outbox_core.effects.flow import NO_FLOW, Flow
+from outbox_core.effects.running import acting_for, assigned, current_tenant, current_transaction
+from outbox_core.errors import ConfigurationError, InvalidInputError
+from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.tasks.api import TaskMethods
+
+around_body: ContextVar[tuple[Task, Callable[[Callable[[], Any]], Any]] | None] = ContextVar("around", default=None)
+"""The claimed task that is about to start, and the function that runs its body."""
+
+_async_request: ContextVar[tuple[Task, Any] | None] = ContextVar("request", default=None)
+"""The running coroutine's task and request. Celery keeps them per thread, and coroutines share one."""
+
+
+_logger = logging.getLogger("outbox.run")
+_NO_RATE = re.compile(r"0(/[smh])?")
+"""Celery's ways to turn a rate limit off."""
+
+
+class DurableTask(Task):
+    """A task that is stored when it is called, and kept until it has finished.
+
+    `apply_async` also takes `tenant`, `session` and `ordering_key`. With `transactional=True`, writes through
+    `self.transaction` commit exactly once. See docs/reference/tasks.md.
+    """
+
+    transactional = False
+    concurrency: int | None = None
+    per_tenant = False
+    ordering_key: Any = None
+    on_dead_letter = "block"
+    outbox_flow = NO_FLOW
+    outbox_async = False
+
+    def __init__(self) -> None:
+        super().__init__()
+        # Celery adds `autoretry_for` around `run` later, so it sees the coroutine's exceptions.
+        if is_async(inspect.unwrap(self.run, stop=is_async)):  # type: ignore[has-type]
+            if self.transactional:
+                raise ConfigurationError(f"task {self.name}: a transactional task cannot be async; use `def`")
+            self.outbox_async = True
+            self.run = _blocking(self, self.run)  # type: ignore[has-type]
+        _wrap_call(type(self))
+
+    @classmethod
+    def bind(cls, app: Any) -> Any:
+        """Validate the flow options, once Celery has applied the app's defaults and annotations."""
+        bound = super().bind(app)
+        try:
+            flow = Flow(
+                concurrency=cls.concurrency,
+                rate_limit=None if _NO_RATE.fullmatch(str(cls.rate_limit or 0)) else cls.rate_limit,
+                per_tenant=cls.per_tenant,
+                ordering_key=cls.ordering_key,
+                on_dead_letter=cls.on_dead_letter,
+            )
+        except InvalidInputError as error:
+            raise ConfigurationError(f"task {cls.name}: {error}") from None
+        for name in ("max_attempts", "backoff"):
+            if hasattr(cls, name):  # Not an error, because it may be the application's own attribute.
+                _logger.warning("task %s: %s is for bots; tasks use max_retries and retry_backoff", cls.name, name)
+        cls.outbox_flow = NO_FLOW if flow == NO_FLOW else flow
+        return bound
+
+    @property
+    def request(self) -> Any:
+        """The current request, also inside a coroutine."""
+        running = _async_request.get()
+        return running[1] if running is not None and running[0] is self else self._get_request()
+
+    @property
+    def transaction(self) -> OutboxTransaction:
+        """The transaction of a running transactional task, with `database`, `session` and `append`."""
+        transaction = current_transaction.get()
+        if not isinstance(transaction, OutboxTransaction):
+            raise _NoTransactionError(f"task {self.name} has no transaction; declare it with transactional=True")
+        return transaction
+
+    @property
+    def tenant(self) -> str:
+        """The tenant of the running task."""
+        return current_tenant.get()
+
+    def apply_async(self, *args: Any, **options: Any) -> Any:
+        """Store a call and return its AsyncResult. Raises InvalidInputError or TransientError."""
+        if is_durable(self) and not hasattr(self.app, "outbox") and not self.app.conf.task_always_eager:
+            outbox_of(self)
+        if (tenant := options.get("tenant")) is None:
+            return super().apply_async(*args, **options)
+        with acting_for(str(tenant)):  # For an eager run.
+            return super().apply_async(*args, **options)
+
+    async def aapply_async(self, *args: Any, session: object = None, **options: Any) -> Any:
+        """Like `apply_async`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
+        async with outbox_of(self).batch(session):
+            return self.apply_async(*args, **options)
+
+    async def adelay(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Like `delay`, without blocking the event loop."""
+        return await self.aapply_async(args, kwargs)
+
+    def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
+        """Call `delay` after Django's transaction commits. The two are not atomic."""
+        import_module("django.db.transaction").on_commit(partial(self.delay, *args, **kwargs))
+
+    def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
+        """Call `apply_async` after Django's transaction commits. The two are not atomic."""
+        import_module("django.db.transaction").on_commit(partial(self.apply_async, *args, **options))
+
+    def replace(self, sig: Any) -> Any:
+        """Raise InvalidInputError: the replacement would have this task's id, and be discarded as a duplicate."""
+        if is_durable(self):
+            raise InvalidInputError(f"task {self.name}: replace() cannot be made durable; use a chain or link")
+        return super().replace(sig)
+
+
+class _NoTransactionError(ConfigurationError, AttributeError):
+    """Also an AttributeError, so that tools can inspect a task's attributes."""
+
+
+def is_durable(task: Any) -> bool:
+    """Return whether a task's calls are stored. Celery's built-in tasks stay ordinary under `task_cls`."""
+    return isinstance(task, DurableTask) and not task.name.startswith("celery.")
+
+
+def outbox_of(task: Task) -> TaskMethods:
+    """Return the outbox of a task's app. Raises ConfigurationError if it has none."""
+    outbox: TaskMethods | None = getattr(task.app, "outbox", None)
+    if outbox is None:
+        raise ConfigurationError(
+            f"task {task.name} is durable, but its app has no outbox; call install(app), and import that module first"
+        )
+    return outbox
+
+
+def calling_task(app: Any) -> Any:
+    """Return the application's task that is running, or None."""
+    task = running[0] if (running := _async_request.get()) else app.current_worker_task
+    return None if task is None or task.name.startswith("outbox.") else task
+
+
+def _blocking(task: DurableTask, function: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(function)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        as_errback = bool(args) and isinstance(args[0], Context)
+        if task._get_request().called_directly and not as_errback:  # noqa: SLF001 - this thread's request
+            return function(*args, **kwargs)
+        with assigned(_async_request, (task, task.request)):
+            result = function(*args, **kwargs)
+            try:
+                return run_coroutine(result) if inspect.iscoroutine(result) else result
+            except asyncio.CancelledError as error:  # Celery handles only subclasses of Exception.
+                raise RuntimeError("the task was cancelled") from error
+
+    return run
+
+
+def _wrap_call(cls: Any) -> None:
+    """Wrap the concrete class's `__call__`, because base classes such as Flask's override it without calling up."""
+    own = vars(cls).get("__call__")
+
+    def call(self: DurableTask, /, *args: Any, **kwargs: Any) -> Any:
+        body = partial(own, self, *args, **kwargs) if own else partial(super(cls, self).__call__, *args, **kwargs)
+        if (claimed := around_body.get()) is not None and claimed[0] is self:
+            around_body.set(None)
+            return claimed[1](body)
+        if self.transactional and not isinstance(current_transaction.get(), OutboxTransaction):
+            outbox = outbox_of(self)
+            return run_in_transaction(outbox.tenant(self.tenant), outbox.runtime, lambda _: body())
+        return body()
+
+    cls.__call__ = call

@@ -1,0 +1,108 @@
+"""Plain, console and JSON log formats, with secrets redacted.
+
+All modules use standard logging, so a host application keeps its own configuration. It can read the bound fields from
+`outbox_core.log_context()`.
+"""
+
+from __future__ import annotations
+
+import logging
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.redaction import redact
+from outbox_core.telemetry.context import log_context
+
+if TYPE_CHECKING:
+    from structlog.typing import EventDict
+
+PLAIN, CONSOLE, JSON = "plain", "console", "json"
+
+
+class RedactingFormatter(logging.Formatter):
+    """Redacts secrets from another formatter's output, including tracebacks (O07)."""
+
+    def __init__(self, formatter: logging.Formatter) -> None:
+        super().__init__()
+        self._formatter = formatter
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Format and redact the record."""
+        # A lone surrogate in an exception's message would make a log file's handler drop the whole record.
+        return redact(self._formatter.format(record)).encode("utf-8", "backslashreplace").decode()
+
+
+def formatter_of(log_format: str, plain: logging.Formatter | None = None) -> logging.Formatter:
+    """Return a redacting formatter. The plain format uses `plain`, or only the message by default."""
+    if log_format == PLAIN:
+        return RedactingFormatter(plain or logging.Formatter())
+    return RedactingFormatter(_structured(log_format))
+
+
+def apply_format(logger: logging.Logger, log_format: str) -> None:
+    """Set the format on a logger's handlers. The plain format wraps their existing formatters."""
+    for handler in logger.handlers:
+        if not isinstance(handler.formatter, RedactingFormatter):
+            handler.setFormatter(formatter_of(log_format, handler.formatter))
+
+
+def set_up_logs(log_format: str, level: int = logging.WARNING) -> None:
+    """Log to stderr unless logging is already configured. Only for the outbox's own processes."""
+    root = logging.getLogger()
+    if not root.handlers:
+        handler = logging.StreamHandler()
+        handler.setFormatter(formatter_of(log_format))
+        root.addHandler(handler)
+        root.setLevel(level)
+        configure_structlog(log_format)
+
+
+def configure_structlog(log_format: str) -> None:
+    """Route bots' structlog output through standard logging, unless structlog is already configured."""
+    if log_format == PLAIN:
+        return
+    import structlog  # noqa: PLC0415 - slow to import, and the plain format does not need it
+
+    if structlog.is_configured():
+        return
+    structlog.configure(
+        processors=[
+            structlog.stdlib.filter_by_level,
+            structlog.contextvars.merge_contextvars,
+            structlog.stdlib.PositionalArgumentsFormatter(),
+            structlog.stdlib.ProcessorFormatter.wrap_for_formatter,
+        ],
+        logger_factory=structlog.stdlib.LoggerFactory(),
+        wrapper_class=structlog.stdlib.BoundLogger,
+        cache_logger_on_first_use=True,
+    )
+
+
+def _structured(log_format: str) -> logging.Formatter:
+    from structlog.dev import ConsoleRenderer, plain_traceback  # noqa: PLC0415 - as above
+    from structlog.processors import JSONRenderer, StackInfoRenderer, format_exc_info  # noqa: PLC0415 - as above
+    from structlog.stdlib import ProcessorFormatter  # noqa: PLC0415 - as above
+
+    if log_format == JSON:
+        renderer: Any = JSONRenderer()
+    else:
+        # Rich tracebacks would expose local variables.
+        renderer = ConsoleRenderer(colors=False, exception_formatter=plain_traceback)
+    meta = ProcessorFormatter.remove_processors_meta
+    return ProcessorFormatter(processors=[_fields, StackInfoRenderer(), format_exc_info, meta, renderer])
+
+
+def _fields(_logger: object, _method: str, event_dict: EventDict) -> EventDict:
+    """Return the record's fields in output order, without `args` or `extra`.
+
+    A bot's fields cannot override the standard fields or the log context.
+    """
+    record: logging.LogRecord = event_dict["_record"]
+    fields: EventDict = {
+        "timestamp": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
+        "level": record.levelname.lower(),
+        "logger": record.name,
+        "event": event_dict.get("event"),
+    }
+    reserved = {**fields, **log_context()}
+    return reserved | {name: value for name, value in event_dict.items() if name not in reserved}

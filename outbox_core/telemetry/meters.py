@@ -1,0 +1,232 @@
+"""Counters and alarms. They are buffered in memory and written to the store by a background thread."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections import defaultdict, deque
+from datetime import timedelta
+from enum import StrEnum
+from typing import TYPE_CHECKING, Protocol
+
+from outbox_core.effects.outcomes import bounded
+from outbox_core.effects.states import DONE
+from outbox_core.errors import OutboxError, UnreachableError
+from outbox_core.telemetry.context import LogThrottle
+from outbox_core.telemetry.metrics import FAILURES_PER_MINUTE, REST, Failure, Raised
+
+if TYPE_CHECKING:
+    from outbox_core.common.system import Clock
+    from outbox_core.effects.model import Effect
+    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.telemetry.metrics import MetricsStore
+
+
+FLUSH_S = 10.0
+MOST_LABELS = 100
+"""Maximum distinct labels per counter. Further labels are counted under `REST`."""
+
+MOST_ALARMS = 100
+MOST_SUBJECT_CHARS = 300
+_ALARM_INTERVAL = timedelta(minutes=1)
+_log = logging.getLogger("outbox.meters")
+
+
+class Count(StrEnum):
+    """Monotonic counters reported by workers."""
+
+    FENCED_OUT = "fenced_out"
+    """Writes rejected because their claim was stale."""
+
+    HOLES_FILLED = "holes_filled"
+    """Sequence numbers tombstoned after the grace period."""
+
+    ROWS_MADE = "rows_made"
+    """Effects created by drains."""
+
+    EVENTS_DRAINED = "events_drained"
+    """Sequence numbers drained."""
+
+    SETTLED = "settled"
+    """Settlements, by edge."""
+
+    RUNS = "runs"
+    """Finished runs, by bot."""
+
+    RUN_SECONDS = "run_seconds"
+    """Total run time, by bot."""
+
+
+class Alarm(StrEnum):
+    """A condition that needs an operator. Reported as a gauge and one error log per subject."""
+
+    UNKNOWN_KIND = "unknown_kind"
+    """Effects have waited longer than UNKNOWN_KIND_ALARM for a worker that knows their kind or bot (E23)."""
+
+    DEAD_EVENT = "dead_event"
+    """An event was dead-lettered."""
+
+    UNREADABLE_RULE = "unreadable_rule"
+    """A stored subscription does not decode, so it matches nothing."""
+
+    COUNTER_BELOW_CURSOR = "counter_below_cursor"
+    """A tenant's counter is below its cursor, for example after restoring an older backup."""
+
+    CONSUMER_STOPPED = "consumer_stopped"
+    """A consumer waits for an operator."""
+
+    CONSUMER_PARKED = "consumer_parked"
+    """A delivery was dead-lettered."""
+
+    UNKNOWN_LIFECYCLE_EVENT = "unknown_lifecycle_event"
+    """A newer version wrote a type of event that a consumer's process does not know."""
+
+    UNCONSUMED_QUEUE = "unconsumed_queue"
+    """A named queue has due effects and no worker."""
+    UNREADABLE_SCHEDULE = "unreadable_schedule"
+    """A stored schedule is invalid, so it appends no events."""
+
+
+class Meters(Protocol):
+    """Record counters and alarms. Calls are buffered and never access the store."""
+
+    def count(self, what: Count, by: float = 1, label: str = "") -> None:
+        """Increment a counter. `label` must have low cardinality."""
+        ...
+
+    def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
+        """Raise an alarm for a subject such as a tenant or bot. Repeated calls keep it active."""
+        ...
+
+    def settled(self, effect: Effect, settlement: Settlement) -> None:
+        """Count a settlement that was written."""
+        ...
+
+
+class NoMeters:
+    """Discard counters and alarms."""
+
+    def count(self, what: Count, by: float = 1, label: str = "") -> None:
+        """Do nothing."""
+
+    def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
+        """Do nothing."""
+
+    def settled(self, effect: Effect, settlement: Settlement) -> None:
+        """Do nothing."""
+
+
+class StoredMeters:
+    """Implements ports.telemetry.Meters. Create one per process: its thread does not survive a fork.
+
+    Recording never waits for the store or raises. Counters never overcount, but a kill loses up to FLUSH_S of counts,
+    and a write whose response is lost is not retried. Unsent counts and failed alarm writes are retried at the next
+    flush.
+    """
+
+    def __init__(self, figures: MetricsStore, clock: Clock, *, every_s: float | None = FLUSH_S) -> None:
+        """Flush every `every_s` seconds, or only on request if it is None."""
+        self._store = figures
+        self._clock = clock
+        self._every_s = every_s
+        self._lock = threading.Lock()
+        self._flushing = threading.Lock()
+        self._counts: dict[tuple[str, str], float] = defaultdict(float)
+        self._labels: dict[str, set[str]] = defaultdict(set)
+        self._alarms: dict[tuple[str, str], Raised] = {}
+        self._done = self._failed = 0
+        self._failures: deque[Failure] = deque(maxlen=FAILURES_PER_MINUTE)
+        self._alarm_throttle = LogThrottle(_ALARM_INTERVAL)
+        self._closed = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def count(self, what: Count, by: float = 1, label: str = "") -> None:
+        """See the port."""
+        with self._lock:
+            labels = self._labels[what.value]
+            if label not in labels:
+                if len(labels) >= MOST_LABELS:
+                    label = REST
+                labels.add(label)
+            self._counts[what.value, label] += by
+            self._ensure_thread()
+
+    def settled(self, effect: Effect, settlement: Settlement) -> None:
+        """See the port."""
+        edge = settlement.edge
+        self.count(Count.SETTLED, 1, edge.name)
+        with self._lock:
+            if edge is DONE:
+                self._done += 1
+            elif edge.remembered and settlement.error:
+                self._failed += 1
+                self._failures.append(Failure(effect.effect_id, effect.bot_id or effect.kind, settlement.error[:200]))
+
+    def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
+        """See the port; each condition is stored at most once a minute."""
+        subject, text = bounded(subject)[:MOST_SUBJECT_CHARS], bounded(text)
+        if not self._alarm_throttle.is_time(f"{alarm.value}|{subject}", self._clock.monotonic()):
+            return
+        with self._lock:
+            if len(self._alarms) < MOST_ALARMS:
+                self._alarms[alarm.value, subject] = Raised(alarm=alarm.value, subject=subject, text=text)
+            self._ensure_thread()
+
+    def flush(self) -> None:
+        """Write the buffered alarms and counts. Store errors are logged."""
+        with self._flushing:
+            try:
+                self._flush_alarms()
+                self._flush_counts()
+                self._flush_activity()
+            except OutboxError as error:
+                _log.info("counts of this process were not stored: %s", error)
+
+    def _flush_alarms(self) -> None:
+        with self._lock:
+            alarms, self._alarms = self._alarms, {}
+        try:
+            if alarms:
+                self._store.raised(alarms.values())
+        except OutboxError:
+            with self._lock:
+                self._alarms = alarms | self._alarms
+            raise
+
+    def _flush_counts(self) -> None:
+        with self._lock:
+            counts, self._counts = self._counts, defaultdict(float)
+        try:
+            if counts:
+                self._store.add(counts)
+        except UnreachableError:
+            with self._lock:
+                for key, by in counts.items():
+                    self._counts[key] += by
+            raise
+
+    def _flush_activity(self) -> None:
+        with self._lock:
+            done, failed, failures = self._done, self._failed, list(self._failures)
+            self._done = self._failed = 0
+            self._failures.clear()
+        if done or failed:
+            self._store.add_activity(done, failed, failures)
+
+    def close(self) -> None:
+        """Flush and stop the thread. Later counts are buffered until the next `flush` or `close`."""
+        self._closed.set()
+        self.flush()
+
+    def _ensure_thread(self) -> None:
+        """Start the thread on first use. If the thread limit is reached, the next call retries."""
+        if self._every_s is not None and self._thread is None and not self._closed.is_set():
+            thread = threading.Thread(target=self._run, name="outbox-meters", daemon=True)
+            with contextlib.suppress(RuntimeError):
+                thread.start()
+                self._thread = thread
+
+    def _run(self) -> None:
+        while not self._closed.wait(self._every_s):
+            self.flush()

@@ -1,0 +1,206 @@
+"""Metrics of the whole deployment, and the store that they are read from."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+from math import isfinite
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeGuard, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+
+_K = TypeVar("_K")
+
+REST = "_other"
+"""The label that aggregates everything outside the top entries."""
+
+_HIGHEST = 2**63 - 1
+
+ACTIVITY_TTL = timedelta(days=1)
+FAILURES_PER_MINUTE = 10
+
+ALARM_ACTIVE_FOR = timedelta(minutes=15)
+"""How long an alarm stays active after its condition last occurred."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Overview:
+    """Metrics at server time `now`. Per-tenant values list the top tenants, with the others under `REST`.
+
+    - `rows`: effects that are not done, by state and tenant.
+    - `oldest_due`: how long the oldest due effect has been due.
+    - `due`: effects that wait only for a worker, by queue ("" is the default). Excludes limited and paused ones.
+    - `undrained`, `oldest_undrained`: sequence numbers ahead of the cursor, and the age of the first such event.
+    - `ticks_overdue`: how long each tick has been due.
+    - `dead`, `dead_by_class`: dead letters by kind and by error class.
+    - `lags`, `waiting`: unacknowledged events and the next one's age, by tenant and consumer, ranked separately.
+    - `alarms`, `conditions`: the number of active conditions, and the first few of each alarm.
+    - `counts`: worker counters by name and label.
+
+    Paused work is counted, but affects no age except `oldest_pause`. Data beyond the read limits is omitted.
+    """
+
+    now: datetime
+    rows: Mapping[tuple[str, str], int] = field(default_factory=dict)
+    oldest_due: Mapping[str, timedelta] = field(default_factory=dict)
+    due_tenants: int = 0
+    due: Mapping[str, int] = field(default_factory=dict)
+    dead: Mapping[str, int] = field(default_factory=dict)
+    dead_by_class: Mapping[str, int] = field(default_factory=dict)
+    undrained: Mapping[str, int] = field(default_factory=dict)
+    oldest_undrained: Mapping[str, timedelta] = field(default_factory=dict)
+    undrained_tenants: int = 0
+    ticks_overdue: Mapping[str, timedelta] = field(default_factory=dict)
+    paused: Mapping[str, int] = field(default_factory=dict)
+    oldest_pause: timedelta = timedelta(0)
+    lags: Mapping[tuple[str, str], int] = field(default_factory=dict)
+    waiting: Mapping[tuple[str, str], timedelta] = field(default_factory=dict)
+    consumers_stopped: int = 0
+    schema_steps_pending: int = 0
+    alarms: Mapping[str, int] = field(default_factory=dict)
+    conditions: Sequence[ActiveAlarm] = ()
+    counts: Mapping[tuple[str, str], float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Raised:
+    """An alarm condition, with its subject and a one-line description."""
+
+    alarm: str
+    subject: str
+    text: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ActiveAlarm(Raised):
+    """An active alarm condition. `since` is None if the stored value is invalid."""
+
+    since: datetime | None
+
+
+class Failure(NamedTuple):
+    """A failed attempt."""
+
+    effect_id: str
+    bot_id: str
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class Activity:
+    """The successes and failed attempts that workers reported in one minute, with the last few failures."""
+
+    minute: datetime
+    done: int
+    failed: int
+    failures: Sequence[Failure]
+
+
+def with_consumers(effects: Overview, consumers: Overview) -> Overview:
+    """Combine the overview of the effects' database with that of a separate database for the consumers."""
+
+    def summed(first: Mapping[_K, int], second: Mapping[_K, int]) -> dict[_K, int]:
+        return {key: first.get(key, 0) + second.get(key, 0) for key in (*first, *second)}
+
+    return replace(
+        effects,
+        dead=summed(effects.dead, consumers.dead),
+        dead_by_class=summed(effects.dead_by_class, consumers.dead_by_class),
+        ticks_overdue={**effects.ticks_overdue, **consumers.ticks_overdue},
+        paused=summed(effects.paused, consumers.paused),
+        oldest_pause=max(effects.oldest_pause, consumers.oldest_pause),
+        lags=summed(effects.lags, consumers.lags),
+        waiting={**effects.waiting, **consumers.waiting},
+        consumers_stopped=effects.consumers_stopped + consumers.consumers_stopped,
+        schema_steps_pending=effects.schema_steps_pending + consumers.schema_steps_pending,
+        alarms=summed(effects.alarms, consumers.alarms),
+        conditions=[*effects.conditions, *consumers.conditions],
+    )
+
+
+def activity_of(stored: Mapping[str, Any]) -> Activity:
+    """Decode a stored minute, omitting what is damaged."""
+    listed = stored["failures"] if isinstance(stored.get("failures"), list) else []
+    failures = [Failure(*map(str, one)) for one in listed if isinstance(one, list) and len(one) == len(Failure._fields)]
+    return Activity(
+        stored["minute"], sequence_or_zero(stored.get("done")), sequence_or_zero(stored.get("failed")), failures
+    )
+
+
+def active_alarm_of(alarm: str, stored: Mapping[str, Any]) -> ActiveAlarm:
+    """Decode a stored alarm condition."""
+    since = stored.get("since")
+    return ActiveAlarm(
+        alarm=alarm,
+        subject=str(stored.get("subject", "")),
+        text=str(stored.get("text", "")),
+        since=since if isinstance(since, datetime) else None,
+    )
+
+
+def is_number(value: object) -> TypeGuard[float]:
+    """Return whether a stored value is a finite number."""
+    return isinstance(value, int | float) and not isinstance(value, bool) and isfinite(value)
+
+
+def sequence_or_zero(value: object) -> int:
+    """Return a stored sequence number, or 0 if it is invalid."""
+    return int(value) if is_number(value) and abs(value) <= _HIGHEST else 0
+
+
+def first_of(counts: Iterable[tuple[_K, int]], top: int, rest: _K) -> dict[_K, int]:
+    """Return the `top` largest counts, with any remainder summed under `rest`."""
+    ordered = sorted(counts, key=lambda item: (-item[1], str(item[0])))
+    first = dict(ordered[:top])
+    remainder = sum(count for _, count in ordered[top:])
+    return first | ({rest: remainder} if remainder else {})
+
+
+def longest_of(ages: Mapping[_K, timedelta], top: int) -> dict[_K, timedelta]:
+    """Return the `top` longest ages, the longest first."""
+    return dict(sorted(ages.items(), key=lambda item: (-item[1], str(item[0])))[:top])
+
+
+def latest_ticks(overdue: Iterable[tuple[str, timedelta]]) -> dict[str, timedelta]:
+    """Return how overdue each tick is, grouped by the part of its name before the dot.
+
+    Each set of observers has its own consumer tick. A set that is no longer deployed never ticks again, so the most
+    recent tick represents the group.
+    """
+    found: dict[str, timedelta] = {}
+    for name, age in overdue:
+        tick = name.partition(".")[0]
+        found[tick] = min(age, found.get(tick, age))
+    return found
+
+
+class MetricsStore(Protocol):
+    """Metrics never affect behaviour. Every call may raise TransientError."""
+
+    def add(self, counts: Mapping[tuple[str, str], float]) -> None:
+        """Increment persistent counters by name and label.
+
+        UnreachableError means that nothing was added. After any other error the write may have applied: do not retry.
+        """
+        ...
+
+    def add_activity(self, done: int, failed: int, failures: Sequence[Failure]) -> None:
+        """Add to the activity of the current minute. Do not retry after an error."""
+        ...
+
+    def activity(self) -> Sequence[Activity]:
+        """Return the minutes of the last ACTIVITY_TTL, oldest first."""
+        ...
+
+    def raised(self, conditions: Iterable[Raised]) -> None:
+        """Record that these conditions are active now. Repeating the call only refreshes their time."""
+        ...
+
+    def read(self, top: int) -> Overview:
+        """Return deployment-wide metrics, with the `top` tenants of each per-tenant metric.
+
+        Effects are counted using only indexes. Reads that grow with the number of tenants are bounded.
+        """
+        ...

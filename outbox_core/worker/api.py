@@ -1,0 +1,190 @@
+"""The methods that do a worker's steps in the calling thread."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, TypeVar
+
+from outbox_core.common.ids import is_id, require_id
+from outbox_core.effects.hints import NoHints
+from outbox_core.effects.limits import Admission
+from outbox_core.effects.retention import MAX_QUEUED, Pass, prune_tenants
+from outbox_core.errors import InvalidInputError, OutboxError
+from outbox_core.events.drain import drain_tenant
+from outbox_core.handlers import observers
+from outbox_core.lifecycle.poll import observe_lifecycle
+from outbox_core.lifecycle.ticks import dispatch_polls, prune_lifecycle, prune_streams, wake_consumers
+from outbox_core.telemetry.context import bound
+from outbox_core.wiring import Wiring
+from outbox_core.worker.slice import run_slice
+from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from outbox_core.events.drain import DrainReport
+    from outbox_core.lifecycle.consumers import PollReport
+    from outbox_core.lifecycle.store import LifecycleDatabase
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantStore
+    from outbox_core.worker.slice import SliceReport
+
+_logger = logging.getLogger("outbox.bootstrap")
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class TurnReport:
+    """The reports of a turn's drain and, if it claimed effects, its slice."""
+
+    drained: DrainReport
+    worked: SliceReport | None
+
+
+class WorkerMethods(Wiring):
+    """The worker's part of `Outbox`. Arguments may come from messages; invalid ones are logged and ignored.
+
+    `token` arguments are accepted for programs written for earlier releases, and have no effect.
+    """
+
+    def drain_tick(self) -> None:
+        """Tell `offers` about every tenant with undrained events."""
+        self._effects_tick("the drain tick", dispatch_drains)
+
+    def sweep_tick(self) -> None:
+        """Fire schedules, and tell `offers` about every tenant with due effects."""
+        self._effects_tick("the sweep tick", dispatch_slices)
+
+    def repair_undrained(self) -> None:
+        """Restore missing undrained flags (E16)."""
+        self._effects_tick("the repair of undrained flags", repair_undrained)
+
+    def _effects_tick(self, description: str, tick: Callable[[Store, Runtime], object]) -> None:
+        if self._process.store is not None:
+            with self._task_scope(description):
+                tick(self.store, self._dispatch_runtime)
+
+    def drain_tenant(self, tenant: object, token: object = None) -> DrainReport | None:
+        """Drain one tenant for about SLICE_TIME. Returns None if it is paused or an argument is invalid."""
+        return self._for_tenant("drain_tenant", "a drain", drain_tenant, tenant, token)
+
+    def run_slice(self, tenant: object, token: object = None, queue: str = "") -> SliceReport | None:
+        """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
+
+        def work(store: TenantStore, runtime: Runtime) -> SliceReport | None:
+            return run_slice(store, runtime, queue, Admission.of(self.store, runtime, queue))
+
+        return self._for_tenant("run_slice", "a slice", work, tenant, token)
+
+    def run_turn(self, tenant: object, token: object = None) -> TurnReport | None:
+        """Call `drain_tenant`, and then `run_slice`. Returns None as they do."""
+        drained = self.drain_tenant(tenant, token)
+        if drained is None:
+            return None
+        worked = self.run_slice(tenant)
+        return TurnReport(drained, worked if worked and worked.claimed else None)
+
+    def run_shared_turn(self, tenants: Sequence[object]) -> None:
+        """Call `run_turn` for each tenant."""
+        for tenant in [tenants] if isinstance(tenants, str) else tenants:
+            self.run_turn(tenant)
+
+    def run_shared_slice(self, tenants: Sequence[object], queue: str = "") -> None:
+        """Call `run_slice` for each tenant."""
+        for tenant in [tenants] if isinstance(tenants, str) else tenants:
+            self.run_slice(tenant, queue=queue)
+
+    def consumers_tick(self) -> None:
+        """Dispatch a poll for every consumer that is due and has work."""
+        with self._task_scope("the consumers' tick", lifecycle=True):
+            dispatch_polls(self.lifecycle, self._dispatch_runtime)
+
+    def prune(self) -> None:
+        """Start deleting old lifecycle events (L13), and old events if OUTBOX_EVENT_RETENTION is set (O15)."""
+        with self._task_scope("pruning"):
+            for what, database in self._streams.items():
+                if prune_lifecycle(database, self._dispatch_runtime, what) and database is self._process.store:
+                    self.prune_more("events", "", [])
+
+    def prune_more(self, what: object, after: object, queued: object) -> None:
+        """Continue pruning where another process stopped."""
+        if not (isinstance(queued, list) and all(map(is_id, queued)) and (after in (None, "") or is_id(after))):
+            _logger.warning("a message for prune_more was refused: it does not list tenants")
+            return
+        start = Pass(str(what), None if after is None else str(after), queued[:MAX_QUEUED])
+        with self._task_scope("pruning"):
+            if database := self._streams.get(start.what):
+                prune_streams(database, self._dispatch_runtime, start)
+            elif start.what == "events" and (retention := self._process.retention):
+                prune_tenants(self._dispatch_runtime, start, retention.tenants, retention.prune)
+
+    @property
+    def _streams(self) -> dict[str, LifecycleDatabase]:
+        return {"lifecycle" if one is self._process.store else "postgres": one for one in self.databases}
+
+    def wake_consumers(self, tenant: object) -> None:
+        """Dispatch a poll for each of the tenant's idle consumers."""
+        message = self._parse_message("wake_consumers", tenant, None)
+        if message is not None:
+            with self._task_scope(f"waking the consumers of tenant {message[0]}", lifecycle=True):
+                wake_consumers(self.lifecycle.tenant(message[0]), self._dispatch_runtime)
+
+    def poll_consumer(self, tenant: object, consumer: object) -> PollReport | None:
+        """Deliver events to one consumer for about a second, and dispatch another poll if more remain.
+
+        Returns None if the message is invalid or this process has no observer for the consumer.
+        """
+        message = self._parse_message("poll_consumer", tenant, consumer)
+        observer = observers.get(message[1]) if message and message[1] else None
+        if message is None or observer is None:
+            return None
+        store = self.lifecycle.tenant(message[0])
+        description = f"a poll of consumer {observer.consumer_id} of tenant {store.tenant_id}"
+        log_fields = {"tenant": store.tenant_id, "consumer": observer.consumer_id, "worker": self.runtime.worker}
+        with bound(**log_fields), self._task_scope(description, lifecycle=True):
+            report = observe_lifecycle(store, self.runtime, observer)
+        if report.more:
+            self._offers.poll(store.tenant_id, observer.consumer_id)
+        return report
+
+    def _for_tenant(
+        self,
+        task: str,
+        description: str,
+        work: Callable[[TenantStore, Runtime], _T | None],
+        tenant: object,
+        token: object,
+    ) -> _T | None:
+        message = self._parse_message(task, tenant, token)
+        if message is None:
+            return None
+        store = self.tenant(message[0])
+        with (
+            bound(tenant=store.tenant_id, worker=self.runtime.worker),
+            self._task_scope(f"{description} of tenant {store.tenant_id}"),
+        ):
+            return work(store, self._dispatch_runtime)
+
+    @contextmanager
+    def _task_scope(self, description: str, *, lifecycle: bool = False) -> Iterator[None]:
+        """Require the schema, and log an error in one line. A later tick retries."""
+        try:
+            self.require_schema(lifecycle=lifecycle)
+            yield
+        except OutboxError as error:
+            _logger.warning("%s ended early; a later tick will retry: %s", description, error)
+            raise
+
+    def _parse_message(self, task: str, tenant: object, token: object) -> tuple[str, str | None] | None:
+        try:
+            return require_id(tenant, "tenant"), None if token is None else require_id(token, "token")
+        except InvalidInputError as error:
+            _logger.warning("a message for %s was refused: %s", task, error)
+            return None
+
+    @property
+    def _dispatch_runtime(self) -> Runtime:
+        runtime = self.runtime
+        return runtime if isinstance(self._offers, NoHints) else replace(runtime, hints=self._offers)

@@ -1,0 +1,135 @@
+"""The beat schedule, and the Celery tasks that receive its ticks and the hints of earlier releases.
+
+A worker acknowledges them on receipt and passes them to its dispatcher, so they never wait for a pool process.
+An invalid message changes nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+import runpy
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from celery import Task
+
+from outbox_core.common.ids import is_id
+from outbox_core.errors import OutboxError
+from outbox_core.worker.broker import waiting_in
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.outbox import Outbox
+
+
+# Loaded by path, because the application may have its own module called beat_schedule.
+TICKS = runpy.run_path(str(Path(__file__).parents[2] / "beat_schedule.py"))["TICKS"]
+
+_beat_logger = logging.getLogger("tasks.beat")
+
+_logger = logging.getLogger("outbox.bootstrap")
+
+_TICKS = ("drain_tick", "sweep_tick", "repair_undrained", "consumers_tick", "prune")
+_HINTS = {
+    "drain_tenant": ("tenant", "token"),
+    "run_turn": ("tenant", "token"),
+    "run_slice": ("tenant", "token"),
+    "run_tasks": ("tenant", "token", "queue"),
+    "poll_consumer": ("tenant", "consumer"),
+    "wake_consumers": ("tenant",),
+    "prune_more": ("what", "after", "queued"),
+}
+
+
+def ticks(limits: Limits) -> dict[str, dict[str, object]]:
+    """Return the beat schedule with the deployment's intervals."""
+    return {
+        tick.name: {
+            "task": tick.task,
+            "schedule": getattr(limits, tick.limit).total_seconds(),
+            "options": {"expires": limits.tick_expiry.total_seconds(), "queue": tick.queue},
+        }
+        for tick in TICKS
+    }
+
+
+class TickGate:
+    """Allows a tick only if its queue has been seen empty since this beat last sent that kind of tick.
+
+    So at most one tick of each kind is queued per running beat, even across restarts, and no kind starves another.
+    """
+
+    def __init__(self) -> None:
+        self._sendable: dict[str, set[str]] = {}
+
+    def allows(self, producer: Any, queue: str, kind: str, kinds: Iterable[str]) -> bool:
+        """Return whether to send a tick of this kind now. Never raises."""
+        sendable = self._sendable.setdefault(queue, set())
+        try:
+            waiting = waiting_in(producer, queue)
+        except Exception as error:  # noqa: BLE001 - beat must survive any broker error
+            # Send anyway: publishing either reconnects or reports the error.
+            _beat_logger.warning("beat cannot inspect queue %s: %s", queue, type(error).__name__)
+            sendable.discard(kind)
+            return True
+        if not waiting:
+            sendable.update(kinds)
+        allowed = kind in sendable
+        sendable.discard(kind)
+        return allowed
+
+
+class MessageTask(Task):
+    """A task that a worker handles in its main process."""
+
+    send_events = False
+    throws = (OutboxError,)
+
+    def start_strategy(self, app: Any, consumer: Any, **_options: Any) -> Callable[..., None]:  # noqa: ARG002 - Celery's signature
+        """Return the worker's handler of this task's messages."""
+        name = self.name.removeprefix("outbox.")
+
+        def handle(message: Any, _body: Any, acknowledge: Callable[..., None], *_: Any) -> None:
+            # First, because Celery acknowledges a message that cannot be decoded.
+            tenant_id = _tenant(message) if name in {"poll_consumer", "wake_consumers"} else None
+            acknowledge(_logger, consumer.connection_errors)
+            service = getattr(consumer, "outbox_service", None)
+            if service is None:
+                return
+            service.ticker.receive(name)
+            if name == "sweep_tick" and service.dispatcher is not None:
+                service.dispatcher.recovery.loop.wake()
+            if tenant_id:
+                service.wake(tenant_id)
+
+        return handle
+
+
+def _tenant(message: Any) -> str | None:
+    match message.payload:
+        case [_, {"tenant": str() as tenant_id}, _] if is_id(tenant_id):
+            return tenant_id
+        case _:
+            return None
+
+
+def register_tasks(app: Any, outbox: Outbox, base: type[MessageTask]) -> dict[str, Any]:
+    """Register the tasks without finalizing the app, and return them by name without the `outbox.` prefix.
+
+    Their functions run only if a program calls them directly.
+    """
+    parameters = {**dict.fromkeys(_TICKS, ()), **_HINTS}
+    return {
+        name: app.task(name=f"outbox.{name}", base=base, shared=False)(_function(outbox, name, names))
+        for name, names in parameters.items()
+    }
+
+
+def _function(outbox: Outbox, name: str, parameters: tuple[str, ...]) -> Callable[..., None]:
+    def call(**arguments: object) -> None:
+        method = getattr(outbox, "run_slice" if name == "run_tasks" else name)
+        method(*(arguments.get(parameter, "" if parameter == "queue" else None) for parameter in parameters))
+
+    return call

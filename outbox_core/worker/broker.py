@@ -1,0 +1,96 @@
+"""Translate a broker URL into connection settings, and read queue lengths."""
+
+from __future__ import annotations
+
+import ssl
+from typing import Any
+from urllib.parse import parse_qsl, urlencode, urlsplit
+
+from kombu.transport.pyamqp import Channel as AMQPChannel
+
+from outbox_core.errors import ConfigurationError
+
+_TIMEOUTS = {"socket_timeout": 5, "socket_connect_timeout": 5}  # Otherwise a publish to a hung broker never returns.
+_SENTINEL_OPTIONS = ("master_name", "sentinel_username", "sentinel_password")
+_CERT_REQS = ("required", "optional", "none")
+
+
+def connection_settings(url: str) -> dict[str, Any]:
+    """Return Celery's settings for a broker URL. Raises ConfigurationError for an invalid option."""
+    options: dict[str, Any] = {
+        **_TIMEOUTS,
+        "socket_keepalive": True,
+        "visibility_timeout": 120,
+        "unacked_restore_interval": 5,
+        "unacked_restore_throttle": 1,
+    }
+    conf: dict[str, Any] = {"broker_transport_options": options}
+    if url.startswith("sentinel://"):
+        url, sentinel_options = _sentinel(url)
+        options |= sentinel_options
+    elif url.startswith("rediss://"):
+        conf["broker_use_ssl"] = {"ssl_cert_reqs": ssl.CERT_REQUIRED, "ssl_check_hostname": True}
+        url = ";".join(map(_with_tls_defaults, url.split(";")))
+    return {**conf, "broker_url": url}
+
+
+def waiting_in(producer: Any, queue: str) -> int:
+    """Return the number of queued messages across all priorities. Broker errors propagate.
+
+    On Redis, this declares the queue with the same options as the workers, which creates it if it is missing.
+    """
+    if isinstance(producer.channel, AMQPChannel):
+        with producer.connection.channel() as channel:  # A missing queue closes the channel.
+            return int(channel.queue_declare(queue=queue, passive=True).message_count)
+    found = producer.channel.queue_declare(queue=queue, durable=True, exclusive=False, auto_delete=False)
+    return int(found.message_count)
+
+
+def bounded_connection(app: Any) -> Any:
+    """Return a new connection to an app's broker that fails within seconds."""
+    return app.connection_for_write(transport_options={**_TIMEOUTS, "read_timeout": 5, "max_retries": 1})
+
+
+def consumed_queues(app: Any) -> set[str] | None:
+    """Ask an app's workers which queues they consume. Returns None without remote control. Broker errors propagate."""
+    if app is None or not app.conf.worker_enable_remote_control:
+        return None
+    with bounded_connection(app) as connection:
+        replies = app.control.inspect(timeout=2, connection=connection).active_queues() or {}
+    return {queue["name"] for queues in replies.values() for queue in queues}
+
+
+def trim_queue(app: Any, queue: str, limit: int) -> None:
+    """Empty a queue if it exists and holds more than `limit` messages. Broker errors propagate."""
+    with bounded_connection(app) as connection:
+        producer = connection.Producer(auto_declare=False)
+        if waiting_in(producer, queue) > limit:
+            producer.channel.queue_purge(queue)
+
+
+def _sentinel(url: str) -> tuple[str, dict[str, Any]]:
+    """Return the URL for kombu and its transport options. Master options on any node apply to all."""
+    nodes = [urlsplit(node if "://" in node else f"sentinel://{node}") for node in url.split(";") if node]
+    query = {name: value for node in nodes for name, value in parse_qsl(node.query)}
+    master, username, password = (query.pop(name, None) for name in _SENTINEL_OPTIONS)
+    login = next((node.netloc.rpartition("@")[0] + "@" for node in nodes if "@" in node.netloc), "")
+    database = next((node.path for node in nodes if node.path.strip("/")), "/0")
+    rest = database + (f"?{urlencode(query)}" if query else "")
+    return ";".join(f"sentinel://{login}{node.netloc.rpartition('@')[2]}{rest}" for node in nodes), {
+        "master_name": master or "mymaster",
+        "sentinel_kwargs": {**_TIMEOUTS, "username": username, "password": password},
+    }
+
+
+def _with_tls_defaults(url: str) -> str:
+    """Complete the TLS options of a URL that has some: kombu then ignores `broker_use_ssl`."""
+    address, _, options = url.partition("?")
+    query = dict(parse_qsl(options))
+    if not any(name.startswith("ssl_") for name in query):
+        return url
+    given = query.get("ssl_cert_reqs", "required")
+    query["ssl_cert_reqs"] = level = given.lower().removeprefix("cert_")
+    if level not in _CERT_REQS:
+        raise ConfigurationError(f"OUTBOX_BROKER_URL: ssl_cert_reqs is {given!r}; use one of {', '.join(_CERT_REQS)}")
+    query.setdefault("ssl_check_hostname", "false" if level == "none" else "true")
+    return f"{address}?{urlencode(query)}"

@@ -1,0 +1,106 @@
+"""Extend a worker's remote control commands to the calls that are stored instead of held in its memory."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from concurrent.futures import Future
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any
+
+from celery.utils.functional import maybe_list
+from celery.worker.control import Panel
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.errors import OutboxError
+from outbox_core.tasks.handler import read_message
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from outbox_core.outbox import Outbox
+
+_logger = logging.getLogger("outbox.run")
+
+MAX_SCHEDULED = 100
+_SCHEDULED_WAIT_S = 0.7
+"""The reply is built in the worker's event loop, and `inspect` waits for a second by default."""
+
+
+@cache
+def extend_panel() -> None:
+    """Replace the commands in this process, once."""
+    for name in ("revoke", "terminate"):
+        Panel.data[name] = partial(_revoke, Panel.data[name])
+    Panel.data["scheduled"] = Panel.data["dump_schedule"] = partial(_scheduled, Panel.data["scheduled"])
+
+
+def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
+    """Also store the revocation, for senders that have no outbox, such as `celery control` and Flower."""
+    if service := getattr(state.consumer, "outbox_service", None):
+        _in_thread(partial(_store_revocation, service.outbox, maybe_list(options.get("task_id")) or ()))
+    return original(state, **options)
+
+
+def _store_revocation(outbox: Outbox, task_ids: Sequence[str]) -> None:
+    try:
+        outbox.revoke(*task_ids)
+    except OutboxError as error:
+        _logger.warning("a revocation was not fully applied to durable tasks: %s", error)
+
+
+def _scheduled(original: Callable[..., Any], state: Any, **options: Any) -> Any:
+    """Also list the stored calls that wait in this worker's queues."""
+    scheduled = original(state, **options)
+    service = getattr(state.consumer, "outbox_service", None)
+    if service is None or service.outbox.finder is None:
+        return scheduled
+    consumer = state.consumer
+    queues = consumer.app.outbox_installation.duties(consumer).queues
+    try:
+        rows = _in_thread(partial(_read_scheduled, service.outbox, queues)).result(_SCHEDULED_WAIT_S)
+    except (TimeoutError, OutboxError) as error:
+        _logger.warning("the scheduled durable tasks could not be listed: %r", error)
+        return scheduled
+    return [*scheduled, *(_entry(consumer, row) for row in rows)]
+
+
+def _read_scheduled(outbox: Outbox, queues: Sequence[str]) -> Sequence[Mapping[str, Any]]:
+    finder = outbox.finder
+    if finder is None:
+        return []
+    stored = [queue for queue in ("", *finder.queues()) if broker_queue(queue) in queues]
+    return sorted(finder.scheduled(stored, MAX_SCHEDULED), key=lambda row: row["not_before"])
+
+
+def _entry(consumer: Any, row: Mapping[str, Any]) -> dict[str, Any]:
+    call = read_message(row.get("message"))
+    handler = consumer.app.outbox.tasks.get(str(row.get("bot_id")))
+    name = handler.task.name if handler else str(row.get("bot_id"))
+    queue = broker_queue(row.get("queue") or "") or consumer.app.conf.task_default_queue
+    request = {
+        "id": str(row.get("event_id")),
+        "name": call.get("shadow") or name,
+        "type": name,
+        "args": call.get("args"),
+        "kwargs": call.get("kwargs"),
+        "hostname": consumer.hostname,
+        "time_start": None,
+        "acknowledged": False,
+        "delivery_info": {"exchange": "", "routing_key": queue},
+        "worker_pid": None,
+    }
+    return {"eta": row["not_before"].isoformat(), "priority": 6, "request": request}
+
+
+def _in_thread(function: Callable[[], Any]) -> Future[Any]:
+    future: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except Exception as error:  # noqa: BLE001 - it is raised by `result`
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="outbox: remote control", daemon=True).start()
+    return future

@@ -1,0 +1,296 @@
+"""Give the dispatcher's work to a Celery worker's pool, sharing it with ordinary tasks."""
+
+from __future__ import annotations
+
+import logging
+import socket
+import time
+from collections import deque
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from celery.concurrency import prefork, solo
+from celery.worker import state
+
+from outbox_core.effects.job import Job
+from outbox_core.errors import UnreachableError
+from outbox_core.worker.loop import POLL_S, Loop
+from outbox_core.worker.receiving import Receiver
+from outbox_core.worker.request import OutboxRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.worker.dispatcher import Dispatcher
+    from outbox_core.worker.installation import Installation
+    from outbox_core.worker.pool import Duties, PoolCall
+
+_logger = logging.getLogger("outbox.dispatcher")
+
+_EVENT_DELAY_S = 0.1
+_RECHECK_S = 0.05
+_IDLE_CHECK_S = 0.25
+
+
+def is_requested(shutdown: object) -> bool:
+    """Read one of Celery's shutdown flags, which holds an exit code, possibly 0, once it is set."""
+    return shutdown is not None and shutdown is not False
+
+
+class PoolFeeder:
+    """Implements worker.pool.Pool.
+
+    The prefork pool may be called only from the thread of the worker's event loop, so other threads queue their work
+    and wake that loop through a socket. A worker without an event loop, such as gevent's, gets a thread for this.
+    """
+
+    dispatcher: Dispatcher
+
+    def __init__(self, consumer: Any, installation: Installation) -> None:
+        self.consumer = consumer
+        self.closing = False
+        self._installation = installation
+        self._receiver = Receiver(self, installation.outbox, installation.tasks)
+        self._queued: deque[Job | PoolCall] = deque()
+        self._lost: deque[Job] = deque()
+        self._resubmit: deque[OutboxRequest] = deque()
+        self._check_released = False
+        self._requests: dict[OutboxRequest, None] = {}
+        self._ordinary_at = float("-inf")
+        self._released_at = float("-inf")
+        self._woken = False
+        pool = consumer.pool
+        self.has_processes = isinstance(pool, prefork.TaskPool)
+        self.has_limits = self.has_processes or pool.is_green
+        self._is_solo = isinstance(pool, solo.TaskPool)
+        # Without prefetching, Celery asks the broker for a message only if its loop sees a free process.
+        prefetches = not consumer.app.conf.worker_disable_prefetch
+        self._buffers_events = self.has_processes and consumer.hub is not None
+        self._feeds_at_once = self.has_processes and consumer.hub is not None and prefetches
+        self._events_flush_at = 0.0
+        self.loop = Loop("starting requests", self._step)
+        if consumer.hub is not None:
+            self._reader, self._writer = socket.socketpair()
+            self._reader.setblocking(False)
+        consumer.on_task_message.add(self._note_message)
+
+    def register(self, hub: Any) -> None:
+        """Join the event loop, which forgets its sockets whenever the broker's connection is lost."""
+        hub.add_reader(self._reader, self._on_readable)
+        if self.has_processes:
+            hub.call_repeatedly(POLL_S, self._check_processes)
+
+    def _check_processes(self) -> None:
+        """The pool can miss the exit of a process, and would then notice it only at its own check, 5 s later."""
+        if self._requests:
+            self.consumer.pool.maintain_pool()
+
+    def close(self) -> None:
+        """Close the sockets, and let go of the requests that the stopped pool will never finish."""
+        self.loop.stop()
+        for request in list(self._requests):
+            if self.has_limits or not request.time_start:  # Otherwise its thread is still running.
+                request.end(None, SystemExit())
+        if self.consumer.hub is not None:
+            self._reader.close()
+            self._writer.close()
+
+    # Called by the dispatcher's threads
+
+    def duties(self) -> Duties:
+        """See the port."""
+        return self._installation.duties(self.consumer)
+
+    def is_stopping(self) -> bool:
+        """See the port."""
+        return self.closing or is_requested(state.should_stop) or is_requested(state.should_terminate)
+
+    def share(self) -> int:
+        """Return the processes that ordinary tasks leave free or, while those keep arriving, at least half of them."""
+        size = self._size()
+        ordinary = self._ordinary()
+        now = time.monotonic()
+        arriving = ordinary > size or self._is_solo or now - self._ordinary_at < POLL_S
+        if arriving and now - self._released_at > 2 * POLL_S:
+            return max(size - ordinary, (size + 1) // 2)
+        return max(size - ordinary, 0)
+
+    def _size(self) -> int:
+        if self.is_stopping():
+            return 0
+        autoscaler = self.consumer.controller.autoscaler
+        return int(autoscaler.max_concurrency if autoscaler else self.consumer.pool.num_processes)
+
+    def _ordinary(self) -> int:
+        return max(0, len(state.reserved_requests) - len(self._requests))
+
+    def submit(self, work: Sequence[Job | PoolCall]) -> None:
+        """See the port."""
+        self._queued.extend(work)
+        self._wake()
+
+    def note_released(self) -> None:
+        """See the port."""
+        self._released_at = time.monotonic()
+        self._check_released = True
+        self._wake()
+
+    def cancel(self, job: Job) -> None:
+        """See the port."""
+        self._lost.append(job)
+        self._wake()
+
+    def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
+        """See the port."""
+        with suppress(UnreachableError):
+            return self._installation.without_workers(queues) or []
+        return []
+
+    def _wake(self) -> None:
+        if self.consumer.hub is None:
+            self.loop.wake()
+        elif not self._woken:
+            self._woken = True
+            with suppress(OSError):  # The worker has stopped.
+                self._writer.send(b"\0")
+
+    def _step(self) -> float:
+        """Feed a worker without an event loop, and look again while ordinary tasks may be making room."""
+        if not self._queued and not self._lost:
+            return _IDLE_CHECK_S
+        if self.consumer.hub is not None:
+            self._wake()
+            return _IDLE_CHECK_S
+        if self._is_solo:
+            self.consumer.call_soon(self._feed)
+        else:
+            self._feed()
+        return _RECHECK_S
+
+    # Called in the event loop
+
+    def _note_message(self, request: object) -> None:
+        if not isinstance(request, OutboxRequest):
+            self._ordinary_at = time.monotonic()
+
+    def _on_readable(self) -> None:
+        with suppress(BlockingIOError):
+            self._reader.recv(64)
+        self._woken = False
+        self._feed()
+
+    def _feed(self) -> None:
+        if self._lost or self._check_released:
+            self._remove_lost()
+        while self._resubmit:
+            self._execute(self._resubmit.popleft())
+        while self._queued and len(self._requests) < self.share():
+            self._hand_over(self._queued.popleft())
+            if self._is_solo:  # It has run, and the worker must now look at its broker and timers.
+                self._wake()
+                return
+
+    def _remove_lost(self) -> None:
+        """Cancel the runs whose claim was lost, and forget the requests that were released before they started."""
+        self._check_released = False
+        lost = {self._lost.popleft() for _ in range(len(self._lost))}
+        for request in list(self._requests):
+            if not isinstance(request.work, Job):
+                continue
+            if request.work in lost:
+                _logger.warning("Task %s[%s] lost its claim; cancelling this run", request.name, request.id)
+                request.cancel(self.consumer.pool)
+            elif not request.submitted and not self.dispatcher.held.is_waiting(request.work):
+                request.ended = True
+                self.forget(request)
+
+    def _hand_over(self, work: Job | PoolCall) -> None:
+        request: OutboxRequest | None
+        if not isinstance(work, Job):
+            request = self._receiver.receive_call(work)
+        elif self.dispatcher.held.is_waiting(work):
+            request = self._receiver.receive_job(work)
+        else:
+            return
+        if request is None:
+            return
+        self._requests[request] = None
+        state.task_reserved(request)
+        for callback in self.consumer.on_task_message:  # The autoscaler's.
+            callback(request)
+        self._execute(request)
+
+    def _execute(self, request: OutboxRequest) -> None:
+        self.consumer.on_task_request(request)
+        waiting = getattr(self.consumer.controller.semaphore, "_waiting", None)
+        if request.submitted or request.ended or not waiting:
+            return
+        waiting.rotate(1)  # It takes the next free process, instead of waiting for every prefetched message.
+        if isinstance(request.work, Job):
+            self.dispatcher.held.keep_waiting(request.work, self._installation.settings.limits.renew_interval / 2)
+
+    def forget(self, request: OutboxRequest, *, feed: bool = False) -> None:
+        """Note that a request has left the pool. With `feed`, the next one may be started before this returns."""
+        state.task_ready(request)
+        self._requests.pop(request, None)
+        if self._queued and feed and self._feeds_at_once:
+            self._feed()
+        elif self._queued:
+            self._wake()
+
+    def cancel_all(self) -> None:
+        """End every run, for a cold shutdown."""
+        for request in list(self._requests):
+            request.cancel(self.consumer.pool)
+
+    def flush_pool(self, flush: Any) -> None:
+        """Call the pool's `flush`, which discards every job that no process has accepted, without losing any of ours.
+
+        Celery calls it when the broker's connection is lost, and at shutdown.
+        """
+        unaccepted = [one.pool_result for one in list(self._requests) if one.submitted and not one.time_start]
+        written = [result for result in unaccepted if getattr(result, "_write_to", None) is not None]
+        for result in written:
+            result._accepted = True  # noqa: SLF001 - its process has it, and is about to say so
+        flush()
+        for result in written:
+            result._accepted = bool(result.worker_pids())  # noqa: SLF001 - as above
+        for request in list(self._requests):
+            discarded = self.has_processes and not request.time_start and request.pool_result not in written
+            if discarded or not request.submitted:
+                request.submitted = False
+                self._resubmit.append(request)
+            state.task_reserved(request)
+            if request.ended:  # In another thread, meanwhile.
+                state.task_ready(request)
+        self._wake()
+
+    @property
+    def sends_events(self) -> bool:
+        """Whether the worker sends task events at the moment."""
+        events = self.consumer.event_dispatcher
+        return bool(events and events.enabled and (not events.groups or "task" in events.groups))
+
+    def send_event(self, kind: str, task_id: str, **fields: Any) -> None:
+        """Send a task event through the worker's current connection, if it has one.
+
+        Celery would publish its buffer in every turn of the event loop, which costs more than a quick task.
+        """
+        if not self.sends_events:
+            return
+        events = self.consumer.event_dispatcher
+        flush_soon = events.on_send_buffered
+        if self._buffers_events:
+            events.on_send_buffered = self._flush_events_later
+        try:
+            events.send(kind, uuid=task_id, **fields)
+        except Exception as error:  # noqa: BLE001 - monitoring must not affect work
+            _logger.debug("a task event was dropped: %r", error)
+        finally:
+            events.on_send_buffered = flush_soon
+
+    def _flush_events_later(self) -> None:
+        now = time.monotonic()
+        if now >= self._events_flush_at:
+            self._events_flush_at = now + _EVENT_DELAY_S
+            self.consumer.hub.call_later(_EVENT_DELAY_S, self.consumer.on_send_event_buffered)

@@ -1,0 +1,186 @@
+"""Turn a claim into jobs, and check and run each according to its kind."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from outbox_core.boards.projectors import check_projection, project_move
+from outbox_core.effects import model as effects
+from outbox_core.effects.flow import limited_bot
+from outbox_core.effects.job import Job, Result
+from outbox_core.effects.outcomes import Delivered, Failed, Hung, PassedOver, Refused
+from outbox_core.effects.running import contended
+from outbox_core.errors import ClaimLostError, OutboxError, TransientError, UnclearCommitError
+from outbox_core.events.context import EventJob, ExecutionContext, read_context, read_shared
+from outbox_core.events.launching import bot_of, check_launch, missing_event, promote_card, retry_policy, run_launch
+from outbox_core.events.subscriptions import BOARD_MODE
+from outbox_core.tasks.running import check_task, run_task
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.effects.held import HeldJobs
+    from outbox_core.effects.job import Stores
+    from outbox_core.effects.model import Claim, Effect
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.effects.pauses import Scope
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantGroup, TenantStore
+
+    TenantPauses = Mapping[str, frozenset[Scope]]
+
+
+_log = logging.getLogger("outbox.slice")
+
+_PAUSE_SCAN_LIMIT = 1_000
+"""How many due effects one claim scans for those of paused subscriptions."""
+
+
+def accept_claim(
+    stores: Stores,
+    runtime: Runtime,
+    held: HeldJobs,
+    claim: Claim,
+    pauses: TenantPauses,
+    group: TenantGroup | None = None,
+) -> list[Job]:
+    """Add a claim's effects to `held`, finish those that must not run, and return the others in order.
+
+    A tenant's pauses are read unless they are in `pauses`. On an error, the effects are left in `held` for release.
+    """
+    jobs = [_new_job(runtime, claim, effect) for effect in claim.effects]
+    held.add(jobs)
+    try:
+        pauses = _with_missing_pauses(stores, claim, pauses)
+        _read_contexts(stores, claim, jobs, pauses, group)
+    except BaseException:
+        held.give_up(jobs)
+        raise
+    runnable = []
+    for job in jobs:
+        _set_policy(runtime, job)
+        outcome = check_effect(runtime, job, pauses[job.effect.tenant_id])
+        if outcome is None:
+            runnable.append(job)
+        elif held.start(job):
+            held.finish(job, Result(outcome))
+    return runnable
+
+
+def _new_job(runtime: Runtime, claim: Claim, effect: Effect) -> Job:
+    job_class = EventJob if effect.call is None else Job
+    return job_class(
+        effect=effect,
+        claim_id=claim.claim_id,
+        worker=claim.worker,
+        claimed_at=claim.claimed_at,
+        sent_at=claim.lease_ends - runtime.limits.effect_lease.total_seconds(),
+        lease_ends=claim.lease_ends,
+        clock=runtime.clock,
+    )
+
+
+def _with_missing_pauses(stores: Stores, claim: Claim, known: TenantPauses) -> TenantPauses:
+    pauses = dict(known)
+    for effect in claim.effects:
+        if effect.tenant_id not in pauses:
+            pauses[effect.tenant_id] = stores(effect.tenant_id).subscriptions.pauses()
+    return pauses
+
+
+def _read_contexts(
+    stores: Stores, claim: Claim, jobs: Sequence[Job], pauses: TenantPauses, group: TenantGroup | None
+) -> None:
+    """Read the events, subscriptions and bindings of the jobs that are not tasks."""
+    by_tenant: dict[str, list[EventJob]] = defaultdict(list)
+    for job in jobs:
+        if isinstance(job, EventJob):
+            by_tenant[job.effect.tenant_id].append(job)
+    shared = read_shared(group, claim.effects) if group else {}
+    for tenant_id, tenant_jobs in by_tenant.items():
+        store = stores(tenant_id)
+        claimed = [job.effect for job in tenant_jobs]
+        context = read_context(store, claimed, pauses[tenant_id], shared.get(tenant_id))
+        if claim.more or limited_bot(claimed[0].queue):
+            _pause_queued(store, claimed, context)
+        for job in tenant_jobs:
+            job.context = context.only(job.effect)
+
+
+def _pause_queued(store: TenantStore, effects: Sequence[Effect], context: ExecutionContext) -> None:
+    """Pause the other due effects of paused subscriptions, so that they need not be claimed."""
+    sub_ids = {effect.sub_id for effect in effects if context.is_paused(effect)}
+    if not sub_ids:
+        return
+    try:
+        store.effects.pause_due(sub_ids, _PAUSE_SCAN_LIMIT)
+    except TransientError as error:
+        _log.info("tenant %s: could not pause the queued effects of paused subscriptions: %s", store.tenant_id, error)
+
+
+def _set_policy(runtime: Runtime, job: Job) -> None:
+    """Copy the retry policy and transaction limit of the job's task or bot."""
+    if isinstance(job, EventJob):
+        job.retries = retry_policy(runtime, job)
+        bot = bot_of(runtime, job)
+        if bot is not None and bot.transactional:
+            job.transaction_limit = bot.limit(runtime.limits)
+        return
+    handler = runtime.tasks.get(job.effect.bot_id)
+    if handler is not None and handler.transactional:
+        job.transaction_limit = runtime.limits.transactional_time_limit
+
+
+def check_effect(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
+    """Return the outcome of a job that must not run, or None if it must. Calls no user code and no store."""
+    effect = job.effect
+    if job.retries is not None and job.retries.exhausted(effect.attempts, runtime.limits):
+        return Hung()
+    if effect.owner != effect.tenant_id:
+        return Refused(f"tenant mismatch: the effect's key has {effect.owner!r}, its tenant_id is {effect.tenant_id!r}")
+    if isinstance(job, EventJob):
+        return _check_event_job(runtime, job)
+    return check_task(runtime, job, pauses)
+
+
+def _check_event_job(runtime: Runtime, job: EventJob) -> Outcome | None:
+    effect = job.effect
+    if effect.effect_id in job.context.finished:
+        return Delivered()
+    match effect.kind:
+        case effects.LAUNCH:
+            return check_launch(runtime, job)
+        case effects.PROJECTION:
+            return missing_event(job) or check_projection(runtime, job)
+        case unknown:
+            return PassedOver(f"this worker does not know the kind {unknown!r}")
+
+
+def run_effect(stores: Stores, runtime: Runtime, job: Job) -> Result:
+    """Run a job that has passed `check_effect`. Errors of user code become outcomes. See docs/decisions/0001."""
+    effect, result = job.effect, job.result
+    with job.log_context():
+        try:
+            result.outcome = _run(stores, runtime, job)
+        except ClaimLostError:
+            result.lost = True
+        except UnclearCommitError:
+            pass  # The next claim reads the stored state to see whether the commit succeeded.
+        except TransientError as error:
+            result.outcome = contended(runtime, effect, job.now(), error)
+        except OutboxError as error:
+            result.outcome = Failed(f"{type(error).__name__}: {error}", error_class=type(error).__name__)
+    return result
+
+
+def _run(stores: Stores, runtime: Runtime, job: Job) -> Outcome | None:
+    effect = job.effect
+    if not isinstance(job, EventJob):
+        return run_task(stores, runtime, job)
+    if effect.kind == effects.PROJECTION:
+        return project_move(runtime, job, job.event)
+    if job.subscription.mode == BOARD_MODE:
+        return promote_card(stores(effect.tenant_id), runtime, job)
+    return run_launch(stores, runtime, job)

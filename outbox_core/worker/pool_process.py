@@ -1,0 +1,133 @@
+"""What a pool process runs for the dispatcher, and how it tells a group's SIGTERM from `terminate`."""
+
+from __future__ import annotations
+
+import logging
+import os
+import pickle
+import signal
+import threading
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import billiard
+
+from outbox_core.effects.running import assigned
+from outbox_core.errors import OutboxError
+from outbox_core.events.drain import drain_group
+from outbox_core.tasks.handler import Exchange, current_exchange
+from outbox_core.worker.jobs import run_effect
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from types import FrameType
+
+    from outbox_core.effects.job import Job, Result
+    from outbox_core.outbox import Outbox
+    from outbox_core.worker.api import WorkerMethods
+
+
+_CONFIRM = getattr(signal, "SIGURG", None)
+"""Sent with a SIGTERM that is meant for one run. Processes ignore it by default, so a late one is harmless."""
+
+_logger = logging.getLogger("outbox.dispatcher")
+
+outboxes: dict[str, Outbox] = {}
+"""The outbox of each worker that this process belongs to, by the worker's name."""
+
+
+def _drain(outbox: WorkerMethods, tenant_ids: Sequence[str]) -> object:
+    return drain_group(outbox.store, outbox.runtime, tenant_ids)
+
+
+def _poll_consumer(outbox: WorkerMethods, tenant_id: str, consumer_id: str) -> object:
+    report = outbox.poll_consumer(tenant_id, consumer_id)
+    return report is not None and report.more
+
+
+POOL_CALLS: Mapping[str, Callable[..., Any]] = {"drain": _drain, "poll_consumer": _poll_consumer}
+
+
+@dataclass
+class Reply:
+    """A job's result, and what Celery's request reports about it.
+
+    `failure` is the tracer's ExceptionInfo. It is pickled separately, so that a failure cannot lose the result.
+    """
+
+    result: Result
+    value: str | None = None
+    runtime: float | None = None
+    failure: bytes | None = None
+
+
+def run_job(hostname: str, job: Job, headers: Mapping[str, Any]) -> Reply:
+    """Run one effect."""
+    outbox = outboxes[hostname]
+    exchange = Exchange(headers)
+    with _deferring_sigterm, assigned(current_exchange, exchange):
+        reply = Reply(run_effect(outbox.tenant, outbox.runtime, job))
+    traced = exchange.traced
+    if traced is not None and traced.info:
+        with suppress(Exception):
+            reply.failure = pickle.dumps(traced.retval)
+    elif traced is not None:
+        reply.value = traced.retstr
+        reply.runtime = traced.runtime
+    return reply
+
+
+def run_call(hostname: str, name: str, args: tuple[Any, ...]) -> tuple[object]:
+    """Run a drain or a consumer's poll. Its value is None after an error of the store, which a later tick repeats."""
+    with _deferring_sigterm:
+        try:
+            return (POOL_CALLS[name](outboxes[hostname], *args),)
+        except OutboxError as error:
+            _logger.debug("%s ended early: %s", name, error)
+            return (None,)
+
+
+def confirm_sigterm(pid: int) -> None:
+    """Make a pool process act on the SIGTERM that it is about to receive."""
+    if _CONFIRM is not None:
+        with suppress(OSError):
+            os.kill(pid, _CONFIRM)
+
+
+class _SigtermGuard:
+    """Lets a run finish when a supervisor sends SIGTERM to the worker's whole process group.
+
+    Between runs, and once it is confirmed, the signal goes to the pool's own handler.
+    """
+
+    def __init__(self) -> None:
+        self._received: set[int] | None = None
+        self._previous: Any = None
+        self._installed = False
+
+    def __enter__(self) -> None:
+        if _CONFIRM is None or billiard.current_process().name == "MainProcess":
+            return
+        if threading.current_thread() is not threading.main_thread():
+            return
+        self._received = set()
+        if not self._installed:  # Not earlier, because the pool resets its signals after `worker_process_init`.
+            self._installed = True
+            self._previous = signal.signal(signal.SIGTERM, self._handle)
+            signal.signal(_CONFIRM, self._handle)
+
+    def __exit__(self, *_exc: object) -> None:
+        self._received = None
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        if self._received is None:
+            terminate = number == signal.SIGTERM
+        else:
+            self._received.add(number)
+            terminate = self._received == {signal.SIGTERM, _CONFIRM}
+        if terminate and callable(self._previous):
+            self._previous(signal.SIGTERM, frame)
+
+
+_deferring_sigterm = _SigtermGuard()

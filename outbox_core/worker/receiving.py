@@ -1,0 +1,148 @@
+"""Turn the dispatcher's work into requests, as Celery's strategy does with a message."""
+
+from __future__ import annotations
+
+import logging
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+from celery import signals
+from celery.app.trace import LOG_RECEIVED
+from kombu.utils.uuid import uuid
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.job import Result
+from outbox_core.effects.model import PROJECTION
+from outbox_core.effects.outcomes import Dropped, DropReason
+from outbox_core.effects.running import acting_for, failure_from_exception
+from outbox_core.errors import BotOverstayedError
+from outbox_core.events.context import EventJob
+from outbox_core.events.launching import bot_of
+from outbox_core.tasks.attempt import Attempt, time_limits
+from outbox_core.tasks.handler import unreadable
+from outbox_core.tasks.running import ClaimedTask
+from outbox_core.worker.request import CallRequest, EffectRequest, request_class
+from outbox_core.worker.scope import handler_task
+
+if TYPE_CHECKING:
+    from outbox_core.effects.job import Job
+    from outbox_core.effects.outcomes import Outcome
+    from outbox_core.outbox import Outbox
+    from outbox_core.tasks.handler import AppTasks, Handler
+    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.pool import PoolCall
+
+_logger = logging.getLogger("celery.worker.strategy")
+
+
+class Receiver:
+    """Builds and announces requests in the worker's main process."""
+
+    def __init__(self, feeder: PoolFeeder, outbox: Outbox, tasks: AppTasks) -> None:
+        self._feeder = feeder
+        self._outbox = outbox
+        self._tasks = tasks
+
+    def receive_call(self, call: PoolCall) -> CallRequest:
+        """Return the request for a drain or a poll."""
+        name = f"outbox.{call.name}"
+        fields = {"id": uuid(), "task": name, "args": list(call.args), "kwargs": {}}
+        request: CallRequest = CallRequest.build(self._feeder, call, handler_task(self._tasks.app, name), fields)
+        request.hard_limit_s = call.time_limit_s
+        return request
+
+    def receive_job(self, job: Job) -> EffectRequest | None:
+        """Return the job's request, or finish the job if its call is unreadable, revoked or expired."""
+        try:
+            request = self._for_handler(job) if isinstance(job, EventJob) else self._for_task(job)
+        except Exception as error:  # noqa: BLE001 - a custom request class is user code
+            request = unreadable(error)
+        if isinstance(request, EffectRequest):
+            self._announce(request)
+            return request
+        dispatcher = self._feeder.dispatcher
+        if dispatcher.held.start(job):
+            dispatcher.finish(job, Result(request))
+        return None
+
+    def _for_task(self, job: Job) -> EffectRequest | Outcome:
+        handler = cast("Handler", self._tasks.get(job.effect.bot_id))  # The job has passed `check_task`.
+        task, feeder = handler.task, self._feeder
+        run = ClaimedTask(self._outbox.tenant, self._outbox.runtime, job)
+        fields = handler.prepare(run, check_stamps=True)
+        if not isinstance(fields, dict):
+            if isinstance(fields, Dropped) and task.send_events:
+                expired = fields.reason is DropReason.EXPIRED
+                feeder.send_event("task-revoked", job.effect.event_id, terminated=False, signum=None, expired=expired)
+            return fields
+        request: EffectRequest = request_class(task.Request).build(feeder, job, task, fields)
+        request.on_time_limit = partial(self._fail_task, handler, run, fields)
+        hard, soft = time_limits(task, request.time_limits, self._tasks.time_limits)
+        # A coroutine is cancelled, and a transaction aborted, by its own process.
+        job.pool_limits = feeder.has_limits and not task.outbox_async and not task.transactional
+        if job.pool_limits:
+            request.hard_limit_s = hard.total_seconds() if hard else None
+            request.soft_limit_s = soft.total_seconds() if soft else None
+        elif hard is not None:
+            request.hard_limit_s = self._last_resort_s(hard, interruptible=feeder.has_processes or task.outbox_async)
+        return request
+
+    def _fail_task(self, handler: Handler, run: ClaimedTask, fields: dict[str, Any], error: Exception) -> Outcome:
+        run.follow_ons.clear()
+        with acting_for(run.effect.tenant_id):
+            return Attempt(handler.task, run, self._tasks.time_limits).fail(fields, error)
+
+    def _for_handler(self, job: EventJob) -> EffectRequest:
+        effect, runtime = job.effect, self._outbox.runtime
+        bot = bot_of(runtime, job)
+        name = job.binding.kind if effect.kind == PROJECTION else job.subscription.bot_id
+        if bot is None and effect.kind != PROJECTION:  # It only enqueues a task or assigns a card.
+            name = f"outbox.launch:{name}"
+        fields = {
+            "id": effect.effect_id,
+            "task": name,
+            "args": [],
+            "kwargs": {
+                "tenant": effect.tenant_id,
+                "type": effect.attributes.type,
+                "subject": effect.attributes.subject,
+            },
+            "retries": effect.attempts,
+            "delivery_info": {"exchange": "", "routing_key": broker_queue(effect.queue)},
+        }
+        task = handler_task(self._tasks.app, name)
+        request: EffectRequest = EffectRequest.build(self._feeder, job, task, fields)
+        limit = bot.limit(runtime.limits) if bot else runtime.limits.effect_time_limit
+        request.hard_limit_s = self._last_resort_s(limit, interruptible=self._feeder.has_processes)
+        request.on_time_limit = lambda _: failure_from_exception(BotOverstayedError(limit))
+        return request
+
+    def _last_resort_s(self, limit: timedelta, *, interruptible: bool) -> float:
+        """Return when the pool ends a run: KILL_GRACE after its limit if the run is first interrupted from within."""
+        grace = self._outbox.settings.limits.kill_grace if interruptible else timedelta(0)
+        return (limit + grace).total_seconds()
+
+    def _announce(self, request: EffectRequest) -> None:
+        if _logger.isEnabledFor(logging.INFO):
+            context = {
+                "id": request.id,
+                "name": request.name,
+                "args": request.argsrepr,
+                "kwargs": request.kwargsrepr,
+                "eta": request.eta,
+            }
+            _logger.info(LOG_RECEIVED, context, extra={"data": context})
+        signals.task_received.send(sender=self._feeder.consumer, request=request)
+        if self._feeder.sends_events:
+            request.send_event(
+                "task-received",
+                name=request.name,
+                args=request.argsrepr,
+                kwargs=request.kwargsrepr,
+                root_id=request.root_id,
+                parent_id=request.parent_id,
+                retries=request.request_dict.get("retries", 0),
+                eta=request.eta and request.eta.isoformat(),
+                expires=request.expires and request.expires.isoformat(),
+            )

@@ -1,0 +1,360 @@
+"""Celery requests for the dispatcher's work.
+
+They keep Celery's bookkeeping, events and hooks. Only the stored effect decides expiry, ETA and rate, and whatever
+ends a run becomes an outcome for the dispatcher instead of an acknowledgement.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import signal
+from contextlib import suppress
+from functools import cache, cached_property
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from celery.exceptions import Retry, TaskRevokedError, Terminated, TimeLimitExceeded, WorkerLostError
+from celery.platforms import signals as platform_signals
+from celery.utils.imports import symbol_by_name
+from celery.utils.saferepr import saferepr
+from celery.worker import state
+from celery.worker.request import Request
+
+from outbox_core.common.redaction import redact, redact_value
+from outbox_core.effects.job import Result
+from outbox_core.effects.outcomes import Crashed, Dropped, DropReason
+from outbox_core.effects.states import DONE, DROP, State
+from outbox_core.tasks.calls import without_object_ids
+from outbox_core.worker.pool_process import Reply, confirm_sigterm, run_call, run_job
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.effects.job import Job
+    from outbox_core.effects.outcomes import Outcome, Settlement
+    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.pool import PoolCall
+
+_logger = logging.getLogger("celery.worker.request")
+
+_EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
+_NOT_HEADERS = frozenset({"args", "kwargs", *_EMBEDDED})
+_MAX_REPR_CHARS = 1_024
+
+
+class OutboxRequest(Request):
+    """A request that came from the dispatcher instead of the broker."""
+
+    hard_limit_s: float | None = None
+    soft_limit_s: float | None = None
+    pool_result: Any = None
+    submitted = False
+    ended = False
+    _already_cancelled = False
+    _already_revoked = False
+
+    feeder: PoolFeeder
+    work: Any
+
+    @classmethod
+    def build(cls, feeder: PoolFeeder, work: Job | PoolCall, task: Any, fields: dict[str, Any]) -> Any:
+        """Create a request from the fields of `Task.request`, as Celery's strategy does from a message."""
+        delivery_info = fields.get("delivery_info", {})
+        properties = {
+            "correlation_id": fields["id"],
+            "reply_to": fields.get("reply_to"),
+            "priority": delivery_info.get("priority"),
+        }
+        body = (fields["args"], fields["kwargs"], {name: fields.get(name) for name in _EMBEDDED})
+        message = SimpleNamespace(
+            headers=fields, body=body, payload=body, delivery_info=delivery_info, properties=properties
+        )
+        consumer = feeder.consumer
+        request = cls(
+            message,
+            app=consumer.app,
+            hostname=consumer.hostname,
+            eventer=consumer.event_dispatcher,
+            task=task,
+            connection_errors=consumer.connection_errors,
+            body=body,
+            headers=fields,
+            decoded=True,
+        )
+        request.feeder = feeder
+        request.work = work
+        return request
+
+    @property
+    def acknowledged(self) -> bool:
+        """False until it ends, so that a cold shutdown cancels it. The loss of the broker's connection does not."""
+        return self.ended or self.feeder.consumer.connection is None
+
+    def acknowledge(self) -> None:
+        """Do nothing: there is no message."""
+
+    def reject(self, requeue: bool = False) -> None:  # noqa: FBT001, FBT002 - Celery's signature
+        """Do nothing: there is no message."""
+
+    def revoked(self) -> bool:
+        """Ignore the ids that the worker remembers, which may be those of a replayed call or another tenant's."""
+        return False
+
+    def execute_using_pool(self, pool: Any, **_options: Any) -> Any:
+        """Give the work to the pool. Raises TaskRevokedError, as Celery expects, if it must no longer start."""
+        if self.ended or not self.may_start():
+            self.feeder.forget(self)
+            raise TaskRevokedError(self.id)
+        self.submitted = True
+        target, args = self.target()
+        self.pool_result = result = pool.apply_async(
+            target,
+            args=(self.hostname, *args),
+            accept_callback=self.on_accepted,
+            timeout_callback=self._timed_out,
+            callback=self._returned,
+            error_callback=self._raised,
+            soft_timeout=self.soft_limit_s,
+            timeout=self.hard_limit_s or 0,
+        )
+        if hasattr(result, "_soft_timeout"):  # The prefork pool puts the worker's defaults in place of None.
+            result._soft_timeout = self.soft_limit_s  # noqa: SLF001 - read when a process accepts the job
+            result._timeout = self.hard_limit_s  # noqa: SLF001 - as above
+        return result
+
+    def may_start(self) -> bool:
+        """Return whether the work may start now."""
+        return not self.feeder.is_stopping()
+
+    def target(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+        """Return the function that the pool calls, and its arguments after the worker's name."""
+        raise NotImplementedError
+
+    def conclude(self, value: Any, error: BaseException | None) -> None:
+        """Take what the pool returned, or the error that ended the run. Called once."""
+        raise NotImplementedError
+
+    def _returned(self, value: Any) -> None:
+        if isinstance(value, ExceptionInfo):  # A pool without processes reports a BaseException in this way.
+            self._raised(value)
+        elif value == (False, None, None):  # The gevent pool has killed the task.
+            self.end(None, WorkerLostError("its greenlet was killed"))
+        else:
+            self.end(value, None, feed=True)
+
+    def _raised(self, einfo: Any) -> None:
+        self.end(None, _exception(einfo))
+
+    def _timed_out(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - the pool's signature
+        if not soft:
+            self._confirm_sigterm()
+            self.end(None, TimeLimitExceeded(timeout))
+        self.on_timeout(soft, timeout)
+
+    def end(self, value: Any, error: BaseException | None, *, feed: bool = False) -> None:
+        """End the request, unless it has ended already. With `feed`, its process is free for the next one."""
+        if self.ended:
+            return
+        self.ended = True
+        try:
+            self.conclude(value, error)
+        except Exception:
+            _logger.exception("Task %s[%s]: a request hook raised", self.name, self.id)
+        finally:
+            self.feeder.forget(self, feed=feed)
+
+    def on_timeout(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - Celery's signature
+        """Log the time limit."""
+        level, kind = (logging.WARNING, "Soft") if soft else (logging.ERROR, "Hard")
+        _logger.log(level, "%s time limit (%ss) exceeded for %s[%s]", kind, timeout, self.name, self.id)
+
+    def cancel(self, pool: Any, signal: Any = None, emit_retry: bool = True) -> None:  # noqa: ARG002, FBT001, FBT002 - Celery's signature
+        """End the run without revoking it. Does nothing in a pool that cannot end a task."""
+        if self.time_start and not self.ended and not self._already_cancelled:
+            with suppress(NotImplementedError):
+                self._send_signal(pool, signal)
+                self._already_cancelled = True
+
+    def _send_signal(self, pool: Any, name: Any) -> int:
+        number: int = platform_signals.signum(name or signal.SIGTERM)
+        if number == signal.SIGTERM:
+            self._confirm_sigterm()
+        pool.terminate_job(self.worker_pid, number)
+        return number
+
+    def _confirm_sigterm(self) -> None:
+        if self.feeder.has_processes and self.worker_pid:
+            confirm_sigterm(self.worker_pid)
+
+    def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's signature
+        """Send a task event through the worker's current connection, if it has one."""
+        if self.task.send_events:
+            self.feeder.send_event(type, self.id, **fields)
+
+
+class CallRequest(OutboxRequest):
+    """A drain or a consumer's poll."""
+
+    work: PoolCall
+
+    def target(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+        """See the base class."""
+        return run_call, (self.work.name, self.work.args)
+
+    def conclude(self, value: Any, error: BaseException | None) -> None:
+        """See the base class."""
+        if error is not None and not self.feeder.is_stopping():
+            _logger.error("%s%s failed: %r", self.name, self.work.args, error)
+        self.work.done(value[0] if error is None else None)
+
+    def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's signature
+        """Send nothing, because a monitor shows only tasks and bots."""
+
+
+class EffectRequest(OutboxRequest):
+    """One run of a durable task, a bot or a projector. `on_time_limit` returns its outcome at the hard limit."""
+
+    work: Job
+    on_time_limit: Callable[[TimeLimitExceeded], Outcome]
+    _settlement: Settlement | None = None
+    _started = False
+
+    def may_start(self) -> bool:
+        """Return whether the job is still held. It then counts as running."""
+        self._started = self._started or (super().may_start() and self.feeder.dispatcher.held.start(self.work))
+        return self._started
+
+    def target(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
+        """See the base class. The process decodes the arguments again, because they need not be picklable."""
+        headers = {name: value for name, value in self.request_dict.items() if name not in _NOT_HEADERS}
+        return run_job, (self.work, headers)
+
+    def conclude(self, value: Reply | None, error: BaseException | None) -> None:
+        """Give the dispatcher the result, and then call the hooks that a custom request class may override."""
+        dispatcher, job = self.feeder.dispatcher, self.work
+        if value is not None:
+            self._settlement = dispatcher.finish(job, value.result)
+            self._report(value)
+        elif self._already_revoked:
+            dispatcher.finish(job, Result(Dropped(DropReason.REVOKED)))
+            self.on_failure(_exception_info(error or Terminated()))
+        elif isinstance(error, TimeLimitExceeded):
+            outcome = self.on_time_limit(error)
+            self._settlement = dispatcher.finish(job, Result(outcome, job.result.follow_ons))
+            self.on_failure(_exception_info(error))
+        elif self._already_cancelled or self.feeder.is_stopping():
+            dispatcher.held.give_up([job])
+        else:
+            attempt = job.effect.attempts + 1
+            _logger.error("Task %s[%s] lost its process in attempt %d: %r", self.name, self.id, attempt, error)
+            self._settlement = dispatcher.finish(job, Result(Crashed(f"{type(error).__name__}: {error}")))
+            self.on_retry(_exception_info(error or WorkerLostError()))
+
+    def _report(self, reply: Reply) -> None:
+        """Report the end of a run. It is not `on_success`, because Celery's worker never calls an override of that."""
+        settlement = self._settlement
+        failure = _unpickled(reply.failure)
+        if failure is None and settlement is not None and settlement.edge is DONE:
+            self._report_success(reply, settlement)
+            return
+        if failure is None:
+            reason = settlement.error if settlement else "its claim was lost"
+            failure = _exception_info(RuntimeError(reason))
+        self.on_failure(failure, return_ok=True)
+
+    def _report_success(self, reply: Reply, settlement: Settlement) -> None:
+        ran = reply.result.ran
+        runtime = reply.runtime or (ran[1] if ran else 0.0)
+        state.task_ready(self, successful=True)
+        if self.work.effect.call is None:  # Celery's tracer logs this for a task.
+            _logger.info("Task %s[%s] succeeded in %ss", self.name, self.id, runtime)
+        if self.feeder.sends_events:
+            shown = settlement.run and _shown(settlement.run.result)
+            result = shown or reply.value
+            self.send_event("task-succeeded", result=result and redact(result), runtime=runtime)
+
+    def on_failure(self, exc_info: Any, send_failed_event: bool = True, return_ok: bool = False) -> None:  # noqa: ARG002, FBT001, FBT002 - Celery's signature
+        """Send the event that matches the outcome. The task's handlers and error links have been called already."""
+        settlement = self._settlement
+        if settlement is None:
+            return
+        if settlement.edge.target is State.FAILED:
+            if send_failed_event:
+                self._send_error("task-failed", exc_info)
+        elif settlement.edge.target is not State.DONE:
+            self.on_retry(exc_info)
+        elif settlement.edge is DROP and settlement.outcome != DropReason.IGNORED:
+            self.send_event("task-revoked", terminated=False, signum=None, expired=False)
+
+    def on_retry(self, exc_info: Any) -> None:
+        """Report that the effect will run again."""
+        self._send_error("task-retried", exc_info)
+
+    def _send_error(self, kind: str, exc_info: Any) -> None:
+        settlement = self._settlement
+        if settlement is None or not self.feeder.sends_events:
+            return
+        exception = settlement.error
+        if self.work.effect.call is not None:
+            error = _exception(exc_info)
+            exception = redact(saferepr(error.exc or error if isinstance(error, Retry) else error))
+        self.send_event(kind, exception=exception, traceback=settlement.traceback)
+
+    def terminate(self, pool: Any, signal: Any = None) -> None:
+        """End the run and revoke it, as `revoke(terminate=True)` asks."""
+        if not self.time_start:
+            self._terminate_on_ack = (pool, signal)
+            return
+        if not self.ended and not self._already_revoked:
+            number = self._send_signal(pool, signal)
+            self._already_revoked = True
+            self._announce_revoked("terminated", terminated=True, signum=number, expired=False)
+
+    @cached_property
+    def argsrepr(self) -> str:
+        """The arguments as a monitor shows them, without secrets."""
+        return str(self._argsrepr or _shown(tuple(without_object_ids(self.args))))
+
+    @cached_property
+    def kwargsrepr(self) -> str:
+        """The keyword arguments as a monitor shows them, without secrets."""
+        return str(self._kwargsrepr or _shown(without_object_ids(self.kwargs)))
+
+    def info(self, safe: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002 - Celery's signature
+        """Describe the request for `inspect`."""
+        args = self.argsrepr if safe else without_object_ids(self.args)
+        kwargs = self.kwargsrepr if safe else without_object_ids(self.kwargs)
+        return {**super().info(safe), "args": args, "kwargs": kwargs}
+
+
+@cache
+def request_class(configured: Any) -> type[EffectRequest]:
+    """Return the class for a task's `Request` setting. A custom class's methods reach ours by `super`."""
+    own = symbol_by_name(configured)
+    return EffectRequest if own is Request else type(own.__name__, (own, EffectRequest), {})
+
+
+def _exception(einfo: Any) -> Any:
+    error = einfo.exception
+    return error.exc if isinstance(error, ExceptionWithTraceback) else error
+
+
+def _unpickled(failure: bytes | None) -> Any:
+    """Return the exception info that a pool process sent, or None if there is none or it cannot be read."""
+    if failure is not None:
+        with suppress(Exception):
+            return pickle.loads(failure)  # noqa: S301 - from this worker's own process
+    return None
+
+
+def _exception_info(error: BaseException) -> Any:
+    try:
+        raise error  # noqa: TRY301 - ExceptionInfo reads the current exception
+    except BaseException:  # noqa: BLE001 - as above
+        return ExceptionInfo()
+
+
+def _shown(value: object) -> str:
+    return str(saferepr(redact_value(value), _MAX_REPR_CHARS))

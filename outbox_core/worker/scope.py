@@ -1,0 +1,50 @@
+"""Give each run of a bot, projector or observer the signals and error reporting of a Celery task."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from celery import Celery, Task, signals, states
+
+from outbox_core.errors import RetryLater
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+@contextmanager
+def task_scope(app: Celery, name: str, run_id: str) -> Iterator[None]:
+    """Enter a Sentry scope, and send `task_prerun` and `task_postrun` around the block."""
+    with ExitStack() as stack:
+        if isolation_scope := getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None):
+            stack.enter_context(isolation_scope())
+        if signals.task_prerun.receivers or signals.task_postrun.receivers:
+            stack.enter_context(_task_signals(handler_task(app, name), run_id))
+        yield
+
+
+@cache
+def handler_task(app: Celery, name: str) -> Any:
+    """Return an unregistered task that represents a bot or another handler in signals and requests."""
+    task = type("Handler", (Task,), {"name": name})()
+    task.bind(app)
+    return task
+
+
+@contextmanager
+def _task_signals(task: Any, run_id: str) -> Iterator[None]:
+    call = {"sender": task, "task": task, "task_id": run_id, "args": (), "kwargs": {}}
+    state, result = states.SUCCESS, None
+    task.push_request(id=run_id, task=task.name, args=(), kwargs={}, delivery_info={}, called_directly=False)
+    try:
+        signals.task_prerun.send(**call)
+        yield
+    except BaseException as error:
+        state, result = states.RETRY if isinstance(error, RetryLater) else states.FAILURE, error
+        raise
+    finally:
+        signals.task_postrun.send(**call, retval=result, state=state)
+        task.pop_request()

@@ -1,0 +1,148 @@
+"""Claim, run and settle one tenant's due effects in the calling thread, for local mode and `Outbox.run_slice`."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from outbox_core.common.waiting import MAX_WAIT_S, Heartbeat, retry_transient
+from outbox_core.effects.held import HeldJobs
+from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.pauses import holds_tenant
+from outbox_core.telemetry.context import bound
+from outbox_core.worker.jobs import accept_claim, run_effect
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from outbox_core.effects.job import Job, Stores
+    from outbox_core.effects.limits import Admission
+    from outbox_core.effects.model import Claim
+    from outbox_core.effects.pauses import Scope
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
+
+_log = logging.getLogger("outbox.slice")
+
+
+@dataclass(slots=True)
+class SliceReport:
+    """Counts of a slice's claimed, settled and fenced-out effects. `more` is true if others are still due."""
+
+    claimed: int = 0
+    settled: int = 0
+    fenced_out: int = 0
+    more: bool = False
+
+
+def run_slice(
+    store: TenantStore, runtime: Runtime, queue: str = "", admission: Admission | None = None
+) -> SliceReport | None:
+    """Run a tenant's due effects for about SLICE_TIME. Returns None if the tenant is paused.
+
+    Expired leases are reclaimed first (E28). Raises TransientError if the store is unavailable; claimed effects are
+    then released or left to expire. A queue with a limit needs `admission`.
+    """
+    pauses = store.subscriptions.pauses()
+    if holds_tenant(pauses):
+        return None
+    stores: Stores = admission.store.tenant if admission else lambda _: store
+    held = HeldJobs(stores, runtime)
+    report = SliceReport(more=True)
+    deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
+    crowded = False
+    with bound(tenant=store.tenant_id):
+        store.effects.reclaim()
+        while report.more and not runtime.stopping():
+            claim = _claim(store, runtime, queue, admission, crowded=crowded)
+            if claim is None:
+                report.more = False
+                break
+            crowded = claim.lost > 0
+            released = held.released
+            held.writer.unblocked_queues.clear()
+            report.claimed += len(claim.effects)
+            _run_claim(stores, runtime, held, claim, {store.tenant_id: pauses})
+            report.more = claim.more or claim.dead_lettered > 0 or admission is not None or held.released > released
+            report.more |= queue in held.writer.unblocked_queues
+            if runtime.clock.monotonic() >= deadline:
+                break
+            if report.more:
+                pauses = store.subscriptions.pauses()
+                report.more = not holds_tenant(pauses)
+    if report.more:
+        hint_queue(runtime, store.tenant_id, queue)
+    report.settled = held.writer.settled
+    report.fenced_out = held.writer.fenced_out
+    return report
+
+
+def _claim(
+    store: TenantStore, runtime: Runtime, queue: str, admission: Admission | None, *, crowded: bool
+) -> Claim | None:
+    limits = runtime.limits
+    if admission is None:
+        return store.effects.claim_due(
+            limits.claim_batch, worker=runtime.worker, lease=limits.effect_lease, crowded=crowded, queue=queue
+        )
+    claim = admission.claim(store.tenant_id, 1)  # Permits are taken only for effects that start at once.
+    if claim is None and admission.wait_s:
+        hint_queue(runtime, store.tenant_id, queue, admission.wait_s)
+    return claim
+
+
+def _run_claim(
+    stores: Stores, runtime: Runtime, held: HeldJobs, claim: Claim, pauses: Mapping[str, frozenset[Scope]]
+) -> None:
+    if not claim.effects:
+        return
+    try:
+        with _Upkeep(held, runtime):
+            _run_jobs(stores, runtime, held, accept_claim(stores, runtime, held, claim, pauses))
+    finally:
+        held.give_up_waiting()
+        try:
+            _patiently(runtime, held.write_outcomes)
+        finally:
+            _patiently(runtime, held.release)
+
+
+def _run_jobs(stores: Stores, runtime: Runtime, held: HeldJobs, jobs: Sequence[Job]) -> None:
+    """Run the jobs in order, writing their outcomes after each SETTLE_INTERVAL (E50)."""
+    interval_s = runtime.limits.settle_interval.total_seconds()
+    written_at = runtime.clock.monotonic()
+    for job in jobs:
+        if runtime.clock.monotonic() - written_at >= interval_s:
+            _patiently(runtime, held.write_outcomes)
+            written_at = runtime.clock.monotonic()
+        if runtime.stopping():
+            return
+        if held.start(job):
+            held.finish(job, run_effect(stores, runtime, job))
+
+
+def _patiently(runtime: Runtime, write: Callable[[], None]) -> None:
+    """Retry for one lease. If the write were given up, its effects would each use an attempt."""
+    deadline = runtime.clock.monotonic() + runtime.limits.effect_lease.total_seconds()
+    retry_transient(runtime.clock, deadline, write, retry_denied=True)
+
+
+class _Upkeep(Heartbeat):
+    """While a job runs, renews its lease, releases the jobs that wait too long, and stores earlier outcomes."""
+
+    def __init__(self, held: HeldJobs, runtime: Runtime) -> None:
+        self._held = held
+        self._clock = runtime.clock
+        self._late_at = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
+        super().__init__("outbox-heart")
+
+    def _beat(self) -> None:
+        while not self._stopped_within(MAX_WAIT_S):
+            try:
+                self._held.renew()
+                if self._held.give_up_waiting(only_late=True) or self._clock.monotonic() >= self._late_at:
+                    self._held.write_outcomes()
+                self._held.release()
+            except Exception:  # noqa: BLE001 - the next beat tries again
+                _log.exception("the leases of a claim could not be maintained")

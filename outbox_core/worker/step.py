@@ -1,0 +1,118 @@
+"""The bootstep that runs the dispatcher in a Celery worker."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from celery import bootsteps
+from celery.worker import state
+
+from outbox_core.handlers import registry
+from outbox_core.outbox import Outbox
+from outbox_core.tasks.task import is_durable
+from outbox_core.worker.broker import trim_queue
+from outbox_core.worker.control import extend_panel
+from outbox_core.worker.feeder import PoolFeeder, is_requested
+from outbox_core.worker.loop import Loop
+from outbox_core.worker.outage import (
+    close_lost_connection,
+    connect_while_serving,
+    track_unless_exited,
+    yield_between_attempts,
+)
+from outbox_core.worker.service import WorkerService
+
+if TYPE_CHECKING:
+    from outbox_core.worker.installation import Installation
+
+_TRIM_INTERVAL_S = 60.0
+_MAX_FORMER_HINTS = 1_000
+
+
+class DispatcherStep(bootsteps.StartStopStep):
+    """Starts with the first connection to the broker, and stops only after the pool, so that it outlives both."""
+
+    name = "outbox.Dispatcher"
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def __init__(self, consumer: Any, **options: Any) -> None:
+        super().__init__(consumer, **options)
+        self._installation: Installation = consumer.app.outbox_installation
+        self._feeder = PoolFeeder(consumer, self._installation)
+        self._service: WorkerService | None = None
+        self._trimmer = Loop("trimming the hint queues of earlier releases", self._trim)
+        consumer.outbox_service = None
+
+    def start(self, consumer: Any) -> None:
+        """Start the dispatcher, unless the worker has only reconnected."""
+        if self._service is not None:
+            return
+        feeder = self._feeder
+        flows = [bot.flow for bot in registry]
+        flows += [task.outbox_flow for task in consumer.app.tasks.values() if is_durable(task)]
+        service = WorkerService(self._create_outbox, feeder, drain_in_pool=any(flow.ordering_key for flow in flows))
+        self._service = consumer.outbox_service = service
+        if service.dispatcher is not None:
+            feeder.dispatcher = service.dispatcher
+        if consumer.pool.flush is not None:
+            consumer.pool.flush = partial(feeder.flush_pool, consumer.pool.flush)
+        if consumer.hub is not None:
+            consumer.connection_for_read = partial(self._reconnect, consumer.connection_for_read)
+        pool = getattr(consumer.pool, "_pool", None)
+        if track := getattr(pool, "_track_child_process", None):
+            vars(pool)["_track_child_process"] = partial(track_unless_exited, track)
+        if consumer.pool.is_green:
+            yield_between_attempts()
+        on_lost = consumer.on_connection_error_after_connected
+        consumer.on_connection_error_after_connected = partial(close_lost_connection, consumer, on_lost)
+        extend_panel()
+        for starting in (service, feeder.loop, self._trimmer):
+            starting.start()
+
+    def _create_outbox(self, service: WorkerService) -> Outbox:
+        """The dispatcher has its own client, so that tasks in a thread or gevent pool cannot exhaust it."""
+        installation = self._installation
+        return Outbox(
+            installation.settings,
+            hints=service,
+            offers=service,
+            stopping=self._feeder.is_stopping,
+            tasks=installation.tasks,
+        )
+
+    def _reconnect(self, connect: Any, *args: Any, **options: Any) -> Any:
+        if self._feeder.consumer.connection is not None:  # Another step wants a connection of its own.
+            return connect(*args, **options)
+        return connect_while_serving(self._feeder, partial(connect, *args, **options))
+
+    def register_with_event_loop(self, _consumer: Any, hub: Any) -> None:
+        """Called for each connection to the broker."""
+        self._feeder.register(hub)
+
+    def stop(self, _consumer: Any) -> None:
+        """Do nothing, because this is also called when the connection is lost."""
+
+    def close(self, _consumer: Any) -> None:
+        """Stop claiming, and end the runs if the shutdown is cold."""
+        self._feeder.closing = True
+        if is_requested(state.should_terminate):
+            self._feeder.cancel_all()
+
+    def shutdown(self, _consumer: Any) -> None:
+        """Store what remains. The pool has stopped."""
+        service, self._service = self._service, None
+        self._feeder.closing = True
+        self._trimmer.stop()
+        self._feeder.close()
+        if service is not None:
+            service.stop()
+
+    def _trim(self) -> float:
+        """Senders of earlier releases still publish hints, which no worker of this one consumes."""
+        consumer = self._feeder.consumer
+        for queue in self._installation.former_hint_queues(consumer):
+            with suppress(Exception):  # The queue may not exist, and the worker reports a broker that is down.
+                trim_queue(consumer.app, queue, _MAX_FORMER_HINTS)
+        return _TRIM_INTERVAL_S

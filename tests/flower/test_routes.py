@@ -1,0 +1,263 @@
+"""The Outbox tab's routes and permissions, in a real Flower application on MongoDB."""
+
+import asyncio
+import html
+import queue
+import re
+import threading
+from contextlib import ExitStack, closing, contextmanager
+from datetime import timedelta
+from types import SimpleNamespace
+
+import httpx
+import pytest
+from celery import Celery
+from flower.app import Flower
+from flower.options import default_options
+from flower.urls import settings
+from tornado.web import create_signed_value
+
+from outbox_core import DefinitiveError, install
+from outbox_core.common.limits import Limits
+from outbox_core.effects.model import NewTask
+from outbox_core.settings import Settings
+from tests.harness.lifecycle import begun, tell_many
+from tests.simulation.play import run_whole
+from tests.tasks.deployment import free_ports
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.promise("O13")
+PAGES = ["", "/effects", "/dead", "/subscriptions", "/consumers", "/pauses", "/progress", "/action?do=replay-all"]
+ROUTES = [*PAGES, "/effect?id=a|b|c", "/delivery?id=a|b|c", "/static/outbox.css", "/static/outbox.js"]
+PAUSE = {"do": "pause", "kind": "tenant", "tenant": "acme", "why": "a <b> & c"}
+BASIC = {"basic_auth": ["ann:pass:word"]}
+TOKEN = "a" * 32
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+@pytest.fixture(autouse=True)
+def _generous_page_timeout(monkeypatch):
+    """Keep a slow machine from being reported as an unavailable database."""
+    monkeypatch.setattr("outbox_core.flower.base._TIMEOUT_S", 60)
+
+
+@contextmanager
+def serving(app, **options):
+    (port,), started = free_ports(1), queue.Queue()
+    options = SimpleNamespace(**{**default_options.as_dict(), "address": "127.0.0.1", **options})
+
+    async def serve():
+        server, stop = Flower(capp=app, options=options, **settings).listen(port, "127.0.0.1"), asyncio.Event()
+        started.put((asyncio.get_running_loop(), stop))
+        await stop.wait()
+        server.stop()
+        await server.close_all_connections()
+
+    thread = threading.Thread(target=lambda: asyncio.run(serve()))
+    thread.start()
+    loop, stop = started.get(timeout=30)
+    auth = ("ann", "pass:word") if options.basic_auth else None
+    try:
+        with httpx.Client(
+            base_url=f"http://127.0.0.1:{port}", auth=auth, cookies={"_xsrf": TOKEN}, timeout=90
+        ) as client:
+            yield client
+    finally:
+        loop.call_soon_threadsafe(stop.set)
+        thread.join()
+
+
+@pytest.fixture
+def app(mongo_server, mongo_harness):
+    app = Celery(broker="memory://", backend="cache+memory://", set_as_current=False)
+    with closing(install(app, Settings(mongo_url=mongo_server.url, mongo_db=mongo_harness.database.name, hints=False))):
+        yield app
+
+
+@pytest.fixture
+def flower(app):
+    with ExitStack() as stack:
+        yield lambda **options: stack.enter_context(serving(app, **options))
+
+
+@pytest.fixture
+def fail(app, mongo_harness):
+    """Make dead letters whose text has markup and secrets."""
+
+    def bot(*_, **__):
+        raise DefinitiveError(f"{MARKUP} redis://user:hunter2@host")
+
+    def make(tenant, count=1):
+        arguments = {"url": "https://example.com/hunter2", "note": MARKUP}
+        app.outbox.subscribe(tenant, "s", "mail", vars=arguments, types=[MARKUP])
+        app.outbox.append_many(tenant, [{"type": MARKUP, "data": {"user": {"password": "hunter2"}, MARKUP: 1}}] * count)
+        app.outbox.drain_tenant(tenant)
+        run_whole(app.outbox.tenant(tenant), mongo_harness.runtime({"mail": bot}))
+
+    return make
+
+
+def loaded(client, url):
+    """Return a page once it has stopped counting or working."""
+    pages = []
+    wait_until(lambda: pages.append(client.get(url)) or 'data-refresh="1"' not in pages[-1].text)
+    assert pages[-1].status_code == 200, (url, pages[-1].text[-900:])
+    return pages[-1].text
+
+
+def post(client, fields, **options):
+    return client.post("/outbox/action", data={"_xsrf": TOKEN, **fields}, **options)
+
+
+def form_of(client, url):
+    hidden = re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', loaded(client, url))
+    return {"why": "fixed", **{name: html.unescape(value) for name, value in hidden}}
+
+
+def submit(client, form):
+    return loaded(client, post(client, form).headers["location"])
+
+
+def test_every_page_renders_when_empty_and_flower_links_to_the_tab(flower):
+    client = flower()
+    assert all("Read-only" in loaded(client, f"/outbox{page}") for page in PAGES)
+    assert 'href="/outbox"' in client.get("/tasks").text
+
+
+def test_every_link_keeps_the_prefix_and_every_value_is_redacted_text(flower, app, fail, mongo_harness):
+    fail("acme")
+    store, message = mongo_harness.acme, '{"args": ["hunter2"], "argsrepr": "hidden", "kwargs": {"odd": "\\ud800"}}'
+    store.consumers.park(begun(store), tell_many(store, 2)[0], read=0, attempts=10, failure_class="KeyError")
+    app.outbox.enqueue(NewTask(tenant_id="acme", task_id="t", bot_id="task", message=message))
+    app.outbox.pause_subscription("acme", "s", by=MARKUP, why=MARKUP)
+    client, waiting, seen = flower(url_prefix="ops/flower", **BASIC), {"/ops/flower/outbox"}, {}
+    while waiting:
+        url = waiting.pop()
+        seen[url] = loaded(client, url)
+        waiting |= {html.unescape(link) for link in re.findall(r'(?:href|src)="([^"]*outbox[^"]*)"', seen[url])} - {
+            *seen
+        }
+    assert {url.split("?")[0] for url in seen} == {
+        f"/ops/flower/outbox{r.split('?')[0]}" for r in ROUTES if r != "/progress"
+    }
+    assert [url for url, text in seen.items() if MARKUP in text or "hunter2" in text] == []
+    assert any(html.escape(MARKUP) in text and "in bot" in text for text in seen.values())
+    assert client.get("/outbox").status_code == 404
+
+
+@pytest.mark.parametrize(("options", "statuses"), [(BASIC, {401}), ({"auth": ".*@example.com"}, {302, 403})])
+def test_every_route_needs_a_login(flower, options, statuses):
+    client = flower(**options)
+    for auth in (None, ("ann", "wrong")):
+        responses = [client.request(verb, f"/outbox{route}", auth=auth) for route in ROUTES for verb in ("GET", "POST")]
+        assert {response.status_code for response in responses} == statuses
+
+
+@pytest.mark.parametrize(
+    ("options", "dev", "request_options", "operator"),
+    [
+        (BASIC, "", {}, "ann"),
+        ({"auth": ".*@example.com"}, "", {}, "bo@example.com"),
+        ({}, "1", {}, "(outbox dev)"),
+        ({}, "", {}, None),
+        ({}, "", {"auth": ("ann", "unchecked")}, None),
+        ({**BASIC, "read_only": True}, "1", {}, None),
+        ({"address": ""}, "1", {}, None),
+        ({}, "1", {"headers": {"Host": "example.com"}}, None),
+    ],
+)
+def test_a_change_needs_an_operator_a_token_and_a_post(
+    flower, mongo_harness, monkeypatch, options, dev, request_options, operator
+):
+    monkeypatch.setenv("OUTBOX_DEV_FLOWER", dev)
+    monkeypatch.setenv("FLOWER_UNAUTHENTICATED_API", "true")
+    client = flower(**options)
+    client.cookies["user"] = create_signed_value(settings["cookie_secret"], "user", "bo@example.com").decode()
+    assert "access-control-allow-origin" not in client.get("/outbox/action", params={**PAUSE, "_xsrf": TOKEN}).headers
+    assert [post(client, {**PAUSE, "_xsrf": bad}, **request_options).status_code for bad in ("", "b" * 32)] == [403] * 2
+    assert mongo_harness.raw("run_audit") == []
+    response = post(client, {**PAUSE, "by": "someone else"}, **request_options)
+    if operator is None:
+        assert (response.status_code, mongo_harness.raw("pauses")) == (403, [])
+    else:
+        assert "Paused." in loaded(client, response.headers["location"])
+        assert [(row["by"][-len(operator) :], row["why"]) for row in mongo_harness.raw("run_audit")] == [
+            (operator, PAUSE["why"])
+        ]
+
+
+@pytest.mark.parametrize(("verb", "state"), [("replay", "pending"), ("discard", "done:discarded")])
+def test_a_bulk_action_covers_only_what_was_previewed(flower, fail, mongo_harness, verb, state):
+    client = flower(**BASIC)
+    fail("acme", 3)
+    fail("other")
+    form = form_of(client, f"/outbox/action?do={verb}-all&tenant=acme&bot=mail")
+    fail("acme")
+    for invalid in ({"why": ""}, {"until": ""}, {"rate": "0"}):
+        assert post(client, form | invalid).status_code == 400
+    assert (form["total"], f"3 {verb}ed." in submit(client, form)) == ("3", True)
+    assert [one.effects.counts() for one in (mongo_harness.acme, mongo_harness.other)] == [
+        {state: 3, "failed": 1},
+        {"failed": 1},
+    ]
+
+
+def test_a_bulk_action_shows_progress_and_can_be_stopped(flower, fail, mongo_harness):
+    client = flower(**BASIC)
+    fail("acme", 60)
+    assert "Next page" in loaded(client, "/outbox/dead")
+    progress = post(client, form_of(client, "/outbox/action?do=replay-all") | {"rate": 1}).headers["location"]
+    wait_until(lambda: re.search(r"[1-9] of 60", client.get(progress).text))
+    client.post(progress, data={"_xsrf": TOKEN})
+    assert "Stopped: " in loaded(client, progress)
+    assert mongo_harness.acme.effects.counts().keys() == {"pending", "failed"}
+
+
+def test_a_waiting_task_can_be_run_or_cancelled(flower, app):
+    client = flower(**BASIC)
+    app.outbox.enqueue(NewTask(tenant_id="acme", task_id="waits", bot_id="task", message="{}", due=timedelta(days=1)))
+    for verb, result in (("run", "due now"), ("cancel", "Cancelled."), ("cancel", "Unchanged")):
+        assert result in submit(client, form_of(client, f"/outbox/action?do={verb}&id=acme|%23task|waits"))
+    assert app.AsyncResult("waits").state == "REVOKED"
+
+
+def test_subscriptions_are_paged_across_tenants(flower, app):
+    for number in range(60):
+        app.outbox.subscribe(f"t{number % 2}", f"sub{number}", "bot")
+    client = flower()
+    first = loaded(client, "/outbox/subscriptions")
+    second = loaded(client, re.search(r'rel="next" href="([^"]+)', first)[1])
+    assert sorted(map(int, re.findall(r"<td>sub(\d+)", first + second))) == list(range(60))
+
+
+def test_bad_input_gets_an_error_page(flower):
+    client = flower()
+    invalid = [
+        "effects?state=x",
+        "effects?after=x",
+        "effects?since=soon",
+        "effects?id=a b",
+        "dead?tenant=a|b",
+        "effect",
+    ]
+    invalid += ["dead?after=@", "action?do=drop", "action?do=pause&kind=bot", "effects?after=999999999999999|a||0"]
+    assert {path: client.get(f"/outbox/{path}").status_code for path in invalid} == dict.fromkeys(invalid, 400)
+    assert {client.get(f"/outbox/{page}?id=a|b|c").status_code for page in ("effect", "delivery")} == {404}
+
+
+def test_without_mongodb_the_tab_says_so_and_flower_works():
+    app, limits = Celery(broker="memory://", set_as_current=False), Limits(op_timeout=timedelta(seconds=0.1))
+    unreachable = Settings(mongo_url=f"mongodb://user:hunter22@127.0.0.1:{free_ports(1)[0]}", limits=limits)
+    with closing(install(app, unreachable)), serving(app) as client:
+        for response in (client.get(f"/outbox{page}") for page in PAGES[:6]):
+            assert (response.status_code, "MongoDB is unavailable" in response.text) == (503, True)
+            assert "hunter22" not in response.text
+        assert client.get("/tasks").status_code == 200
+
+
+def test_a_confirmation_names_the_bot_and_warns_about_an_unknown_one(app, flower, fail):
+    fail("acme")
+    client, (letter,) = flower(**BASIC), app.outbox.dead_letters()
+    assert "<dd>mail</dd>" in loaded(client, f"/outbox/action?do=discard&id={letter.letter_id}")
+    pages = [loaded(client, f"/outbox/action?do=pause&kind=bot&name={name}") for name in ("typo", "outbox.prune")]
+    assert ["Check its spelling" in page for page in pages] == [True, False]

@@ -1,0 +1,506 @@
+"""A handle of one tenant never returns or changes another's row: every call of every port, enumerated (L21)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from outbox_core.boards.model import Binding, Board, Card
+from outbox_core.effects import states as lifecycle
+from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
+from outbox_core.effects.flow import OrderingKey
+from outbox_core.effects.model import NewTask
+from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.effects.states import State
+from outbox_core.effects.store import Settled
+from outbox_core.errors import (
+    BoardNotFoundError,
+    CardNotFoundError,
+    ClaimLostError,
+    ConsumerNotFoundError,
+    EffectNotFoundError,
+    InvalidInputError,
+    InvariantError,
+    LeaseLostError,
+    LetterNotFoundError,
+    SubscriptionNotFoundError,
+)
+from outbox_core.events.model import Horizon
+from outbox_core.events.store import JournalEntry
+from outbox_core.events.subscribing import add_subscription
+from outbox_core.lifecycle.consumers import ConsumerSnapshot
+from outbox_core.lifecycle.store import StreamPage
+from tests.effects.world import use_limiter
+from tests.harness.examples import (
+    append,
+    by_edge,
+    claim,
+    dead_event,
+    done,
+    event,
+    materialize,
+    new_effect,
+    run_record,
+    said,
+    subscription,
+)
+from tests.harness.faults import PORTS, port_methods
+from tests.harness.lifecycle import begun, deletion, register, tell, tell_many
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from outbox_core.effects.model import Claim
+    from outbox_core.store import TenantStore
+    from tests.harness.base import Harness
+
+HOLD = timedelta(seconds=30)
+LEASE = timedelta(seconds=60)
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+SAID = OperatorRequest(by="ann", why="rows are gone", operation="op-1")
+COLLECTIONS = (
+    "event_sequences",
+    "board_events",
+    "trigger_cursors",
+    "trigger_subscriptions",
+    "trigger_effects",
+    "runs",
+    "drain_journal",
+    "rule_sets",
+    "rule_versions",
+    "tenant_slots",
+    "board_cards",
+    "boards",
+    "lifecycle_sequences",
+    "lifecycle_outbox",
+    "lifecycle_consumer_cursors",
+    "lifecycle_dead_letters",
+    "run_audit",
+    "pauses",
+)
+
+
+class Victim:
+    """All that the tenant `other` has, and what somebody could know of it."""
+
+    def __init__(self, harness: Harness) -> None:
+        self.harness = harness
+        store = harness.other
+        for key in ("held", "free"):
+            store.effects.unblock()
+            call = {"bot_id": "bot", "message": "{}", "queue": "ordered", "key": OrderingKey(key)}
+            store.effects.enqueue([NewTask(tenant_id="other", task_id=key, **call)])
+        use_limiter(harness.store, "other|bot")
+        append(store, "e1", "e2", source="board", subject="c1")
+        read = store.progress.load()
+        entry = JournalEntry(entry_id="j", follows="", first_seq=1, last_seq=2, rows=1, skips=())
+        assert store.progress.commit(read, seq=2, marks=(), poison=read.poison, entry=entry)
+        store.subscriptions.add(subscription(tenant="other"))
+        self.rules = store.subscriptions.remember(store.subscriptions.enabled())
+        with store.transactions.begin() as transaction:
+            self.card = store.cards.put(
+                Card(tenant_id="other", card_id="c1", link="l", board="b", state="todo"), transaction
+            )
+            gone = Card(tenant_id="other", card_id="gone", deleted_at=harness.now())
+            store.cards.put(gone, transaction)
+            board = Board(tenant_id="other", board_id="b", columns=("todo",), binding=Binding(kind="k", target="t"))
+            self.board = store.boards.put(board, transaction)
+            transaction.commit()
+        materialize(store, 3, now=harness.now())
+        finished = claim(store, 1, LEASE)
+        store.effects.settle(finished, {"other|e1|sub": done(run_record(harness.now()))})
+        self.claim = claim(store, 1, LEASE)
+        harness.change("trigger_effects", _HELD, not_before=harness.now() - LEASE)
+        failed = claim(store, 1, LEASE)
+        store.effects.settle(failed, {_FAILED: by_edge(lifecycle.FAIL)})
+        store.effects.materialize([dead_event("other|e9", tenant="other")], harness.now())
+        store.effects.materialize([new_effect(8, tenant="other", paused=True)], harness.now())
+        assert harness.store.pauses.pause(Scope(PauseKind.BOT, "other", "resting"), SAID)
+        store.effects.mark_shutdown("stopped")
+        self.event, self.parked = tell_many(store, 2)
+        with store.transactions.begin() as transaction:
+            store.audit.record(self.event, "ann", "why", transaction)
+            transaction.commit()
+        self.lease = begun(store, "theirs")
+        assert store.consumers.acknowledge(self.lease, read=0, sequence=1)
+        assert store.consumers.park(self.lease, self.parked, read=1, attempts=10, failure_class="KeyError")
+        assert store.consumers.ask_replay("theirs", self.parked.event_id, "ann", "")
+        assert store.consumers.park(
+            begun(store, "unresolved"), self.event, read=0, attempts=10, failure_class="KeyError"
+        )
+
+    def everything(self) -> dict[str, list[dict[str, Any]]]:
+        return {name: self.harness.raw(name, tenant_id="other") for name in COLLECTIONS}
+
+
+def _in_transaction(store: TenantStore, call: Callable[[Any], object]) -> object:
+    with store.transactions.begin() as transaction:
+        answer = call(transaction)
+        transaction.commit()
+    return answer
+
+
+def _adopt(store: TenantStore, session: object) -> None:
+    with store.transactions.adopt(session):
+        pass
+
+
+def _raises(error: type[Exception], call: Callable[[], object]) -> bool:
+    with pytest.raises(error):
+        call()
+    return True
+
+
+def _others_event(victim: Victim) -> Any:
+    return event(3, "new", tenant="other", now=victim.harness.now())
+
+
+def _commit_others(acme: TenantStore, victim: Victim) -> bool:
+    acme.progress.load()
+    theirs = victim.harness.other.progress.load()
+    return acme.progress.commit(theirs, seq=9, marks=(), poison=theirs.poison, entry=None)
+
+
+Attack = tuple["Callable[[TenantStore, Victim], object]", object]
+
+_TASK = NewTask(tenant_id="other", task_id="t", bot_id="task", message="{}", due=timedelta(days=1))
+_HELD = "other|e2|sub"
+_FAILED = "other|e3|sub"
+_DEAD = "other|#event|other|e9"
+
+
+def _dead_after(dead: Callable[..., Sequence[Any]]) -> Sequence[Any]:
+    return dead(DeadFilter(), after=LetterPosition(parked_at=EPOCH, key="other|"))
+
+
+ATTACKS: dict[str, Attack] = {
+    # What a handle of `acme` may answer when it is asked for what is `other`'s.
+    "log.allocate": (lambda acme, _: acme.log.allocate(1).first_seq, 1),
+    "log.insert": (lambda acme, v: _raises(InvariantError, lambda: acme.log.insert([_others_event(v)])), True),
+    "log.fill": (lambda acme, _: acme.log.fill([1, 2, 3]), 3),
+    "log.find": (lambda acme, _: dict(acme.log.find(["e1", "e2"])), {}),
+    "log.get": (lambda acme, _: dict(acme.log.get(["e1", "e2"])), {}),
+    "log.read_after": (lambda acme, _: list(acme.log.read_after(0, 10)), []),
+    "log.read_before": (lambda acme, _: list(acme.log.read_before(9, 10)), []),
+    "log.of_card": (lambda acme, _: list(acme.log.of_card("c1")), []),
+    "log.head": (lambda acme, _: acme.log.head().last_seq, 0),
+    "log.horizon": (lambda acme, _: acme.log.horizon(0), Horizon(0)),
+    "log.clear_undrained": (lambda acme, _: acme.log.clear_undrained(2), True),
+    "log.flag_undrained": (lambda acme, _: acme.log.flag_undrained(), False),
+    "progress.load": (lambda acme, _: acme.progress.load().seq, 0),
+    "progress.commit": (_commit_others, False),
+    "progress.journal": (lambda acme, _: list(acme.progress.journal(0, 9, 9)), []),
+    "progress.entries": (lambda acme, _: dict(acme.progress.entries(["j", "other|j"])), {}),
+    "effects.check": (
+        lambda acme, _: _raises(InvariantError, lambda: acme.effects.check(new_effect(tenant="other"))),
+        True,
+    ),
+    "effects.materialize": (
+        lambda acme, v: _raises(
+            InvariantError, lambda: acme.effects.materialize([new_effect(9, tenant="other")], v.harness.now())
+        ),
+        True,
+    ),
+    "effects.claim_due": (lambda acme, _: claim(acme, 10, LEASE).effects, ()),
+    "effects.renew": (lambda acme, v: acme.effects.renew(v.claim, [_HELD], LEASE), 0),
+    "effects.release": (lambda acme, v: acme.effects.release(v.claim, [_HELD]), 0),
+    "effects.reclaim": (lambda acme, _: acme.effects.reclaim(), 0),
+    "effects.mark_shutdown": (lambda acme, v: acme.effects.mark_shutdown(v.claim.worker), None),
+    "effects.settle_claims": (
+        lambda acme, v: acme.effects.settle_claims([(v.claim, {_HELD: by_edge(lifecycle.DROP)})]),
+        Settled(frozenset(), frozenset({_HELD})),
+    ),
+    "effects.finished_runs": (lambda acme, _: acme.effects.finished_runs(["other|e1|sub"]), frozenset()),
+    "effects.settle": (
+        lambda acme, v: acme.effects.settle(v.claim, {_HELD: by_edge(lifecycle.DROP)}),
+        Settled(frozenset(), frozenset({_HELD})),
+    ),
+    "effects.settle_in": (
+        lambda acme, v: _raises(
+            ClaimLostError, lambda: _in_transaction(acme, lambda t: acme.effects.settle_in(t, v.claim, _HELD, done()))
+        ),
+        True,
+    ),
+    "effects.enqueue": (lambda acme, _: _raises(InvariantError, lambda: acme.effects.enqueue([_TASK])), True),
+    "effects.revoke": (lambda acme, _: acme.effects.revoke([_TASK.task_id]), []),
+    "effects.cancel": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel(t, "other|#task|t", said())),
+        False,
+    ),
+    "effects.run_now": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.run_now(t, "other|#task|t", said())),
+        False,
+    ),
+    "effects.unblock": (lambda acme, _: acme.effects.unblock().queues, frozenset()),
+    "effects.key_holder": (lambda acme, _: acme.effects.key_holder("held"), None),
+    "effects.limiter": (lambda acme, _: acme.effects.limiter("bot"), None),
+    "effects.next_due": (lambda acme, _: acme.effects.next_due(), None),
+    "effects.get": (lambda acme, _: _raises(EffectNotFoundError, lambda: acme.effects.get(_HELD)), True),
+    "effects.list": (lambda acme, _: [*acme.effects.list(), *acme.effects.list(after="other|")], []),
+    "effects.page": (
+        lambda acme, _: [
+            row
+            for state in State
+            for after in ("", f"{state.value}@0.0", f"{state.value}@9999999999999.0")
+            for sub_id in (None, "sub")
+            for row in acme.effects.page(state, sub_id=sub_id, after=after).rows
+        ],
+        [],
+    ),
+    "effects.rows": (lambda acme, _: dict(acme.effects.rows([_HELD, "other|e1|sub"])), {}),
+    "effects.runs": (lambda acme, _: dict(acme.effects.runs(["other|e1|sub"])), {}),
+    "effects.resume": (lambda acme, _: acme.effects.resume("sub", 10), 0),
+    "audit.subjects": (
+        lambda acme, _: acme.audit.subjects(["lifecycle-observation:consumer-replayed"], ["c"]),
+        frozenset(),
+    ),
+    "progress.look": (lambda acme, _: acme.progress.look(), None),
+    "effects.runs_of": (lambda acme, _: dict(acme.effects.runs_of(["e1", "other|e1"])), {}),
+    "effects.pause_due": (lambda acme, _: acme.effects.pause_due({"sub"}, 10), 0),
+    "effects.history_of": (
+        lambda acme, _: list(acme.effects.history_of(["e1", "e2", "other|e1"], ["other|e1", "e1"])),
+        [],
+    ),
+    "effects.made": (
+        lambda acme, _: list(acme.effects.made(["e1", "e2", "other|e1"], ["other|e1", "e1"])),
+        [],
+    ),
+    "effects.walk": (lambda acme, _: [*acme.effects.walk("", 10), *acme.effects.walk("other|", 10)], []),
+    "effects.restore": (
+        lambda acme, v: _raises(
+            InvariantError,
+            lambda: _in_transaction(
+                acme, lambda t: acme.effects.restore(t, [new_effect(9, tenant="other")], v.harness.now(), SAID)
+            ),
+        ),
+        True,
+    ),
+    "effects.dead": (lambda acme, _: [*acme.effects.dead(DeadFilter()), *_dead_after(acme.effects.dead)], []),
+    "effects.dead_counts": (lambda acme, _: dict(acme.effects.dead_counts(DeadFilter())), {}),
+    "effects.replay": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.replay(t, [_FAILED, _DEAD, _HELD], SAID)),
+        frozenset(),
+    ),
+    "effects.discard": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.discard(t, [_FAILED, _DEAD, _HELD], SAID)),
+        frozenset(),
+    ),
+    "effects.rematched": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.rematched(t, _DEAD, SAID, 1)),
+        False,
+    ),
+    "effects.counts": (lambda acme, _: dict(acme.effects.counts()), {}),
+    "subscriptions.add": (
+        lambda acme, _: _raises(InvariantError, lambda: acme.subscriptions.add(subscription("new", tenant="other"))),
+        True,
+    ),
+    "subscriptions.enabled": (lambda acme, _: list(acme.subscriptions.enabled()), []),
+    "subscriptions.all": (lambda acme, _: list(acme.subscriptions.all()), []),
+    "subscriptions.get": (lambda acme, _: dict(acme.subscriptions.get(["sub", "other|sub"])), {}),
+    "subscriptions.update": (
+        lambda acme, _: _raises(SubscriptionNotFoundError, lambda: acme.subscriptions.update("sub", lambda rule: rule)),
+        True,
+    ),
+    "subscriptions.set_enabled": (
+        lambda acme, _: _raises(
+            SubscriptionNotFoundError, lambda: acme.subscriptions.set_enabled("sub", enabled=False)
+        ),
+        True,
+    ),
+    "subscriptions.remember": (lambda acme, _: acme.subscriptions.remember([]), ""),
+    "subscriptions.remembered": (lambda acme, v: acme.subscriptions.remembered(v.rules), None),
+    "subscriptions.versions": (lambda acme, _: list(acme.subscriptions.versions("sub")), []),
+    "subscriptions.pauses": (lambda acme, _: acme.subscriptions.pauses(), frozenset()),
+    "subscriptions.remove": (lambda acme, _: acme.subscriptions.remove("sub"), False),
+    "cards.standing": (lambda acme, _: acme.cards.standing(["c1"]), frozenset()),
+    "cards.get": (lambda acme, _: _raises(CardNotFoundError, lambda: acme.cards.get("c1")), True),
+    "cards.linked": (lambda acme, _: acme.cards.linked("l"), None),
+    "cards.in_column": (
+        lambda acme, _: _in_transaction(acme, lambda t: list(acme.cards.in_column("b", "todo", t, 10))),
+        [],
+    ),
+    "cards.listed": (lambda acme, _: list(acme.cards.listed("b")), []),
+    "boards.get": (lambda acme, _: _raises(BoardNotFoundError, lambda: acme.boards.get("b")), True),
+    "boards.all": (lambda acme, _: list(acme.boards.all()), []),
+    "boards.bindings": (lambda acme, _: dict(acme.boards.bindings(["b"])), {}),
+    "boards.put": (
+        lambda acme, v: _raises(InvariantError, lambda: _in_transaction(acme, lambda t: acme.boards.put(v.board, t))),
+        True,
+    ),
+    "effects.mark_consumed": (
+        lambda acme, v: _raises(
+            ClaimLostError, lambda: _in_transaction(acme, lambda t: acme.effects.mark_consumed(t, v.claim, _HELD))
+        ),
+        True,
+    ),
+    "cards.put": (
+        lambda acme, v: _raises(InvariantError, lambda: _in_transaction(acme, lambda t: acme.cards.put(v.card, t))),
+        True,
+    ),
+    "cards.deletions": (lambda acme, _: dict(acme.cards.deletions(["gone"])), {}),
+    "cards.live": (lambda acme, _: list(acme.cards.live()), []),
+    "stream.append": (lambda acme, _: tell(acme, deletion(1))[0].sequence, 1),
+    "stream.head": (lambda acme, _: acme.stream.head(), 0),
+    "stream.read_after": (lambda acme, _: acme.stream.read_after(0, 10), StreamPage(0, ())),
+    "stream.floor": (lambda acme, _: acme.stream.floor(), 1),
+    "stream.prune": (lambda acme, _: acme.stream.prune(9, timedelta(seconds=-9), 9), 0),
+    "audit.record": (
+        lambda acme, v: _raises(
+            InvariantError, lambda: _in_transaction(acme, lambda t: acme.audit.record(v.event, "", "", t))
+        ),
+        True,
+    ),
+    "audit.rows": (lambda acme, _: list(acme.audit.rows()), []),
+    "consumers.register": (lambda acme, _: register(acme, "theirs").cursor, None),
+    "consumers.look": (
+        lambda acme, _: replace(acme.consumers.look("theirs"), now=EPOCH),
+        ConsumerSnapshot(consumer=None, head=0, now=EPOCH),
+    ),
+    "consumers.all": (lambda acme, _: list(acme.consumers.all()), []),
+    "consumers.lease": (lambda acme, _: acme.consumers.lease("theirs", "worker-1", LEASE), None),
+    "consumers.renew": (lambda acme, v: acme.consumers.renew(v.lease, LEASE), False),
+    "consumers.acknowledge": (lambda acme, v: acme.consumers.acknowledge(v.lease, read=2, sequence=3), False),
+    "consumers.acknowledge_in": (
+        lambda acme, v: _raises(
+            LeaseLostError,
+            lambda: _in_transaction(acme, lambda t: acme.consumers.acknowledge_in(t, v.lease, read=2, sequence=3)),
+        ),
+        True,
+    ),
+    "consumers.fail": (
+        lambda acme, v: acme.consumers.fail(v.lease, event_id="e", attempts=1, delay=HOLD, failure_class="KeyError"),
+        False,
+    ),
+    "consumers.park": (
+        lambda acme, v: acme.consumers.park(v.lease, v.parked, read=2, attempts=10, failure_class="KeyError"),
+        False,
+    ),
+    "consumers.reconciled": (lambda acme, v: acme.consumers.reconciled(v.lease, head=9, why=""), False),
+    "consumers.begin": (lambda acme, v: acme.consumers.begin(v.lease), False),
+    "consumers.stop": (lambda acme, v: acme.consumers.stop(v.lease, "why"), False),
+    "consumers.rest": (lambda acme, v: acme.consumers.rest(v.lease, idle=True, delay=HOLD), False),
+    "consumers.wake": (lambda acme, _: list(acme.consumers.wake(["theirs"])), []),
+    "consumers.require_reconcile": (
+        lambda acme, _: _raises(ConsumerNotFoundError, lambda: acme.consumers.require_reconcile("theirs", "", "")),
+        True,
+    ),
+    "consumers.skip": (
+        lambda acme, _: _raises(ConsumerNotFoundError, lambda: acme.consumers.skip("theirs", "", "")),
+        True,
+    ),
+    "consumers.retire": (
+        lambda acme, _: _raises(ConsumerNotFoundError, lambda: acme.consumers.retire("theirs", "", "")),
+        True,
+    ),
+    "consumers.set_paused": (
+        lambda acme, _: [
+            *acme.consumers.set_paused(None, SAID, paused=True),
+            *acme.consumers.set_paused(["theirs"], SAID, paused=True),
+        ],
+        [],
+    ),
+    "consumers.letters": (
+        lambda acme, _: [
+            *acme.consumers.letters(),
+            *acme.consumers.letters(consumer_id="theirs"),
+            *acme.consumers.letters(after="other|"),
+        ],
+        [],
+    ),
+    "consumers.letter": (
+        lambda acme, v: _raises(LetterNotFoundError, lambda: acme.consumers.letter("theirs", v.parked.event_id)),
+        True,
+    ),
+    "consumers.dead": (lambda acme, _: [*acme.consumers.dead(DeadFilter()), *_dead_after(acme.consumers.dead)], []),
+    "consumers.dead_counts": (lambda acme, _: dict(acme.consumers.dead_counts(DeadFilter())), {}),
+    "consumers.ask_replay": (
+        lambda acme, v: _raises(
+            LetterNotFoundError, lambda: acme.consumers.ask_replay("theirs", v.parked.event_id, "", "")
+        ),
+        True,
+    ),
+    "consumers.replayed": (lambda acme, v: acme.consumers.replayed(v.lease, v.parked.event_id, why=""), False),
+    "consumers.replayed_in": (
+        lambda acme, v: _raises(
+            LeaseLostError,
+            lambda: _in_transaction(acme, lambda t: acme.consumers.replayed_in(t, v.lease, v.parked.event_id, why="")),
+        ),
+        True,
+    ),
+    "consumers.replay_failed": (
+        lambda acme, v: acme.consumers.replay_failed(v.lease, v.parked.event_id, failure_class="KeyError"),
+        False,
+    ),
+    "consumers.resolve": (
+        lambda acme, v: _raises(
+            LetterNotFoundError, lambda: acme.consumers.resolve("theirs", v.parked.event_id, "", "")
+        ),
+        True,
+    ),
+    "consumers.prune_letters": (lambda acme, _: acme.consumers.prune_letters(timedelta(seconds=-9), 9), 0),
+    "consumers.lags": (lambda acme, _: dict(acme.consumers.lags()), {}),
+    "consumers.oldest_unacknowledged": (lambda acme, _: dict(acme.consumers.oldest_unacknowledged()), {}),
+    "transactions.begin": (lambda acme, _: _in_transaction(acme, lambda _: acme.cards.standing(["c1"])), frozenset()),
+    "transactions.adopt": (lambda acme, _: _raises(InvalidInputError, lambda: _adopt(acme, object())), True),
+}
+
+
+def test_every_call_of_every_port_is_tried() -> None:
+    calls = {f"{port}.{method}" for port, protocol in PORTS.items() for method in port_methods(protocol)}
+    assert set(ATTACKS) == calls
+
+
+@pytest.mark.promise("L21")
+@pytest.mark.parametrize("call", sorted(ATTACKS))
+def test_a_handle_neither_returns_nor_changes_what_is_another_tenants(harness: Harness, call: str) -> None:
+    victim = Victim(harness)
+    harness.other.effects.enqueue([_TASK])
+    before = victim.everything()
+    attack, answer = ATTACKS[call]
+    assert attack(harness.acme, victim) == answer
+    assert victim.everything() == before
+
+
+@pytest.mark.promise("L21")
+def test_a_claim_of_one_tenants_rows_settles_no_run_of_another(harness: Harness) -> None:
+    victim = Victim(harness)
+    before = victim.everything()
+    forged: Claim = replace(victim.claim, effects=tuple(replace(e, claims=99) for e in victim.claim.effects))
+    late = done(run_record(harness.now(), result="forged"))
+    assert harness.acme.effects.settle(forged, {_HELD: late}).owned == frozenset()
+    assert victim.everything() == before
+
+
+@pytest.mark.promise("L21")
+def test_a_row_of_another_tenant_under_ones_own_key_is_neither_listed_nor_counted(harness: Harness) -> None:
+    materialize(harness.acme, 1, now=harness.now())
+    harness.put_raw("trigger_effects", {**harness.row("acme|e1|sub"), "_id": "acme|e2|sub", "tenant_id": "other"})
+    assert [row["_id"] for row in harness.acme.effects.list()] == ["acme|e1|sub"]
+    assert harness.acme.effects.counts() == {"pending": 1}
+    assert len(claim(harness.acme, 10, LEASE).effects) == 1
+    with pytest.raises(EffectNotFoundError):
+        harness.acme.effects.get("acme|e2|sub")
+
+
+@pytest.mark.promise("L21")
+@pytest.mark.parametrize("tenant", ["", "a|b", "#projection", "x" * 65, "ä", "a b", None, 7])
+def test_what_is_no_tenant_has_no_handle(harness: Harness, tenant: Any) -> None:
+    with pytest.raises(InvalidInputError):
+        harness.store.tenant(tenant)
+
+
+@pytest.mark.promise("L21")
+def test_a_group_reads_only_its_own_tenants_events_and_subscriptions(harness):
+    for tenant in ("a", "b", "unnamed"):
+        store = harness.store.tenant(tenant)
+        add_subscription(store, subscription("s", tenant=tenant))
+        append(store, "first", "second")
+    group = harness.store.group(["a", "b"])
+    events = group.events({"a": ["first"], "b": ["second", "missing"], "unnamed": ["first"]})
+    found = {tenant: [(event.tenant_id, event.event_id) for event in own.values()] for tenant, own in events.items()}
+    assert found == {"a": [("a", "first")], "b": [("b", "second")]}
+    subscriptions = group.subscriptions({"a": ["s"], "b": ["missing"], "unnamed": ["s"]})
+    assert subscriptions == {"a": harness.store.tenant("a").subscriptions.get(["s"]), "b": {}}

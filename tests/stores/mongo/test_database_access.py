@@ -1,0 +1,117 @@
+"""MongoDB as deployed: restricted users, missing indexes, shard errors and a database in the URL."""
+
+from contextlib import closing
+from unittest import mock
+
+import pytest
+from click.testing import CliRunner
+from pymongo import MongoClient
+from pymongo.collection import Collection
+from pymongo.errors import BulkWriteError
+
+from outbox_core import Outbox, TransientError
+from outbox_core.cli import outbox as cli
+from outbox_core.dev import EmbeddedMongo
+from outbox_core.dev.server import START_WITHIN
+from outbox_core.errors import AccessDeniedError
+from outbox_core.events.append import append_events
+from outbox_core.events.bots import Bot
+from outbox_core.handlers import registry
+from tests.harness.examples import materialize, new_event
+
+
+class AuthenticatedMongo(EmbeddedMongo):
+    """Restarts an initiated replica set with access control."""
+
+    def _prepare(self):
+        key = self.folder / "key"
+        key.write_text("abcdefgh")
+        key.chmod(0o600)
+        self.log.unlink()
+        return [*super()._prepare(), "--keyFile", str(key)]
+
+    def _await_ready(self, process):
+        process.await_ready(lambda: b"writes are now permitted" in self.log.read_bytes(), START_WITHIN)
+
+
+@pytest.fixture
+def admin(tmp_path, monkeypatch):
+    """An administrator's client. The environment names the user `app`, who has only readWrite."""
+    with EmbeddedMongo(tmp_path) as mongo, MongoClient(mongo.url) as client:
+        client.admin.command({"createUser": "root", "pwd": "root", "roles": ["root"]})
+        client.outbox.command({"createUser": "app", "pwd": "app", "roles": ["readWrite"]})
+    with AuthenticatedMongo(tmp_path) as mongo, MongoClient(mongo.url.replace("//", "//root:root@")) as client:
+        monkeypatch.setenv("OUTBOX_MONGO_URL", mongo.url.replace("//", "//app:app@") + "&authSource=outbox")
+        yield client
+
+
+@pytest.mark.long
+@pytest.mark.promise("L20")
+@pytest.mark.parametrize("appended_first", [False, True])
+def test_a_read_write_user_creates_the_schema(admin, caplog, appended_first):
+    with closing(Outbox.from_settings()) as outbox:
+        if appended_first:
+            outbox.append("acme", type="order")
+        outbox.ensure_schema()
+        assert not outbox.store.maintenance.pending_schema()
+    assert admin.outbox.board_events.index_information()["by_seq"]["unique"]
+    assert ("collMod" in caplog.text) == appended_first
+
+
+@pytest.mark.long
+@pytest.mark.promise("L20")
+def test_denied_access_is_named_and_work_waits_for_it(admin, monkeypatch):
+    monkeypatch.setitem(registry._bots, "bot", Bot(bot_id="bot", function=lambda _: None))
+    with closing(Outbox.from_settings()) as outbox:
+        outbox.subscribe("acme", "s", "bot")
+        outbox.append("acme", type="order")
+        actions = ["find", "insert", "update", "remove", "listIndexes", "listCollections"]
+        privileges = [{"resource": {"db": "outbox", "collection": ""}, "actions": actions}]
+        admin.outbox.command("createRole", "noIndexes", privileges=privileges, roles=[])
+        admin.outbox.command("updateUser", "app", roles=["noIndexes"])
+        with pytest.raises(AccessDeniedError, match=r"did not authorize createIndexes on outbox\.event_sequences;"):
+            outbox.run_turn("acme")
+        assert admin.outbox.trigger_effects.count_documents({}) == 0
+        admin.outbox.command("updateUser", "app", roles=["readWrite"])
+        outbox.drain_tenant("acme")
+        admin.outbox.command("updateUser", "app", roles=["read"])
+        for call in (lambda: outbox.run_slice("acme"), lambda: outbox.append("acme", type="order")):
+            with pytest.raises(AccessDeniedError, match=r"^[^{]*readWrite[^{]*$"):
+                call()
+        admin.outbox.command("updateUser", "app", roles=["readWrite"])
+        outbox.run_slice("acme")
+    assert [(row["state"], row["attempts"]) for row in admin.outbox.trigger_effects.find()] == [("done", 0)]
+    admin.outbox.command({"updateUser": "app", "pwd": "rotated"})
+    result = CliRunner().invoke(cli, "schema")
+    assert result.exit_code == 2
+    assert "authentication failed; check the user name, password and authSource" in result.output
+
+
+@pytest.mark.promise("L20")
+def test_a_missing_index_is_rebuilt_before_any_work(named_outbox, named_database):
+    named_database.board_events.drop_index("by_seq")
+    assert named_outbox.store.maintenance.pending_schema() == ["log"]
+    named_outbox.drain_tenant("acme")
+    assert named_database.board_events.index_information()["by_seq"]["unique"]
+
+
+@pytest.mark.parametrize("code", [50, 133, 999_999])
+def test_a_shard_error_inside_write_errors_is_transient(mongo_harness, code):
+    error = BulkWriteError({"writeErrors": [{"index": 0, "code": code, "errmsg": "shard"}], "nInserted": 0})
+    store = mongo_harness.acme
+    with mock.patch.object(Collection, "insert_many", side_effect=error):
+        for call in (
+            lambda: append_events(store, mongo_harness.runtime(), [new_event("a")]),
+            lambda: materialize(store, 1, now=mongo_harness.now()),
+            lambda: store.log.fill([1]),
+        ):
+            with pytest.raises(TransientError, match=f"write error {code}"):
+                call()
+
+
+def test_a_database_in_the_url_is_reported_and_not_used(named_database, mongo_server, monkeypatch, caplog):
+    monkeypatch.setenv("OUTBOX_MONGO_URL", mongo_server.url.replace("/?", "/shop?"))
+    with closing(Outbox.from_settings()) as outbox:
+        outbox.append("acme", type="order")
+    assert "the database 'shop' in OUTBOX_MONGO_URL" in caplog.text
+    assert named_database.board_events.count_documents({}) == 1

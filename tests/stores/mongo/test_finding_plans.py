@@ -1,0 +1,110 @@
+"""A worker's polls read a few index keys for each tenant, whatever the size of the backlog and the history."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import pytest
+
+from outbox_core.stores.mongo.finding import MongoWorkFinder
+from tests.simulation.play import append
+from tests.stores.mongo.test_query_plans import profiled
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from tests.harness.on_mongo import MongoHarness
+
+pytestmark = pytest.mark.promise("E16")
+
+_T = TypeVar("_T")
+
+HORIZON = timedelta(seconds=1)
+HOUR = timedelta(hours=1)
+TENANTS = ("t0", "t1", "t2")
+QUEUES = ("", "mail", "video")
+EACH = 200
+FEW_KEYS = 120
+"""Fewer than the rows of any one tenant, queue and state."""
+
+
+def insert(
+    harness: MongoHarness, tenant: str, queue: str, state: str, due_in: timedelta, *, count: int = EACH, **fields: Any
+) -> None:
+    """Store rows with distinct due times that start at `due_in`."""
+    due = harness.now() + due_in
+    shared = {"tenant_id": tenant, "state": state, **({"queue": queue} if queue else {}), **fields}
+    rows = [{**shared, "not_before": due + timedelta(milliseconds=number)} for number in range(count)]
+    harness.database["trigger_effects"].insert_many(rows, ordered=False)
+
+
+@pytest.fixture
+def finder(mongo_harness: MongoHarness) -> MongoWorkFinder:
+    """Each tenant has, in each queue, a backlog, delayed and running effects, and a history."""
+    for tenant in TENANTS:
+        for queue in QUEUES:
+            for state, due_in in (("pending", -HOUR), ("pending", HOUR), ("claimed", HOUR), ("done", -HOUR)):
+                insert(mongo_harness, tenant, queue, state, due_in)
+    insert(mongo_harness, "delayed", "", "pending", HOUR)
+    insert(mongo_harness, "finished", "retired", "done", -HOUR)
+    return MongoWorkFinder(mongo_harness.database, timedelta(seconds=10))
+
+
+def cheaply(harness: MongoHarness, call: Callable[[], _T], commands: int = 1) -> _T:
+    found: list[dict[str, Any]] = []
+    with profiled(harness.database, found):
+        result = call()
+    reads = [one for one in found if one["ns"].endswith(".trigger_effects")]
+    plans = [(one["planSummary"], one["keysExamined"], one["docsExamined"]) for one in reads]
+    assert len(plans) == commands
+    assert sum(keys for _, keys, _ in plans) <= FEW_KEYS, plans
+    assert sum(documents for _, _, documents in plans) <= 2 * len(TENANTS), plans
+    return result
+
+
+@pytest.mark.parametrize("queue", ["", "mail"])
+def test_due_tenants_are_found_without_reading_their_backlog(mongo_harness, finder, queue):
+    insert(mongo_harness, "t1", queue, "pending", -HOUR, rank=-5)
+    insert(mongo_harness, "t2", queue, "pending", HOUR, rank=-5)
+    due = cheaply(mongo_harness, lambda: finder.due_within(queue, HORIZON), commands=2)
+    assert sorted(due) == list(TENANTS)
+    assert all(seconds <= 0 for seconds in due.values())
+
+
+def test_a_queue_with_only_delayed_effects_is_polled_without_reading_them(mongo_harness, finder):
+    insert(mongo_harness, "t0", "later", "pending", HOUR)
+    assert cheaply(mongo_harness, lambda: finder.due_within("later", HORIZON)) == {}
+
+
+def test_queues_are_listed_without_reading_their_effects(mongo_harness, finder):
+    assert sorted(cheaply(mongo_harness, finder.queues)) == ["mail", "video"]
+
+
+def test_expired_leases_are_found_without_reading_the_backlog_or_live_leases(mongo_harness, finder):
+    assert cheaply(mongo_harness, finder.expired_tenants) == []
+    insert(mongo_harness, "t1", "mail", "claimed", -HOUR)
+    assert cheaply(mongo_harness, finder.expired_tenants) == ["t1"]
+
+
+@pytest.mark.parametrize("queue", ["", "mail"])
+def test_without_a_backlog_one_command_reports_each_tenants_earliest_due_time(mongo_harness, queue):
+    insert(mongo_harness, "soon", queue, "pending", HOUR / 4, count=2)
+    insert(mongo_harness, "urgent", queue, "pending", HOUR / 4, count=2, rank=-5)
+    insert(mongo_harness, "urgent", queue, "pending", -HOUR, count=2)
+    insert(mongo_harness, "later", queue, "pending", HOUR, count=2)
+    insert(mongo_harness, "elsewhere", "video", "pending", -HOUR, count=2)
+    finder = MongoWorkFinder(mongo_harness.database, timedelta(seconds=10))
+    due = cheaply(mongo_harness, lambda: finder.due_within(queue, HOUR / 2))
+    quarters = [(tenant, round(seconds / (HOUR / 4).total_seconds())) for tenant, seconds in due.items()]
+    assert quarters == [("urgent", -4), ("soon", 1)]
+
+
+def test_a_groups_events_are_read_by_id(mongo_harness):
+    tenants, found = ["a", "b", "c"], []
+    for tenant in tenants:
+        append(mongo_harness.store.tenant(tenant), mongo_harness.runtime(), *(f"e{n}" for n in range(200)))
+    with profiled(mongo_harness.database, found):
+        events = mongo_harness.store.group(tenants).events({tenant: ["e7", "e99"] for tenant in tenants})
+    assert [len(events[tenant]) for tenant in tenants] == [2, 2, 2]
+    assert 0 < max(one.get("keysExamined", 0) for one in found) < 20

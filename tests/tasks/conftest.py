@@ -1,0 +1,56 @@
+"""A Celery app with the outbox, run in the test's own process."""
+
+from contextlib import ExitStack, closing
+from functools import partial
+
+import pytest
+from celery import Celery
+
+from outbox_core import DurableTask, install
+from outbox_core.settings import Settings
+from outbox_core.testing import OutboxTest
+from tests.tasks.deployment import deployment
+
+
+def _named(function):
+    """Celery cannot make a task of a function called <lambda>."""
+    function.__name__ = "function"
+    return function
+
+
+@pytest.fixture
+def app(mongo_server, mongo_harness):
+    app = Celery("test", broker="memory://", backend="cache+memory://", task_cls=DurableTask, set_as_current=False)
+    register = partial(app.task, shared=False)
+    app.task = lambda **options: lambda function: register(**options)(_named(function))
+    with closing(install(app, Settings(mongo_url=mongo_server.url, mongo_db=mongo_harness.database.name, hints=False))):
+        yield app
+
+
+@pytest.fixture
+def deploy(tmp_path, mongo_server):
+    """Prepare a broker and an application for real workers."""
+    with ExitStack() as stack:
+        yield lambda server=mongo_server, **options: stack.enter_context(deployment(tmp_path, server, **options))
+
+
+@pytest.fixture
+def kit(app):
+    with OutboxTest(app=app, bots={}) as test:
+        yield test
+
+
+@pytest.fixture
+def echo(app):
+    return app.task(name="echo")(lambda *args, **kwargs: [*args, *kwargs.values()])
+
+
+@pytest.fixture
+def work(app):
+    """Run a tenant's due tasks on MongoDB."""
+
+    def run(tenant="default"):
+        while app.outbox.run_slice(tenant).claimed:
+            pass
+
+    return run

@@ -1,0 +1,187 @@
+"""The same tests pass for plain Celery tasks and for durable ones, on real workers."""
+
+import time
+import uuid
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+
+import pytest
+from celery import Celery, chain, group, signals
+from celery.exceptions import TaskRevokedError, TimeLimitExceeded
+
+from tests.tasks.deployment import deployment
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.promise("T03"), pytest.mark.timeout(240)]
+SYSTEMS = {"plain": {"durable": False}, "durable": {}, "rabbitmq": {"rabbit": True}}
+
+
+@pytest.fixture(scope="module", params=["plain", "durable", pytest.param("rabbitmq", marks=pytest.mark.long)])
+def shop(request, tmp_path_factory, mongo_server):
+    with deployment(tmp_path_factory.mktemp("shop"), mongo_server, **SYSTEMS[request.param]) as started:
+        # No test here waits for these limits, and a slow machine can exceed the shortened ones.
+        for name in ("OP_TIMEOUT", "GAP_GRACE", "EFFECT_LEASE"):
+            started.environment.pop(f"OUTBOX_{name}", None)
+        started.worker("-n", "main@test")
+        started.worker("-n", "mail@test", "-Q", "mail.eu")
+        started.beat()
+        yield started
+
+
+def test_every_way_to_call_returns_the_result(shop):
+    results = [
+        shop.add.delay(1, 2),
+        shop.add.apply_async((1,), {"y": 2}),
+        shop.add.s(2).delay(1),
+        shop.add.si(1, 2).delay("unused"),
+        shop.app.signature(dict(shop.add.s(1, 2))).apply_async(),
+        shop.app.send_task("add", (1, 2)),
+        shop.add.apply((1, 2)),
+    ]
+    assert [result.get(30) for result in results] == [3] * 7
+    assert shop.app.AsyncResult(results[0].id).state == "SUCCESS"
+    assert shop.add(1, 2) == 3
+    if hasattr(shop.app, "outbox"):
+        assert all(shop.row(result) for result in results[:6])
+    with pytest.raises(TypeError):
+        shop.add.delay(1)
+
+
+def test_arguments_keep_their_types(shop):
+    args = (datetime.now(UTC), date(2030, 1, 2), Decimal("1.10"), uuid.uuid4(), b"\xff", 2**80, "é\0", None)
+    kwargs = {"nested": {"$set": [{"a.b": 1.5}]}, "session": 1, "tenant": "x"}
+    assert shop.describe.delay(*args, **kwargs).get(30) == repr((args, kwargs))
+
+
+def test_the_request_describes_the_call(shop):
+    expected = {"id": "a:1", "root_id": "a:1", "parent_id": None, "retries": 0, "args": [5], "task": "request"}
+    expected |= {"hostname": "main@test", "called_directly": False, "is_eager": False, "color": "red", "shadow": "s"}
+    result = shop.request.apply_async((5,), {"names": [*expected]}, task_id="a:1", headers={"color": "red"}, shadow="s")
+    assert result.get(30) == [*expected.values()]
+
+
+def test_a_child_knows_its_parent(shop):
+    parent = shop.parent.delay()
+    assert shop.app.AsyncResult(parent.get(30)).get(30) == [parent.id, parent.id]
+    assert [child.id for child in parent.children] == [parent.result]
+
+
+def test_publish_signals_can_add_headers(shop, request):
+    published = []
+
+    def before(headers, **_):
+        headers["correlation"] = "c1"
+
+    def after(sender, headers, **_):
+        published.append((sender, headers["id"]))
+
+    for signal, receiver in ((signals.before_task_publish, before), (signals.after_task_publish, after)):
+        signal.connect(receiver)
+        request.addfinalizer(lambda signal=signal, receiver=receiver: signal.disconnect(receiver))
+    result = shop.request.delay(names=["correlation"])
+    assert (result.get(30), published) == (["c1"], [("request", result.id)])
+
+
+@pytest.mark.parametrize(("failures", "end"), [(2, "success"), (3, "failure")])
+def test_retries_call_handlers_and_signals_and_stop_at_max_retries(shop, failures, end):
+    result = shop.flaky.delay(failures)
+    assert repr(result.get(30, propagate=False)) == {"success": "[0, 1]", "failure": "OSError('down')"}[end]
+    wait_until(lambda: shop.notes(result).count("task_postrun") == 3)
+    each, retried = ["task_prerun", "before_start", "task_postrun"], ["on_retry", "task_retry"]
+    assert sorted(shop.notes(result)) == sorted([*3 * each, *2 * retried, f"on_{end}", f"task_{end}", "after_return"])
+
+
+def test_autoretry_backs_off_and_leaves_other_errors_alone(shop):
+    retried, other = shop.automatic.delay("os"), shop.automatic.delay("key")
+    assert [type(one.get(30, propagate=False)) for one in (retried, other)] == [OSError, KeyError]
+    first, second = (note for note in shop.notes(retried) if isinstance(note, float))
+    assert second - first > 0.99
+    assert shop.notes(other).count("task_prerun") == 1
+    assert "in automatic" in other.traceback
+
+
+def test_countdown_and_eta_delay_the_start(shop):
+    eta = datetime.now(UTC) + timedelta(seconds=1)
+    results = [
+        shop.now.apply_async(countdown=1.5),
+        *(shop.now.apply_async(eta=at) for at in (eta, eta.replace(tzinfo=None))),
+    ]
+    assert min(result.get(30) for result in results) > eta.timestamp() - 0.01
+
+
+def test_an_expired_task_does_not_run(shop):
+    result = shop.now.apply_async(countdown=0.5, expires=0.1)
+    with pytest.raises(TaskRevokedError):
+        result.get(30)
+    wait_until(lambda: shop.notes(result) == ["task_revoked"])
+
+
+def test_a_revoked_task_does_not_run(shop):
+    if hasattr(shop.app, "outbox"):
+        result = shop.now.apply_async(countdown=3_600)
+        result.revoke()
+    else:
+        # Celery drops a revoked task only when it is due. A worker handles these two commands in order.
+        result = shop.now.apply_async(queue="held")
+        result.revoke()
+        shop.app.control.add_consumer("held", destination=["main@test"])
+    wait_until(lambda: shop.notes(result) == ["task_revoked"])
+    assert result.state == "REVOKED"
+
+
+def test_routes_and_the_queue_option_choose_the_worker(shop):
+    assert shop.routed.delay().get(30) == ["mail.eu", "mail@test"]
+    assert shop.routed.apply_async(queue="celery").get(30) == ["celery", "main@test"]
+    assert shop.request.apply_async((), {"names": ["hostname"]}, queue="mail.eu").get(30) == ["mail@test"]
+
+
+@pytest.mark.long
+def test_time_limits_interrupt_a_task(shop):
+    assert shop.sleep.apply_async((60, "soft"), soft_time_limit=1).get(30) == "cleaned up"
+    with pytest.raises(TimeLimitExceeded):
+        shop.sleep.apply_async((60,), soft_time_limit=0.8, time_limit=1).get(30)
+
+
+def test_chains_and_groups(shop):
+    add = shop.add
+    result = chain(add.s(1, 1), shop.flaky.s(), add.s([7])).delay()
+    assert (result.get(30), result.parent.parent.get(30)) == ([0, 1, 7], 2)
+    assert group(add.s(number, 1) for number in range(3)).delay().get(30) == [1, 2, 3]
+    assert (add.s(1, 1) | group(add.s(1), add.s(2) | add.s(3))).delay().get(30) == [3, 7]
+
+
+def test_a_failure_stops_a_chain(shop):
+    result = (shop.automatic.s("key") | shop.now.si()).delay()
+    with pytest.raises(KeyError):
+        result.get(30)
+    assert shop.notes(result) == []
+
+
+def test_links_get_the_result_and_error_links_the_failure(shop):
+    links = [shop.add.s(10), shop.add.s(20), shop.exclaim.s()]
+    first, second, on_error = (link.freeze() for link in links)
+    shop.add.apply_async((1, 2), link=links[:2], link_error=links[2])
+    assert (first.get(30), second.get(30), on_error.state) == (13, 23, "PENDING")
+    failed = shop.automatic.apply_async(("key",), link_error=[shop.errback.s(), links[2]])
+    assert on_error.get(30) == f"{failed.id}!"
+    assert "errback KeyError('broken')" in shop.notes(failed)
+
+
+def test_ignored_results_are_not_stored(shop):
+    custom, unstored = shop.ignored.delay(), shop.now.apply_async(ignore_result=True)
+    wait_until(lambda: all("task_postrun" in shop.notes(result) for result in (custom, unstored)))
+    assert (custom.state, custom.info, unstored.state) == ("PROGRESS", {"done": 1}, "PENDING")
+
+
+def test_eager_mode_runs_in_the_caller(shop, monkeypatch):
+    monkeypatch.setitem(shop.app.conf, "task_always_eager", True)
+    result = shop.now.delay()
+    assert result.result <= time.time()
+    assert shop.row(result) is None
+    assert (shop.add.s(1, 1) | shop.flaky.s()).delay().get() == [0, 1]
+
+
+def test_a_message_from_another_client_runs_and_retries(shop):
+    with Celery(broker=shop.app.conf.broker_url, set_as_current=False) as other:
+        sent = other.send_task("flaky", (1,), link=shop.ordinary.si(0))
+    assert shop.app.AsyncResult(sent.id).get(30) == [0]

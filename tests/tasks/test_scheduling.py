@@ -1,0 +1,115 @@
+"""Queues, shared claims and their cost."""
+
+from dataclasses import replace
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+
+from outbox_core.effects.dead_letters import OperatorRequest
+from outbox_core.effects.flow import NO_FLOW
+from outbox_core.effects.held import HeldJobs
+from outbox_core.effects.model import NewTask
+from outbox_core.effects.outcomes import Delivered
+from outbox_core.effects.pauses import PauseKind, Scope
+from outbox_core.tasks.api import enqueue_tasks
+from outbox_core.worker.claimer import Claimer
+from outbox_core.worker.jobs import run_effect
+from outbox_core.worker.pool import Duties
+from tests.stores.mongo.test_query_plans import profiled
+
+LEASE = timedelta(minutes=1)
+TASK = SimpleNamespace(flow=NO_FLOW, transactional=False, run=lambda _: Delivered())
+
+
+def call(tenant, task_id="t", **options):
+    return NewTask(tenant_id=tenant, task_id=task_id, bot_id="task", message="{}", **options)
+
+
+def runtime_of(harness):
+    return replace(harness.runtime(), tasks={"task": TASK})
+
+
+class Worker:
+    """The dispatcher's claims, made one at a time for a pool that finishes each job at once."""
+
+    def __init__(self, harness, size, queues=("",), *, in_order=False):
+        self.store, self.runtime = harness.store, replace(runtime_of(harness), limits=harness.limits)
+        self.held = HeldJobs(self.store.tenant, self.runtime, lambda tenants: self.store.group(tenants).effects)
+        self.jobs = []
+        duties = Duties(queues, in_order)
+        pool = SimpleNamespace(
+            duties=lambda: duties, share=lambda: size, is_stopping=lambda: False, submit=self.jobs.extend
+        )
+        finder = SimpleNamespace(queues=list, due_within=lambda *_: {})
+        self.claimer = Claimer(self.store, finder, self.runtime, self.held, pool, lambda: None)
+
+    def work(self):
+        """Run everything that was announced, and return the effects in the order of their starts."""
+        started = []
+        while self.claimer.due:
+            self.claimer.step()
+            for job in self.jobs:
+                assert self.held.start(job)
+                self.held.finish(job, run_effect(self.store.tenant, self.runtime, job))
+                started.append(job.effect)
+            self.jobs.clear()
+            self.held.write_outcomes()
+        return started
+
+
+@pytest.mark.promise("L21", "O09")
+def test_a_shared_claim_skips_paused_and_unnamed_tenants(harness):
+    tenants, worker = ["a", "b", "bot-paused", "paused", "unnamed"], Worker(harness, 8)
+    enqueue_tasks(harness.store, worker.runtime, [call(tenant) for tenant in tenants])
+    for scope in (Scope(PauseKind.TENANT, "paused"), Scope(PauseKind.BOT, "bot-paused", "task")):
+        harness.store.pauses.pause(scope, OperatorRequest(by="me", why="test", operation="o"))
+    worker.claimer.due.add("", tenants[:-1])
+    worker.work()
+    states = [harness.row(f"{tenant}|#task|t")["state"] for tenant in tenants]
+    assert states == ["done", "done", "paused", "pending", "pending"]
+
+
+@pytest.mark.promise("E42")
+def test_an_older_backlog_delays_another_tenant_by_one_claim(harness):
+    worker = Worker(harness, 4)
+    enqueue_tasks(harness.store, worker.runtime, [call("busy", f"t{number}") for number in range(40)])
+    harness.advance(timedelta(seconds=1))
+    enqueue_tasks(harness.store, worker.runtime, [call("quiet")])
+    worker.claimer.due.add("", ["busy", "quiet"])
+    tenants = [effect.tenant_id for effect in worker.work()]
+    assert (tenants.index("quiet"), len(tenants)) == (4, 41)
+
+
+@pytest.mark.parametrize(("in_order", "expected"), [(True, "hhhlll"), (False, "lhlhlh")])
+def test_only_consumed_queues_are_claimed_in_the_workers_order(harness, in_order, expected):
+    worker = Worker(harness, 1, queues=("high", "low"), in_order=in_order)
+    for queue in ("other", "low", "high"):
+        enqueue_tasks(harness.store, worker.runtime, [call("acme", f"{queue}{n}", queue=queue) for n in range(3)])
+        worker.claimer.announce(queue, "acme")
+    assert "".join(effect.queue[0] for effect in worker.work()) == expected
+
+
+def test_a_call_is_one_command_and_many_tenants_share_five(counting_harness):
+    harness, runtime = counting_harness, runtime_of(counting_harness)
+    tenants = [f"t{number}" for number in range(32)]
+    for tenant in tenants:
+        enqueue_tasks(harness.store, runtime, [call(tenant)])
+    assert harness.sent() == 32 + 1  # And one reading of the server's clock.
+    worker = Worker(harness, 32)
+    worker.claimer.due.add("", tenants)
+    worker.work()
+    assert harness.sent() == 33 + 5
+    assert len(harness.raw("trigger_effects", state="done")) == 32
+
+
+def test_claims_and_sweeps_do_not_scan_other_queues_or_future_tasks(mongo_harness):
+    effects, maintenance, found = mongo_harness.acme.effects, mongo_harness.store.maintenance, []
+    effects.enqueue([call("acme", f"q{number}", queue="slow", rank=number % 3) for number in range(1_000)])
+    effects.enqueue([call("acme", f"f{number}", due=LEASE * (9 + number), rank=-1) for number in range(1_000)])
+    effects.enqueue([call("acme")])
+    with profiled(mongo_harness.database, found):
+        assert len(effects.claim_due(10, worker="w", lease=LEASE).effects) == 1
+        assert maintenance.due_queues() == {"slow": ["acme"]}
+        assert maintenance.unfinished_tenants() == maintenance.tenants("", 9) == ["acme"]
+    assert [one["command"] for one in found if one.get("keysExamined", 0) > 20] == []
