@@ -32,7 +32,6 @@ class Bots(Protocol):
 
     def get(self, bot_id: str) -> Bot | None:
         """Return the bot, or None if it is not registered."""
-        ...
 
 
 class Projectors(Protocol):
@@ -40,7 +39,6 @@ class Projectors(Protocol):
 
     def get(self, kind: str) -> Projector | None:
         """Return the projector for a binding kind, or None if it is not registered."""
-        ...
 
 
 class NoProjectors:
@@ -56,11 +54,9 @@ class Observers(Protocol):
 
     def get(self, consumer_id: str) -> Observer | None:
         """Return a consumer's observer, or None if it is not registered."""
-        ...
 
     def ids(self) -> Sequence[str]:
         """Return the consumer ids of all registered observers."""
-        ...
 
 
 class NoObservers:
@@ -84,11 +80,9 @@ class LifecycleListeners(Protocol):
         Listeners receive the stored event immediately, in this thread. The notification follows within AUDIT_BOUND, at
         most once (L02).
         """
-        ...
 
     def polled(self, report: PollReport) -> None:
         """Report a poll's result to audit and metrics callbacks, within AUDIT_BOUND (L16)."""
-        ...
 
 
 class NoListeners:

@@ -63,40 +63,32 @@ class Store(Protocol):
     @property
     def maintenance(self) -> Maintenance:
         """Operations that span tenants."""
-        ...
 
     @property
     def metrics(self) -> MetricsStore:
         """Deployment-wide metrics."""
-        ...
 
     @property
     def pauses(self) -> PauseStore:
         """The pauses of all tenants."""
-        ...
 
     @property
     def search(self) -> Search:
         """Lookups across tenants."""
-        ...
 
     @property
     def limiters(self) -> LimiterStore:
         """Concurrency and rate limits."""
-        ...
 
     @property
     def schedules(self) -> ScheduleStore:
         """The cron schedules of all tenants."""
-        ...
 
     def tenant(self, tenant_id: str) -> TenantStore:
         """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""
-        ...
 
     def group(self, tenant_ids: Sequence[str]) -> TenantGroup:
         """Return a handle for several tenants. Raises InvalidInputError for an invalid id. No I/O."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +106,6 @@ class TenantGroup(Protocol):
     @property
     def effects(self) -> EffectWriter:
         """The effects of these tenants."""
-        ...
 
     def read(self, limit: int) -> Mapping[str, Undrained]:
         """Read up to `limit` entries per tenant from a majority.
@@ -122,27 +113,21 @@ class TenantGroup(Protocol):
         Omits a tenant that is paused, has no readable cursor, or has unreadable or more than
         MAX_SUBSCRIPTIONS subscriptions.
         """
-        ...
 
     def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
         """Move each unchanged cursor to the end of its entry, as `DrainProgress.commit` does. Return who moved."""
-        ...
 
     def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
         """Clear the flag of each tenant whose counter equals its number. Return the tenants that have more to drain."""
-        ...
 
     def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
         """Return `EventLog.get` of each tenant's event ids."""
-        ...
 
     def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
         """Return `Subscriptions.get` of each tenant's subscription ids."""
-        ...
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
         """Return each tenant's active pauses: its own, and those of its subscriptions and bots."""
-        ...
 
 
 class Maintenance(LifecycleMaintenance, Protocol):
@@ -150,38 +135,30 @@ class Maintenance(LifecycleMaintenance, Protocol):
 
     def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants whose undrained flag is set. Idle tenants add no cost."""
-        ...
 
     def due_tenants(self) -> Sequence[str]:
         """Return tenants with a live effect that is due or can never become due, longest due first."""
-        ...
 
     def tenants_to_unblock(self) -> Sequence[str]:
         """Return the tenants with an ordering key that has changed since it was last checked."""
-        ...
 
     def due_queues(self, for_s: float = 0) -> Mapping[str, Sequence[str]]:
         """Return the tenants with an effect that has been due for `for_s` seconds, for each named queue with any."""
-        ...
 
     def unfinished_tenants(self) -> Sequence[str]:
         """Return tenants with a pending, claimed or paused effect."""
-        ...
 
     def remember_revoked(self, keys: Sequence[str]) -> None:
         """Store revocations for at least RUN_TTL; see `NewTask.revocation_keys`."""
-        ...
 
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         """Return unflagged tenants whose counter is ahead of their cursor, and the last tenant scanned.
 
         Scans up to `limit` counters after `after`. The second value is "" when none remain.
         """
-        ...
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants that have a log, a cursor or effects."""
-        ...
 
 
 class FirstEffect(NamedTuple):
@@ -197,15 +174,12 @@ class Search(Protocol):
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
         """Return the heads of one tenant's listings, or of all, within an inclusive time range."""
-        ...
 
     def locate(self, tenant_ids: Sequence[str], item_id: str) -> Sequence[str]:
         """Return those of the tenants that have an event or a task with this id."""
-        ...
 
     def owners(self, kind: str, after: str, limit: int) -> Sequence[str]:
         """Return a page of the tenants that have something of a kind in OWNED."""
-        ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -230,12 +204,9 @@ class AuditLog(Protocol):
 
         Raises ContentionError if another writer has already recorded the event.
         """
-        ...
 
     def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRecord]:
         """Return audit records, newest first."""
-        ...
 
     def subjects(self, codes: Iterable[str], among: Iterable[str]) -> frozenset[str]:
         """Return the subjects in `among` that have a record with one of `codes`."""
-        ...

@@ -40,11 +40,9 @@ class Clock(Protocol):
 
     def monotonic(self) -> float:
         """Return monotonic seconds, including time during which the machine was suspended."""
-        ...
 
     def sleep(self, seconds: float) -> None:
         """Wait."""
-        ...
 
 
 class Entropy(Protocol):
@@ -52,11 +50,9 @@ class Entropy(Protocol):
 
     def token(self) -> str:
         """Return a globally unique id."""
-        ...
 
     def jitter(self) -> float:
         """Return a number from 0.8 to 1.2."""
-        ...
 
 
 SoftLimit: TypeAlias = "tuple[timedelta, type[Exception]]"
@@ -72,7 +68,6 @@ class Interrupt(Protocol):
         The error is raised only inside the block, and repeatedly until it exits. Code that the process cannot interrupt
         keeps running.
         """
-        ...
 
 
 class NoInterrupt:

@@ -14,19 +14,16 @@ class Transaction(Protocol):
     @property
     def session(self) -> Any:  # noqa: ANN401 - deliberately exposes the driver
         """The driver's session, or None with the in-memory store."""
-        ...
 
     @property
     def database(self) -> Any:  # noqa: ANN401 - deliberately exposes the driver
         """The driver's database, or None with the in-memory store."""
-        ...
 
     def commit(self) -> None:
         """Commit durably on a majority, retrying only the commit while its result is unknown. Idempotent.
 
         Raises UnclearCommitError if it may have committed, or ContentionError or another TransientError if it aborted.
         """
-        ...
 
 
 class CallersTransaction(Transaction, Protocol):
@@ -34,7 +31,6 @@ class CallersTransaction(Transaction, Protocol):
 
     def has_ended(self) -> bool:
         """Return whether it has committed or aborted. No I/O; any thread may call it."""
-        ...
 
 
 class OwnTransactions(Protocol):
@@ -46,7 +42,6 @@ class OwnTransactions(Protocol):
         Exceptions that the store labels as contention become ContentionError; others propagate unchanged. Raises
         TransientError if no transaction can be opened.
         """
-        ...
 
 
 class Transactions(OwnTransactions, Protocol):
@@ -62,4 +57,3 @@ class Transactions(OwnTransactions, Protocol):
         Raises InvalidInputError if no transaction is open, its write concern is not majority, or the session belongs to
         another store (the in-memory store has no sessions). May raise TransientError.
         """
-        ...

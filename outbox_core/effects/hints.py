@@ -36,23 +36,18 @@ class Hints(Protocol):
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:
         """Announce undrained events that a tick has found."""
-        ...
 
     def turn(self, tenant_id: str, token: str | None = None) -> bool:
         """Announce new events."""
-        ...
 
     def slice(self, tenant_id: str, token: str | None) -> bool:
         """Announce due effects in the default queue."""
-        ...
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:
         """Request a poll of a consumer."""
-        ...
 
     def wake(self, tenant_id: str) -> bool:
         """Wake a tenant's consumers because its lifecycle stream has new events."""
-        ...
 
 
 class NoHints:

@@ -142,11 +142,9 @@ class LimiterStore(Protocol):
 
     def read(self, key: str) -> Limiter:
         """Return a limiter with the server time. One that is not stored is empty."""
-        ...
 
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
         """Return the effects that have the limiter's permits, including writes that are not on a majority yet."""
-        ...
 
     def waiting(
         self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
@@ -155,11 +153,9 @@ class LimiterStore(Protocol):
 
         Without `tenant_id`, use the next tenant after the limiter's last one that has any and is not `paused`.
         """
-        ...
 
     def grant(self, key: str, request: PermitRequest) -> Limiter:
         """Atomically grant as much of a request as `Limiter.available` allows, and return the new state."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -169,7 +169,6 @@ class PauseStore(Protocol):
         Running work finishes normally. A subscription created later with a paused bot or id is paused too. Raises
         SubscriptionNotFoundError; unknown tenants and bots can be paused.
         """
-        ...
 
     def resume(self, scope: Scope, said: OperatorRequest) -> bool:
         """Lift the pause, or return False if there was none for this operation to lift. Audited.
@@ -177,30 +176,24 @@ class PauseStore(Protocol):
         `EffectOutbox.resume` resumes the effects. A subscription or bot pause leaves a record, so that a sweep can find
         effects that were paused late.
         """
-        ...
 
     def all(self) -> Sequence[Pause]:
         """Return all active pauses, including those of consumers, sorted by kind, tenant and name."""
-        ...
 
     def complete(self) -> int:
         """Add missing marks to paused subscriptions. Return how many pauses lacked any.
 
         A process without pause support can leave marks missing. Costs one read per paused subscription or bot.
         """
-        ...
 
     def lifted(self, watch: timedelta) -> Sequence[LiftedPause]:
         """Return the records of lifted pauses in one read. Those lifted at least `watch` ago are `over`."""
-        ...
 
     def forget(self, lifted: LiftedPause) -> bool:
         """Delete a lifted pause's record. Return False if it is missing or the pause is active again."""
-        ...
 
     def holding(self, after: str, limit: int) -> Sequence[str]:
         """Return up to `limit` tenants with paused effects, ascending after `after`, reading one index key each."""
-        ...
 
     def free(self, tenants: Collection[str], scopes: Collection[Scope] = ()) -> Sequence[tuple[str, str]]:
         """Return (tenant, subscription id) pairs that have paused effects but are not paused themselves.
@@ -208,4 +201,3 @@ class PauseStore(Protocol):
         With `scopes`, returns only subscriptions in those scopes. Without, also returns removed subscriptions,
         regardless of active pauses. Uses at most four reads for any number of tenants.
         """
-        ...

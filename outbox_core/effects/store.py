@@ -57,7 +57,6 @@ class EffectStore(Protocol):
 
     def check(self, effect: NewEffect) -> None:
         """Raise UnstorableRowError if the effect cannot be encoded or is too large. No I/O."""
-        ...
 
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
         """Insert effects with creation time `now` and return the new ids. Idempotent.
@@ -66,15 +65,12 @@ class EffectStore(Protocol):
         RowsRefusedError if the store permanently rejects some, and TransientError for any other failure, including a
         write concern error. See docs/decisions/0001.
         """
-        ...
 
     def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
         """Insert tasks and return their creation time. Existing ones are unchanged, and abort no transaction."""
-        ...
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
         """Mark unfinished tasks as revoked. Waiting ones become due, so that a worker drops them."""
-        ...
 
     def claim_due(
         self,
@@ -101,49 +97,39 @@ class EffectStore(Protocol):
 
         A `reserved` claim has no effect later than CLAIM_ARRIVAL after its reservation.
         """
-        ...
 
     def unblock(self, effect_ids: Collection[str] = ()) -> Unblocked:
         """Make the first blocked effect of each free ordering key pending, for up to COMMAND_ROWS changed keys.
 
         With `effect_ids`, only their keys are checked, so that workers do not repeat each other's checks.
         """
-        ...
 
     def key_holder(self, key: str) -> Mapping[str, Any] | None:
         """Return the `_id` and `state` of the effect that holds an ordering key."""
-        ...
 
     def limiter(self, bot_id: str) -> Limiter | None:
         """Return the most recently used limiter that applies to this tenant's effects of a bot."""
-        ...
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
         """Extend the leases that the claim still holds to at least `lease` from now. Return the count."""
-        ...
 
     def reclaim(self, *, except_worker: str = "") -> int:
         """Make up to CLAIM_BATCH effects with expired leases pending again, in their due order. Return the count."""
-        ...
 
     def mark_shutdown(self, worker: str) -> None:
         """Record that a worker was asked to stop, so that reclaiming its effects uses no attempt.
 
         The effects themselves are not written, because that would abort their transactions.
         """
-        ...
 
     def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
         """Like `settle`, for several claims with the same commands. An effect must appear only once."""
-        ...
 
     def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
         """Release effects that have not run, keeping their due order and attempts. Return how many were still held."""
-        ...
 
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
         """Return the ids that have a successful run record."""
-        ...
 
     def settle(self, claim: Claim, settlements: Mapping[str, Settlement]) -> Settled:
         """Write the run records, then the effects.
@@ -151,35 +137,29 @@ class EffectStore(Protocol):
         On a retry after a lost response, an effect already in its target state under this claim counts as owned. A run
         record overwrites only one from the same or an older claim.
         """
-        ...
 
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
         """Mark the effect's labels as consumed, in the transaction that removes them (E36).
 
         Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
         """
-        ...
 
     def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> None:
         """Write one effect's run record and settlement in a transaction.
 
         Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
         """
-        ...
 
     def next_due(self) -> datetime | None:
         """Return when the next live effect is due, or None."""
-        ...
 
     def get(self, effect_id: str) -> Mapping[str, Any]:
         """Return the raw effect with its run record under `run`, or raise EffectNotFoundError."""
-        ...
 
     def list(
         self, *, state: str | None = None, sub_id: str | None = None, after: str = "", limit: int = 100
     ) -> Sequence[Mapping[str, Any]]:
         """Return raw effects in id order after `after`."""
-        ...
 
     def page(self, state: str, *, sub_id: str | None = None, after: str = "", limit: int = 100) -> EffectPage:
         """Return a page of raw effects in one state.
@@ -191,22 +171,18 @@ class EffectStore(Protocol):
         Raises InvalidInputError unless `after` is empty or a `next_after`. A page scans at most LOOKED_AT effects, so
         with `sub_id` it can be short or empty without being the last.
         """
-        ...
 
     def rows(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         """Return raw effects by id, omitting missing ones."""
-        ...
 
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         """Return raw run records by effect id, omitting missing ones. A run record can outlive its effect."""
-        ...
 
     def counts(self) -> Mapping[str, int]:
         """Count effects by state in one snapshot, with done effects as `done:<outcome>`.
 
         Uses only the index. Effects in an unknown state are not counted.
         """
-        ...
 
     def dead(
         self, asked: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
@@ -216,11 +192,9 @@ class EffectStore(Protocol):
         Those without a valid `updated_at` are omitted. Keys use the store's order, so a damaged, non-string key does
         not break pagination. Only the effect and event kinds match. Reads only the documents it returns.
         """
-        ...
 
     def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
         """Count what `dead` would return, by kind, bot and error class, using only the index."""
-        ...
 
     def replay(
         self,
@@ -237,7 +211,6 @@ class EffectStore(Protocol):
         after `upto`, and dead events (see `rematched`). Takes keys from `dead`; a non-string key is returned as its
         `repr`. Raises ContentionError if an effect is settled concurrently; retry the aborted transaction.
         """
-        ...
 
     def discard(
         self,
@@ -248,22 +221,18 @@ class EffectStore(Protocol):
         upto: datetime | None = None,
     ) -> frozenset[str]:
         """Discard failed effects, including dead events. Otherwise like `replay`."""
-        ...
 
     def rematched(self, transaction: Transaction, effect_id: str, said: OperatorRequest, rows: int) -> bool:
         """Settle a dead event after its `rows` effects have been materialized. Audited.
 
         Returns False if it is no longer a dead event, unless this operation settled it. Raises like `replay`.
         """
-        ...
 
     def cancel(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
         """Settle a pending or paused effect without running it. Otherwise like `rematched`."""
-        ...
 
     def run_now(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
         """Make a pending effect due, unless it already is. Otherwise like `rematched`."""
-        ...
 
     def pause_due(self, sub_ids: Collection[str], limit: int) -> int:
         """Pause these subscriptions' effects among the first `limit` that are due. Return the count.
@@ -271,7 +240,6 @@ class EffectStore(Protocol):
         Claiming a paused subscription's effects batch by batch would delay those behind them. Claimed effects are left
         to their workers.
         """
-        ...
 
     def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
         """Make up to `limit` paused effects of a subscription pending, oldest due first. Return the count.
@@ -279,23 +247,18 @@ class EffectStore(Protocol):
         Effects of the bots in `but` stay paused; the others keep their due order. 0 means that none remain, even with
         concurrent callers.
         """
-        ...
 
     def history_of(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[Mapping[str, Any]]:
         """Return the raw effects of these events in id order, including dead events of these events or documents."""
-        ...
 
     def runs_of(self, event_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
         """Return the raw run records of these events by effect id. A run record can outlive its effect."""
-        ...
 
     def made(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[CreatedEffect]:
         """Return the effects of these events and the dead events of these documents, in one read."""
-        ...
 
     def walk(self, after: str, limit: int) -> Sequence[CreatedEffect]:
         """Return up to `limit` effects in id order after `after`, without their attributes."""
-        ...
 
     def restore(
         self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, said: OperatorRequest
@@ -305,7 +268,6 @@ class EffectStore(Protocol):
         Returns the ids that this operation created, including in an earlier attempt of this call. Existing effects are
         unchanged. Raises ContentionError if an effect is created concurrently; retry the aborted transaction.
         """
-        ...
 
 
 class EffectWriter(Protocol):
@@ -313,15 +275,12 @@ class EffectWriter(Protocol):
 
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
         """Insert effects and return the new ids."""
-        ...
 
     def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
         """Insert tasks and return their creation time."""
-        ...
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
         """Mark unfinished tasks as revoked."""
-        ...
 
     def claim_due(
         self,
@@ -334,16 +293,12 @@ class EffectWriter(Protocol):
         suspects: bool = True,
     ) -> Claim:
         """Claim up to `limit` due effects of a queue."""
-        ...
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
         """Extend leases and return how many were still held."""
-        ...
 
     def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
         """Release unstarted effects and return how many were still held."""
-        ...
 
     def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
         """Write the run records, then the effects."""
-        ...

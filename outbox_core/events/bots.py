@@ -33,7 +33,6 @@ class BotTransaction(Protocol):
 
     def append(self, **event: Any) -> str:  # noqa: ANN401 - the keywords of Outbox.append
         """Append an event that becomes visible if and only if the transaction commits. Return its id."""
-        ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -119,23 +119,18 @@ class ScheduleStore(Protocol):
 
     def find(self, tenant_id: str, schedule_id: str | None = None) -> Sequence[Mapping[str, Any]]:
         """Return a tenant's schedules by id, or only the named one."""
-        ...
 
     def due(self, limit: int) -> Sequence[Mapping[str, Any]]:
         """Return the schedules whose `check_at` has passed, oldest first, with the server time as `now`."""
-        ...
 
     def add(self, document: Mapping[str, Any]) -> bool:
         """Insert a schedule. Returns False if its id is taken."""
-        ...
 
     def update(self, read: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
         """Set fields of a schedule. Returns False if it no longer has the `revision` that was read."""
-        ...
 
     def remove(self, tenant_id: str, schedule_id: str) -> bool:
         """Delete a schedule, and return whether it existed."""
-        ...
 
 
 def fire_schedules(store: Store, runtime: Runtime, *, strict: bool = False) -> int:

@@ -51,7 +51,6 @@ class EventLog(Protocol):
 
         A retry allocates new ones. The first become a gap, which is filled after the grace period.
         """
-        ...
 
     def insert(self, events: Sequence[Event], transaction: Transaction | None = None) -> None:
         """Store events at their sequence numbers, durably on a majority.
@@ -60,59 +59,48 @@ class EventLog(Protocol):
         any transaction. Raises InvalidInputError, writing nothing, if an event cannot be stored. A retry after a lost
         response raises EventConflictError with ids that `find` can resolve.
         """
-        ...
 
     def fill(self, seqs: Sequence[int]) -> int:
         """Tombstone missing sequence numbers, lowest first, within FILL_TIME. Return the count written.
 
         Those taken meanwhile are unchanged. See docs/decisions/0001.
         """
-        ...
 
     def find(self, event_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, int]:
         """Return sequence numbers by event id, using a majority read or the transaction."""
-        ...
 
     def get(self, event_ids: Iterable[str]) -> Mapping[str, Event | Undecodable]:
         """Return events by id, in one majority read."""
-        ...
 
     def read_after(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
         """Return up to `limit` majority-committed entries above `seq`, ascending.
 
         `bare` leaves `data` and `trace` empty; they can be large and matching does not need them.
         """
-        ...
 
     def read_before(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
         """Like `read_after`, but below `seq` and descending."""
-        ...
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
         """Return up to `limit` board events of a card below sequence number `before`, newest first."""
-        ...
 
     def head(self) -> Head:
         """Return the highest allocated sequence number, or 0."""
-        ...
 
     def horizon(self, after: int) -> Horizon:
         """Return the highest inserted sequence number and the gaps between `after` and it, using a majority read.
 
         `after` is the tenant's cursor: nothing at or below it is missing.
         """
-        ...
 
     def clear_undrained(self, reached_seq: int) -> bool:
         """Clear the flag if nothing above `reached_seq` was allocated. Return whether it is clear (E16).
 
         A tenant that never appended is clear.
         """
-        ...
 
     def flag_undrained(self) -> bool:
         """Set the flag if the tenant has a counter. Return whether it was clear."""
-        ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,11 +154,9 @@ class DrainProgress(Protocol):
 
     def look(self) -> Cursor | None:
         """Return the majority-committed cursor, or None. Creates nothing."""
-        ...
 
     def load(self) -> Cursor:
         """Return the majority-committed cursor, creating it at 0 if it is missing."""
-        ...
 
     def commit(
         self,
@@ -186,18 +172,15 @@ class DrainProgress(Protocol):
         `seq` must not be below `read.seq`. False means that another drain wrote first, or that this is a retry after a
         lost response: read the cursor again.
         """
-        ...
 
     def journal(self, after: int, upto: int, limit: int) -> Sequence[JournalEntry]:
         """Return up to `limit` entries that overlap (after, upto], sorted by last sequence number.
 
         Includes entries buffered on the cursor. Omits invalid ones: undecodable, or longer than MAX_EVENT_BATCH.
         """
-        ...
 
     def entries(self, entry_ids: Iterable[str]) -> Mapping[str, JournalEntry]:
         """Return entries by id, from the cursor or the journal. Missing and undecodable ones are omitted."""
-        ...
 
 
 class SubscriptionStore(Protocol):
@@ -208,22 +191,18 @@ class SubscriptionStore(Protocol):
 
         It starts paused if its id or bot has an active pause.
         """
-        ...
 
     def enabled(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
         """Return all enabled subscriptions, never from a cache.
 
         Undecodable ones are omitted, so they match nothing, and their errors are passed to `unreadable`.
         """
-        ...
 
     def all(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
         """Return all decodable subscriptions in id order, passing decoding errors to `unreadable`."""
-        ...
 
     def get(self, sub_ids: Iterable[str]) -> Mapping[str, Subscription | str]:
         """Return subscriptions by id. Missing ones are omitted; undecodable ones map to their error."""
-        ...
 
     def update(self, sub_id: str, change: Callable[[Subscription], Subscription]) -> Subscription:
         """Atomically store the EDITABLE fields of `change(current)` and return the result. `change` may run twice.
@@ -231,14 +210,12 @@ class SubscriptionStore(Protocol):
         The pauses of a new bot replace those of the old one. Raises SubscriptionNotFoundError, or InvalidInputError
         if the stored subscription cannot be decoded.
         """
-        ...
 
     def set_enabled(self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None) -> bool:
         """Enable (with a new horizon) or disable a subscription. Return whether it changed.
 
         An already enabled subscription keeps its horizon. Raises SubscriptionNotFoundError.
         """
-        ...
 
     def remember(self, rules: Sequence[Subscription]) -> str:
         """Store a snapshot of these subscriptions for the life of the journal, and return the set's name.
@@ -246,23 +223,18 @@ class SubscriptionStore(Protocol):
         Names are deterministic, and "" is the empty set. Repeating a set in the same process costs nothing. Pass the
         subscriptions as read, each with its `version`.
         """
-        ...
 
     def remembered(self, name: str) -> Sequence[Subscription] | None:
         """Return a stored subscription set in id order, or None if it is missing."""
-        ...
 
     def versions(self, sub_id: str) -> Sequence[Subscription]:
         """Return all stored versions of a subscription, omitting undecodable ones."""
-        ...
 
     def pauses(self) -> frozenset[Scope]:
         """Return the active pauses of this tenant, its subscriptions and its bots, and of bots for all tenants.
 
         Needed for effects whose subscription was removed. An existing subscription has its own `paused` flag.
         """
-        ...
 
     def remove(self, sub_id: str) -> bool:
         """Delete a subscription and return whether it existed."""
-        ...

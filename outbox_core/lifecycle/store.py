@@ -23,11 +23,9 @@ class Entities(Protocol):
 
     def superseded(self, events: Sequence[LifecycleEvent], transaction: Transaction | None = None) -> set[int]:
         """Return the sequence numbers of the deletions that have since been reversed (L18)."""
-        ...
 
     def live(self) -> Iterator[Card]:
         """Yield the records that are not deleted, in id order. Rows of a table have only their tenant and id."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,11 +68,9 @@ class LifecycleDatabase(Protocol):
     @property
     def maintenance(self) -> LifecycleMaintenance:
         """Operations that span tenants."""
-        ...
 
     def tenant(self, tenant_id: str) -> LifecycleStore:
         """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""
-        ...
 
 
 class RowChange(NamedTuple):
@@ -93,7 +89,6 @@ class RowWriter(Protocol):
 
     def write(self, connection: object, change: RowChange) -> LifecycleEvent | None:
         """Change the row with its event and audit record, or return None if it is already in that state."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,25 +104,21 @@ class StreamReader(Protocol):
 
     def head(self) -> int:
         """Return the last majority-committed sequence number, or 0."""
-        ...
 
     def read_after(self, sequence: int, limit: int) -> StreamPage:
         """Return the head and up to `limit` majority-committed entries above `sequence`, ascending.
 
         The head is read first, in the same causally consistent session, so every unpruned event up to it is visible.
         """
-        ...
 
     def floor(self) -> int:
         """Return the lowest stored sequence number, or head + 1 if the stream is empty."""
-        ...
 
     def prune(self, up_to: int, older_than: timedelta, limit: int) -> int:
         """Delete events in order, up to sequence number `up_to`, and return the count.
 
         Stops after `limit` events, or at the first that is younger than `older_than` by server time.
         """
-        ...
 
 
 class LifecycleStream(StreamReader, Protocol):
@@ -143,7 +134,6 @@ class LifecycleStream(StreamReader, Protocol):
         Raises InvalidInputError for an unknown type (L19) and EventConflictError if the event id exists. Appends are
         serialized: the later of two concurrent transactions gets ContentionError.
         """
-        ...
 
 
 class ConsumerStore(Protocol):
@@ -160,15 +150,12 @@ class ConsumerStore(Protocol):
         An existing consumer is unchanged, including its start. A retired one is reactivated without a cursor and must
         reconcile first (L14).
         """
-        ...
 
     def look(self, consumer_id: str) -> ConsumerSnapshot:
         """Return the consumer, stream head and server time in one majority read."""
-        ...
 
     def all(self) -> Sequence[Consumer]:
         """Return all decodable consumers in id order, including retired ones."""
-        ...
 
     def lease(self, consumer_id: str, owner: str, duration: timedelta) -> Lease | None:
         """Take the lease with the next fence. Return None if leased by another, unknown, retired or paused (L07).
@@ -176,11 +163,9 @@ class ConsumerStore(Protocol):
         A lease that ends beyond the maximum duration plus OP_TIMEOUT counts as expired. An owner can retake its own
         lease, because a process never polls one consumer concurrently.
         """
-        ...
 
     def renew(self, lease: Lease, duration: timedelta) -> bool:
         """Extend the lease to at least `duration` from now and record the heartbeat."""
-        ...
 
     def acknowledge(self, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()) -> bool:
         """Move the cursor from `read` to `sequence` and clear the failed attempts (L06).
@@ -188,17 +173,14 @@ class ConsumerStore(Protocol):
         `superseded` lists the ids of events skipped as obsolete (L18). They share one audit record, written in the same
         transaction.
         """
-        ...
 
     def acknowledge_in(
         self, transaction: Transaction, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()
     ) -> None:
         """Like `acknowledge`, in the observer's transaction. Raises LeaseLostError, which aborts it."""
-        ...
 
     def fail(self, lease: Lease, *, event_id: str, attempts: int, delay: timedelta, failure_class: str) -> bool:
         """Record the failed attempts at the next event and schedule its retry (L09)."""
-        ...
 
     def park(
         self,
@@ -211,74 +193,62 @@ class ConsumerStore(Protocol):
         traceback: str = "",
     ) -> bool:
         """Store the dead letter, audit `consumer-poisoned`, and move the cursor, in one transaction (L10)."""
-        ...
 
     def reconciled(self, lease: Lease, *, head: int, why: str) -> bool:
         """Finish reconciling: set the cursor to the `head` read beforehand (L12). Audited.
 
         Only the fence is checked. The old cursor may have any value, even above `head`.
         """
-        ...
 
     def begin(self, lease: Lease) -> bool:
         """Set the cursor to 0 for a consumer that has none and starts at the beginning."""
-        ...
 
     def stop(self, lease: Lease, why: str) -> bool:
         """Stop the consumer, with a reason, until an operator requests `reconcile` or `skip`."""
-        ...
 
     def rest(self, lease: Lease, *, idle: bool, delay: timedelta) -> bool:
         """Release the lease and schedule a poll after `delay`. Increment idle polls if `idle`, else reset them (L15).
 
         The fence is unchanged, and late writes under this lease are rejected.
         """
-        ...
 
     def wake(self, consumer_ids: Iterable[str]) -> Sequence[str]:
         """Make these consumers due now if they are idle and lag or have no cursor. Return the ids woken.
 
         Consumers that await a retry or are leased, paused, stopped or retired are unchanged.
         """
-        ...
 
     def require_reconcile(self, consumer_id: str, by: str, why: str) -> None:
         """Make the consumer reconcile at its next poll. Audited.
 
         Raises ConsumerNotFoundError or ConsumerRetiredError.
         """
-        ...
 
     def skip(self, consumer_id: str, by: str, why: str) -> int:
         """Move the cursor to the head without reconciling, and return the head. Audited.
 
         The operator is responsible for missed events. Revokes any lease. Raises like `require_reconcile`.
         """
-        ...
 
     def retire(self, consumer_id: str, by: str, why: str) -> bool:
         """Retire the consumer, so that it no longer blocks pruning (L14). Audited.
 
         Resolves its dead letters and revokes any lease. Returns False if already retired. Raises ConsumerNotFoundError.
         """
-        ...
 
     def set_paused(self, consumer_ids: Iterable[str] | None, said: OperatorRequest, *, paused: bool) -> Sequence[str]:
         """Pause or resume these consumers (None for all) and return the ids this operation changed (O09). Audited.
 
         Retired consumers are skipped. `Pauses.all` lists each pause.
         """
-        ...
 
     def letters(
         self, *, consumer_id: str | None = None, state: LetterState | None = None, after: str = "", limit: int = 100
     ) -> Sequence[DeliveryLetter]:
         """Return dead letters sorted by consumer and event id. `after` is a `letter_key`."""
-        ...
 
     def letter(self, consumer_id: str, event_id: str) -> DeliveryLetter:
         """Return a dead letter, or raise LetterNotFoundError."""
-        ...
 
     def dead(
         self, asked: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
@@ -288,11 +258,9 @@ class ConsumerStore(Protocol):
         Those without a valid `parked_at` are omitted; other damage does not break pagination. Only the delivery kind
         matches. Reads only the documents it returns.
         """
-        ...
 
     def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
         """Count what `dead` would return, by consumer and error class, using only the index."""
-        ...
 
     def ask_replay(
         self,
@@ -310,19 +278,15 @@ class ConsumerStore(Protocol):
         it, returns True without writing, whatever its current state. Raises LetterNotFoundError, ConsumerRetiredError,
         ConsumerNotFoundError, or DefinitiveError if the dead letter is damaged.
         """
-        ...
 
     def replayed(self, lease: Lease, event_id: str, *, why: str) -> bool:
         """Resolve a dead letter whose replay succeeded or was skipped, as `why` records."""
-        ...
 
     def replayed_in(self, transaction: Transaction, lease: Lease, event_id: str, *, why: str) -> None:
         """Like `replayed`, in the observer's transaction. Raises LeaseLostError, which aborts it."""
-        ...
 
     def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
         """Mark a dead letter unresolved after a failed replay, and set `parked_at` to now."""
-        ...
 
     def resolve(
         self,
@@ -339,19 +303,15 @@ class ConsumerStore(Protocol):
         Returns False if it is already resolved or failed again after `upto`. If this `operation` already resolved it,
         returns True without writing. Raises LetterNotFoundError.
         """
-        ...
 
     def prune_letters(self, older_than: timedelta, limit: int) -> int:
         """Delete dead letters resolved more than `older_than` ago and return the count. Unresolved ones stay (L13)."""
-        ...
 
     def lags(self) -> Mapping[str, int]:
         """Return for each consumer that is not retired how many events it has not acknowledged."""
-        ...
 
     def oldest_unacknowledged(self) -> Mapping[str, datetime]:
         """Return the time of each lagging consumer's oldest unacknowledged event."""
-        ...
 
 
 def letter_key(consumer_id: str, event_id: str) -> str:
@@ -364,14 +324,12 @@ class LifecycleMaintenance(Protocol):
 
     def now(self) -> datetime:
         """Return the server time, used only to detect clock skew."""
-        ...
 
     def tick_due(self, name: str, interval: timedelta) -> bool:
         """Take the tick of this name if it is due by the server's clock, and set the next one `interval` ahead.
 
         Only one concurrent caller gets True. A stored time more than `interval` plus OP_TIMEOUT ahead counts as due.
         """
-        ...
 
     def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> Sequence[tuple[str, str]]:
         """Return up to `limit` (tenant, consumer) pairs among `consumer_ids` that are due and have work.
@@ -380,26 +338,21 @@ class LifecycleMaintenance(Protocol):
         both dispatch it. Due consumers without work are postponed with jitter, as by an idle poll, so they cost no
         message (L15). Uses two reads and two writes in total.
         """
-        ...
 
     def dead_tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants with dead letters of any kind, reading one index key per tenant.
 
         May include tenants whose dead letters all lack a valid timestamp.
         """
-        ...
 
     def lifecycle_tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants that have a lifecycle stream."""
-        ...
 
     def ensure_schema(self) -> Sequence[str]:
         """Bring collections, validators and indexes up to date; return the names of the steps applied now.
 
         Idempotent. Raises ConfigurationError if the server is too old or is not a replica set.
         """
-        ...
 
     def pending_schema(self) -> Sequence[str]:
         """Return the names of the steps that are not applied yet."""
-        ...

@@ -28,15 +28,12 @@ class RestoreWriter(Protocol):
 
     def tenants(self) -> Iterable[str]:
         """Return every tenant with stored work or numbers, even if its counters are missing."""
-        ...
 
     def lift_counters(self, tenant_id: str) -> int:
         """Raise each counter to the highest number in use, and return how many were lower."""
-        ...
 
     def quarantine(self, tenant_id: str, request: OperatorRequest) -> int:
         """Audit the restore, dead-letter every unfinished effect except revoked tasks, and return their number."""
-        ...
 
 
 def declare_restore(store: Store, writer: RestoreWriter, runtime: Runtime, request: OperatorRequest) -> Counter[str]:

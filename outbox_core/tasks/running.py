@@ -40,18 +40,15 @@ class TaskRun(Protocol):
 
     def now(self) -> datetime:
         """Estimate the server time."""
-        ...
 
     def limited(self, hard: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
         """Trace and measure the task's body, and interrupt it at its time limits."""
-        ...
 
     def transact(self, limit: timedelta, body: Callable[[], Outcome]) -> Outcome | None:
         """Commit the body's writes with the outcome that it returns, and return None. Its errors propagate.
 
         Returns a postponement after a conflict. Raises ClaimLostError or UnclearCommitError.
         """
-        ...
 
 
 class TaskHandler(Protocol):
@@ -60,24 +57,19 @@ class TaskHandler(Protocol):
     @property
     def flow(self) -> Flow:
         """The task's limits and ordering. Its queue and priority are chosen for each call."""
-        ...
 
     def run(self, run: TaskRun) -> Outcome:
         """Run the task and return its outcome."""
-        ...
 
     @property
     def transactional(self) -> bool:
         """Whether the task runs in a transaction."""
-        ...
 
     def check(self, kwargs: Mapping[str, Any]) -> None:
         """Raise InvalidInputError if the task does not accept these keyword arguments."""
-        ...
 
     def call(self, tenant_id: str, task_id: str, kwargs: Mapping[str, Any]) -> NewTask:
         """Build the call for a subscription. Raises InvalidInputError if it cannot be stored."""
-        ...
 
 
 class Tasks(Protocol):
@@ -85,7 +77,6 @@ class Tasks(Protocol):
 
     def get(self, bot_id: str, /) -> TaskHandler | None:
         """Return the task with this bot id, or None."""
-        ...
 
 
 def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:

@@ -93,15 +93,12 @@ class Meters(Protocol):
 
     def count(self, what: Count, by: float = 1, label: str = "") -> None:
         """Increment a counter. `label` must have low cardinality."""
-        ...
 
     def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
         """Raise an alarm for a subject such as a tenant or bot. Repeated calls keep it active."""
-        ...
 
     def settled(self, effect: Effect, settlement: Settlement) -> None:
         """Count a settlement that was written."""
-        ...
 
 
 class NoMeters:

@@ -184,23 +184,18 @@ class MetricsStore(Protocol):
 
         UnreachableError means that nothing was added. After any other error the write may have applied: do not retry.
         """
-        ...
 
     def add_activity(self, done: int, failed: int, failures: Sequence[Failure]) -> None:
         """Add to the activity of the current minute. Do not retry after an error."""
-        ...
 
     def activity(self) -> Sequence[Activity]:
         """Return the minutes of the last ACTIVITY_TTL, oldest first."""
-        ...
 
     def raised(self, conditions: Iterable[Raised]) -> None:
         """Record that these conditions are active now. Repeating the call only refreshes their time."""
-        ...
 
     def read(self, top: int) -> Overview:
         """Return deployment-wide metrics, with the `top` tenants of each per-tenant metric.
 
         Effects are counted using only indexes. Reads that grow with the number of tenants are bounded.
         """
-        ...

@@ -23,26 +23,21 @@ class Spans(Protocol):
 
     def append(self, tenant_id: str, events: Sequence[NewEvent]) -> AbstractContextManager[Mapping[str, str]]:
         """Trace an append. The context manager yields the carrier for events that have none."""
-        ...
 
     def enqueue(self, tenant_id: str, task_id: str) -> AbstractContextManager[Mapping[str, str]]:
         """Trace a task call. The context manager yields the carrier for the task."""
-        ...
 
     def drain(self, tenant_id: str, events: Sequence[Event]) -> AbstractContextManager[None]:
         """Trace the matching of a batch, in a span linked to each event's context."""
-        ...
 
     def drained(self, event: Event) -> AbstractContextManager[Mapping[str, str]]:
         """Trace the matching of one event within `drain`, yielding the carrier for its effects.
 
         The span belongs to the event's trace and links to the batch's span. Called only for events with a carrier.
         """
-        ...
 
     def run(self, effect: Effect, bot_id: str) -> AbstractContextManager[None]:
         """Trace the run of an effect, continuing its trace context."""
-        ...
 
 
 _NOTHING: AbstractContextManager[Mapping[str, str]] = nullcontext(MappingProxyType({}))

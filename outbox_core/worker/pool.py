@@ -42,28 +42,21 @@ class Pool(Protocol):
 
     def duties(self) -> Duties:
         """Return the worker's current duties."""
-        ...
 
     def share(self) -> int:
         """Return how many of the dispatcher's requests may be in the pool, given its size and the ordinary tasks."""
-        ...
 
     def is_stopping(self) -> bool:
         """Return whether the worker was asked to stop."""
-        ...
 
     def submit(self, work: Sequence[Job | PoolCall]) -> None:
         """Queue work for the next free processes. A job starts only if `Dispatcher.held.start` allows it."""
-        ...
 
     def note_released(self) -> None:
         """Note that jobs waited too long for a process, so that this worker leaves them to others for a while."""
-        ...
 
     def cancel(self, job: Job) -> None:
         """End the run of a job whose claim was lost, if the pool can."""
-        ...
 
     def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
         """Return the queues that no worker consumes, or nothing if the workers cannot be asked."""
-        ...

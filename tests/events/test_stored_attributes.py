@@ -7,7 +7,7 @@ from dataclasses import fields
 import pytest
 
 from outbox_core.effects.model import Attributes, Snapshot
-from outbox_core.stores.mongo.documents import StoredAttributes
+from outbox_core.stores.codec.base import StoredAttributes
 
 
 @pytest.mark.promise("E17")

@@ -28,7 +28,6 @@ class MemoryAuditLog:
         self._tenant_id = tenant_id
 
     def record(self, event: LifecycleEvent, by: str, why: str, transaction: Transaction) -> None:
-        """See the port."""
         require_own(self._tenant_id, event.tenant_id, "an event")
         opened = inside(transaction)
         detail: dict[str, str | int] = {"event_id": event.event_id, "sequence": event.sequence}
@@ -62,7 +61,6 @@ class MemoryAuditLog:
         return self._database.insert(_AUDIT, storable_document(document), transaction) is None
 
     def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRecord]:
-        """See the port."""
         with self._database.lock:
             found = [
                 document
@@ -76,7 +74,6 @@ class MemoryAuditLog:
         return [_row(document) for document in found[:limit]]
 
     def subjects(self, codes: Iterable[str], among: Iterable[str]) -> frozenset[str]:
-        """See the port."""
         asked, wanted = set(among), set(codes)
         with self._database.lock:
             return frozenset(

@@ -28,7 +28,6 @@ class MemoryBoards:
         self._tenant_id = tenant_id
 
     def get(self, board_id: str, transaction: Transaction | None = None) -> Board:
-        """See the port."""
         with self._database.lock:
             document = self._database.get(_BOARDS, self._key(board_id), inside(transaction))
         if document is None:
@@ -36,7 +35,6 @@ class MemoryBoards:
         return _board(document)
 
     def put(self, board: Board, transaction: Transaction) -> Board:
-        """See the port."""
         require_own(self._tenant_id, board.tenant_id, "a board")
         key, opened = self._key(board.board_id), inside(transaction)
         stored = replace(board, version=board.version + 1)
@@ -54,7 +52,6 @@ class MemoryBoards:
         return stored
 
     def all(self) -> Sequence[Board]:
-        """See the port."""
         with self._database.lock:
             documents = [
                 one for one in self._database.documents(_BOARDS).values() if one["tenant_id"] == self._tenant_id
@@ -62,7 +59,6 @@ class MemoryBoards:
         return sorted((_board(document) for document in documents), key=lambda board: board.board_id)
 
     def bindings(self, board_ids: Iterable[str]) -> Mapping[str, Binding | str]:
-        """See the port."""
         with self._database.lock:
             found = {board_id: self._database.get(_BOARDS, self._key(board_id)) for board_id in board_ids}
         bound = {board_id: document.get("binding") for board_id, document in found.items() if document is not None}

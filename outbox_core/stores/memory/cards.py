@@ -31,7 +31,6 @@ class MemoryCards:
         self._tenant_id = tenant_id
 
     def standing(self, card_ids: Iterable[str]) -> frozenset[str]:
-        """See the port."""
         with self._database.lock:
             found = {card_id: self._database.get(_CARDS, self._key(card_id)) for card_id in card_ids}
         return frozenset(
@@ -39,7 +38,6 @@ class MemoryCards:
         )
 
     def deletions(self, card_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, datetime]:
-        """See the port."""
         with self._database.lock:
             opened = inside(transaction)
             found = {card_id: self._database.get(_CARDS, self._key(card_id), opened) for card_id in card_ids}
@@ -47,7 +45,6 @@ class MemoryCards:
         return {card_id: instant for card_id, instant in deleted.items() if isinstance(instant, datetime)}
 
     def live(self, *, after: str = "", limit: int = 1_000) -> Sequence[Card]:
-        """See the port."""
         with self._database.lock:
             documents = list(self._database.documents(_CARDS).values())
         own = [_card(found) for found in documents if found["tenant_id"] == self._tenant_id]
@@ -55,7 +52,6 @@ class MemoryCards:
         return sorted(standing, key=lambda card: card.card_id)[:limit]
 
     def get(self, card_id: str, transaction: Transaction | None = None) -> Card:
-        """See the port."""
         with self._database.lock:
             document = self._database.get(_CARDS, self._key(card_id), inside(transaction))
         if document is None:
@@ -63,14 +59,12 @@ class MemoryCards:
         return _card(document)
 
     def linked(self, link: str) -> Card | None:
-        """See the port."""
         with self._database.lock:
             documents = list(self._database.documents(_CARDS).values())
         cards = [_card(found) for found in documents if (found["tenant_id"], found["link"]) == (self._tenant_id, link)]
         return max(cards, key=lambda card: (card.changed_at or _LONG_AGO, card.card_id), default=None)
 
     def in_column(self, board_id: str, column: str, transaction: Transaction, limit: int) -> Sequence[Card]:
-        """See the port."""
         with self._database.lock:
             opened = inside(transaction)
             cards = [self._database.get(_CARDS, key, opened) for key in self._database.documents(_CARDS)]
@@ -78,7 +72,6 @@ class MemoryCards:
         return [card for card in own if (card.board, card.state) == (board_id, column) and not card.gone][:limit]
 
     def listed(self, board_id: str, *, after: str = "", limit: int = 100) -> Sequence[Card]:
-        """See the port."""
         with self._database.lock:
             documents = list(self._database.documents(_CARDS).values())
         own = [_card(found) for found in documents if found["tenant_id"] == self._tenant_id]
@@ -86,7 +79,6 @@ class MemoryCards:
         return sorted((card for card in shown if card.card_id > after), key=lambda card: card.card_id)[:limit]
 
     def put(self, card: Card, transaction: Transaction) -> Card:
-        """See the port."""
         require_own(self._tenant_id, card.tenant_id, "a card")
         key, opened = self._key(card.card_id), inside(transaction)
         stored = replace(card, version=card.version + 1)

@@ -30,7 +30,6 @@ class MemoryDrainProgress:
         self._tenant_id = tenant_id
 
     def look(self) -> Cursor | None:
-        """See the port."""
         with self._database.lock:
             stored = self._database.get(_CURSORS, self._tenant_id)
             if stored is None:
@@ -49,7 +48,6 @@ class MemoryDrainProgress:
             )
 
     def load(self) -> Cursor:
-        """See the port."""
         with self._database.lock:
             found = self.look()
             if found is None:
@@ -65,7 +63,6 @@ class MemoryDrainProgress:
         poison: Poison,
         entry: JournalEntry | None,
     ) -> bool:
-        """See the port."""
         if seq < read.seq:
             raise InvariantError(f"the cursor of {self._tenant_id} cannot move back from {read.seq} to {seq}")
         with self._database.lock:
@@ -97,13 +94,11 @@ class MemoryDrainProgress:
             return True
 
     def journal(self, after: int, upto: int, limit: int) -> Sequence[JournalEntry]:
-        """See the port."""
         ahead = upto + MAX_EVENT_BATCH
         touch = [one for one in self._all().values() if after < one.last_seq < ahead and one.first_seq <= upto]
         return sorted(touch, key=lambda entry: (entry.last_seq, entry.first_seq))[:limit]
 
     def entries(self, entry_ids: Iterable[str]) -> Mapping[str, JournalEntry]:
-        """See the port."""
         known = self._all()
         return {entry_id: known[entry_id] for entry_id in entry_ids if entry_id in known}
 

@@ -31,7 +31,6 @@ class MemoryEventLog:
         self._tenant_id = tenant_id
 
     def allocate(self, count: int) -> Allocation:
-        """See the port."""
         if count < 1:
             raise InvariantError(f"cannot allocate {count} sequence numbers")
         with self._database.lock:
@@ -47,7 +46,6 @@ class MemoryEventLog:
             return Allocation(last_seq + 1, count, changed["numbered_at"], was_undrained)
 
     def insert(self, events: Sequence[Event], transaction: Transaction | None = None) -> None:
-        """See the port."""
         documents = [self._document(event) for event in events]
         opened = inside(transaction)
         duplicates: set[str] = set()
@@ -66,7 +64,6 @@ class MemoryEventLog:
             raise EventConflictError(duplicates=duplicates, taken=taken)
 
     def fill(self, seqs: Sequence[int]) -> int:
-        """See the port."""
         with self._database.lock:
             landed = 0
             for seq in sorted(seqs):
@@ -82,52 +79,44 @@ class MemoryEventLog:
             return landed
 
     def find(self, event_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, int]:
-        """See the port."""
         with self._database.lock:
             found = self._under(event_ids, inside(transaction))
             return {document["event_id"]: document["seq"] for document in found}
 
     def get(self, event_ids: Iterable[str]) -> Mapping[str, Event | Undecodable]:
-        """See the port."""
         with self._database.lock:
             entries = {document["event_id"]: _entry(document) for document in self._under(event_ids)}
         return {event_id: entry for event_id, entry in entries.items() if not isinstance(entry, Tombstone)}
 
     def read_after(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
-        """See the port."""
         left_out: Document = {"data": {}, "trace": {}} if bare else {}
         with self._database.lock:
             above = sorted((d for d in self._own() if d["seq"] > seq), key=lambda document: document["seq"])
             return [_entry({**document, **left_out}) for document in above[:limit]]
 
     def read_before(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
-        """See the port."""
         left_out: Document = {"data": {}, "trace": {}} if bare else {}
         with self._database.lock:
             below = sorted((d for d in self._own() if d["seq"] < seq), key=lambda document: -document["seq"])
             return [_entry({**document, **left_out}) for document in below[:limit]]
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
-        """See the port."""
         with self._database.lock:
             own = [d for d in self._own() if (d.get("source"), d.get("subject")) == (BOARD, card_id)]
             own.sort(key=lambda document: -document["seq"])
             return [_entry(document) for document in own if before is None or document["seq"] < before][:limit]
 
     def head(self) -> Head:
-        """See the port."""
         with self._database.lock:
             return Head(last_seq=(self._counter() or {}).get("last_seq", 0), now=self._database.clock.now())
 
     def horizon(self, after: int) -> Horizon:
-        """See the port."""
         with self._database.lock:
             seqs = sorted(document["seq"] for document in self._own() if document["seq"] > after)
         highest = max(seqs, default=after)
         return Horizon(highest, tuple(missing_between(after, seqs, highest)))
 
     def clear_undrained(self, reached_seq: int) -> bool:
-        """See the port."""
         with self._database.lock:
             counter = self._counter()
             if counter is None:
@@ -138,7 +127,6 @@ class MemoryEventLog:
             return True
 
     def flag_undrained(self) -> bool:
-        """See the port."""
         with self._database.lock:
             counter = self._counter()
             if counter is None or counter.get("undrained", False):

@@ -34,11 +34,9 @@ class MemoryGroup:
 
     @property
     def effects(self) -> Self:
-        """See the port."""
         return self
 
     def read(self, limit: int) -> Mapping[str, Undrained]:
-        """See the port."""
         found = {}
         for tenant, store in self._stores.items():
             cursor, stored = store.progress.look(), self._database.get("trigger_cursors", tenant) or {}
@@ -51,7 +49,6 @@ class MemoryGroup:
         return found
 
     def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
-        """See the port."""
         return frozenset(
             tenant
             for tenant, (read, entry) in batches.items()
@@ -61,33 +58,26 @@ class MemoryGroup:
         )
 
     def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
-        """See the port."""
         own = (store for tenant, store in self._stores.items() if tenant in reached)
         return frozenset(store.tenant_id for store in own if not store.log.clear_undrained(reached[store.tenant_id]))
 
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
-        """See the port."""
         return frozenset(key for one in effects for key in self._outbox(one.effect_id).materialize([one], now))
 
     def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
-        """See the port."""
         return {tenant: store.log.get(wanted[tenant]) for tenant, store in self._stores.items() if tenant in wanted}
 
     def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
-        """See the port."""
         own = [tenant for tenant in self._stores if tenant in wanted]
         return {tenant: self._stores[tenant].subscriptions.get(wanted[tenant]) for tenant in own}
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
-        """See the port."""
         return {tenant: store.subscriptions.pauses() for tenant, store in self._stores.items()}
 
     def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
-        """See the port."""
         return min(self._outbox(task.tenant_id).enqueue([task], transaction) for task in tasks)
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
-        """See the port."""
         return [task for store in self._stores.values() for task in store.effects.revoke(task_ids)]
 
     def claim_due(
@@ -100,7 +90,7 @@ class MemoryGroup:
         queue: str = "",
         suspects: bool = True,
     ) -> Claim:
-        """See the port. Claims from the first tenant with due effects."""
+        """Claims from the first tenant with due effects."""
         remaining = list(self._stores.values())
         while True:
             effects = remaining.pop(0).effects
@@ -111,15 +101,12 @@ class MemoryGroup:
                 return replace(claim, more=claim.more or bool(remaining))
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
-        """See the port."""
         return sum(self._outbox(key).renew(claim, [key], lease) for key in effect_ids)
 
     def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
-        """See the port."""
         return sum(self._outbox(key).release(claim, [key]) for key in effect_ids)
 
     def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
-        """See the port."""
         owned: set[str] = set()
         fenced_out: set[str] = set()
         for claim, settlements in claims:

@@ -22,19 +22,16 @@ class MemoryLimiters:
         self._database = database
 
     def read(self, key: str) -> Limiter:
-        """See the port."""
         with self._database.lock:
             return Limiter.of(self._database.get("limiters", key) or {}, self._database.clock.now())
 
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         with self._database.lock:
             return [row for one in limiter.permits if (row := self._database.get("trigger_effects", one.effect_id))]
 
     def waiting(
         self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
     ) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         permitted = {permit.effect_id for permit in limiter.permits}
         with self._database.lock:
             rows = list(self._database.documents("trigger_effects").values())
@@ -46,7 +43,6 @@ class MemoryLimiters:
         return sorted(own, key=lambda row: (count_of(row, "rank"), row["not_before"]))[:limit]
 
     def grant(self, key: str, request: PermitRequest) -> Limiter:
-        """See the port."""
         with self._database.lock:
             limiter = self.read(key).current(request.flow, request.ended)
             taken = {permit.effect_id for permit in limiter.permits}

@@ -28,11 +28,9 @@ class MemoryMaintenance:
         self._entropy = entropy
 
     def now(self) -> datetime:
-        """See the port."""
         return self._database.clock.now()
 
     def tick_due(self, name: str, interval: timedelta) -> bool:
-        """See the port."""
         with self._database.lock:
             now = self._database.clock.now()
             tick = self._database.get("ticks", name)
@@ -42,14 +40,12 @@ class MemoryMaintenance:
             return True
 
     def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
-        """See the port."""
         with self._database.lock:
             counters = list(self._database.documents("event_sequences").values())
         found = sorted(c["tenant_id"] for c in counters if c.get("undrained") is True and c["tenant_id"] > after)
         return found[:limit]
 
     def due_tenants(self) -> Sequence[str]:
-        """See the port."""
         with self._database.lock:
             now = self._database.clock.now()
             since: dict[str, datetime] = {}
@@ -63,13 +59,11 @@ class MemoryMaintenance:
         )
 
     def tenants_to_unblock(self) -> Sequence[str]:
-        """See the port."""
         with self._database.lock:
             rows = self._database.documents("trigger_effects").values()
             return sorted({row["tenant_id"] for row in rows if row.get("key_changed")})
 
     def due_queues(self, for_s: float = 0) -> Mapping[str, Sequence[str]]:
-        """See the port."""
         found: dict[str, set[str]] = {}
         since = self.now() - timedelta(seconds=for_s)
         with self._database.lock:
@@ -79,19 +73,16 @@ class MemoryMaintenance:
         return {queue: sorted(tenants) for queue, tenants in found.items()}
 
     def unfinished_tenants(self) -> Sequence[str]:
-        """See the port."""
         with self._database.lock:
             rows = self._database.documents("trigger_effects").values()
             return sorted({row["tenant_id"] for row in rows if row.get("state") in UNFINISHED})
 
     def remember_revoked(self, keys: Sequence[str]) -> None:
-        """See the port."""
         with self._database.lock:
             for key in keys:
                 self._database.put("revocations", {"_id": key, "at": self._database.clock.now()})
 
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
-        """See the port."""
         with self._database.lock:
             counters = sorted(
                 (c for c in self._database.documents("event_sequences").values() if c["tenant_id"] > after),
@@ -106,7 +97,6 @@ class MemoryMaintenance:
         return lagging, looked_at[-1]["tenant_id"] if len(looked_at) == limit else ""
 
     def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> Sequence[tuple[str, str]]:
-        """See the port."""
         with self._database.lock:
             now, found = self._database.clock.now(), list[tuple[str, str]]()
             documents = sorted(
@@ -146,7 +136,6 @@ class MemoryMaintenance:
         self._database.put(CURSORS, storable_document({**document, "next_poll_at": until, "idle_polls": polls}))
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:
-        """See the port."""
         with self._database.lock:
             tables = [self._database.documents(name) for name in ("event_sequences", "trigger_cursors")]
             known = {str(tenant) for table in tables for tenant in table}
@@ -154,7 +143,6 @@ class MemoryMaintenance:
         return sorted(tenant for tenant in known if tenant > after)[:limit]
 
     def dead_tenants(self, after: str, limit: int) -> Sequence[str]:
-        """See the port."""
         asked = (("trigger_effects", State.FAILED), (LETTERS, LetterState.UNRESOLVED))
         with self._database.lock:
             found = {
@@ -166,7 +154,6 @@ class MemoryMaintenance:
         return sorted(tenant for tenant in found if tenant > after)[:limit]
 
     def lifecycle_tenants(self, after: str, limit: int) -> Sequence[str]:
-        """See the port."""
         with self._database.lock:
             found = sorted(str(tenant) for tenant in self._database.documents("lifecycle_sequences"))
         return [tenant for tenant in found if tenant > after][:limit]

@@ -46,7 +46,6 @@ class MemoryMetricsStore:
         self._database = database
 
     def add(self, counts: Mapping[tuple[str, str], float]) -> None:
-        """See the port."""
         with self._database.lock:
             for (name, label), by in counts.items():
                 key = f"{name}{_JOIN}{label}"
@@ -54,7 +53,6 @@ class MemoryMetricsStore:
                 self._database.put("counters", {**before, "value": before["value"] + by})
 
     def add_activity(self, done: int, failed: int, failures: Sequence[Failure]) -> None:
-        """See the port."""
         with self._database.lock:
             minute = self._database.clock.now().replace(second=0, microsecond=0)
             before = activity_of(self._database.get("activity", minute.isoformat()) or {"minute": minute})
@@ -63,13 +61,11 @@ class MemoryMetricsStore:
             self._database.put("activity", {"_id": minute.isoformat(), "minute": minute, **counts, "failures": kept})
 
     def activity(self) -> Sequence[Activity]:
-        """See the port."""
         with self._database.lock:
             since = self._database.clock.now() - ACTIVITY_TTL
             return [activity_of(one) for one in self._all("activity") if one["minute"] > since]
 
     def raised(self, conditions: Iterable[Raised]) -> None:
-        """See the port."""
         with self._database.lock:
             now = self._database.clock.now()
             for one in conditions:
@@ -79,7 +75,6 @@ class MemoryMetricsStore:
                 self._database.put("alarms", {**before, **told, "last_at": now, "times": before["times"] + 1})
 
     def read(self, top: int) -> Overview:
-        """See the port."""
         with self._database.lock:
             now = self._database.clock.now()
             pauses = [one for one in self._all("pauses") if one.get("lifted_at") is None]

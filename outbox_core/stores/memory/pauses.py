@@ -42,7 +42,6 @@ class MemoryPauses:
         self._database = database
 
     def pause(self, scope: Scope, said: OperatorRequest) -> bool:
-        """See the port."""
         with self._database.lock:
             if (standing := active_pause(self._database, scope)) is not None:
                 return bool(standing["operation"] == said.operation)
@@ -55,7 +54,6 @@ class MemoryPauses:
         return True
 
     def resume(self, scope: Scope, said: OperatorRequest) -> bool:
-        """See the port."""
         with self._database.lock:
             before = was_audited(self._database, scope, AUDIT_RESUMED, said)
             if before or active_pause(self._database, scope) is None:
@@ -65,7 +63,6 @@ class MemoryPauses:
         return True
 
     def all(self) -> Sequence[Pause]:
-        """See the port."""
         with self._database.lock:
             standing = {key: one for key, one in self._database.documents(PAUSES).items() if _stands(one)}
             consumers = [one for one in self._database.documents(CONSUMERS).values() if one.get("retired_at") is None]
@@ -85,7 +82,6 @@ class MemoryPauses:
         return sorted(found, key=lambda pause: pause.scope.key)
 
     def complete(self) -> int:
-        """See the port."""
         completed = 0
         with self._database.lock:
             now = self._database.clock.now()
@@ -97,14 +93,12 @@ class MemoryPauses:
             return completed
 
     def lifted(self, watch: timedelta) -> Sequence[LiftedPause]:
-        """See the port."""
         with self._database.lock:
             now = self._database.clock.now()
             found = [one for one in self._database.documents(PAUSES).values() if one.get("lifted_at") is not None]
         return [LiftedPause(scope=_scope(one), at=(at := one["lifted_at"]), over=at + watch <= now) for one in found]
 
     def forget(self, lifted: LiftedPause) -> bool:
-        """See the port."""
         with self._database.lock:
             found = self._database.get(PAUSES, lifted.scope.key)
             if found is None or found.get("lifted_at") != lifted.at:
@@ -112,14 +106,12 @@ class MemoryPauses:
             return self._database.delete(PAUSES, lifted.scope.key)
 
     def holding(self, after: str, limit: int) -> Sequence[str]:
-        """See the port."""
         with self._database.lock:
             rows = list(self._database.documents("trigger_effects").values())
         found = {str(row["tenant_id"]) for row in rows if row.get("state") == State.PAUSED}
         return sorted(tenant for tenant in found if tenant > after)[:limit]
 
     def free(self, tenants: Collection[str], scopes: Collection[Scope] = ()) -> Sequence[tuple[str, str]]:
-        """See the port."""
         with self._database.lock:
             rows = self._database.documents("trigger_effects").values()
             waiting = [row for row in rows if row.get("state") == State.PAUSED and row["tenant_id"] in tenants]

@@ -20,23 +20,19 @@ class MemorySchedules:
         self._database = database
 
     def find(self, tenant_id: str, schedule_id: str | None = None) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         found = (one for one in self._all() if one["tenant_id"] == tenant_id)
         return deepcopy([one for one in found if schedule_id in {None, one["schedule_id"]}])
 
     def due(self, limit: int) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         now = self._database.clock.now()
         due = [{**one, "now": now} for one in self._all() if one["check_at"] <= now]
         return sorted(due, key=lambda one: one["check_at"])[:limit]
 
     def add(self, document: Mapping[str, Any]) -> bool:
-        """See the port."""
         with self._database.lock:
             return self._database.insert("schedules", deepcopy(dict(document))) is None
 
     def update(self, read: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
-        """See the port."""
         with self._database.lock:
             stored = self._database.get("schedules", read["_id"])
             if stored is None or stored["revision"] != read["revision"]:
@@ -45,7 +41,6 @@ class MemorySchedules:
             return True
 
     def remove(self, tenant_id: str, schedule_id: str) -> bool:
-        """See the port."""
         with self._database.lock:
             return self._database.delete("schedules", join_key(tenant_id, schedule_id))
 

@@ -22,7 +22,6 @@ class MemorySearch:
         self._database = database
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
-        """See the port."""
         with self._database.lock:
             rows = [row for row in self._database.documents("trigger_effects").values() if row.get("state") == state]
         found = [
@@ -35,7 +34,6 @@ class MemorySearch:
         return list({head[1:]: head for head in sorted(found, reverse=state not in FINISHED_AT)}.values())
 
     def locate(self, tenant_ids: Sequence[str], item_id: str) -> Sequence[str]:
-        """See the port."""
         get = self._database.get
         with self._database.lock:
             return [
@@ -45,7 +43,6 @@ class MemorySearch:
             ]
 
     def owners(self, kind: str, after: str, limit: int) -> Sequence[str]:
-        """See the port."""
         with self._database.lock:
             found = {row["tenant_id"] for row in self._database.documents(OWNED[kind]).values()}
         return sorted(tenant for tenant in found if tenant > after)[:limit]

@@ -65,26 +65,21 @@ class MemoryStore:
 
     @property
     def maintenance(self) -> MemoryMaintenance:
-        """See the port."""
         return self._maintenance
 
     @property
     def metrics(self) -> MemoryMetricsStore:
-        """See the port."""
         return self._metrics
 
     @property
     def pauses(self) -> MemoryPauses:
-        """See the port."""
         return self._pauses
 
     @property
     def search(self) -> MemorySearch:
-        """See the port."""
         return MemorySearch(self.database)
 
     def tenant(self, tenant_id: str) -> TenantStore:
-        """See the port."""
         require_id(tenant_id, "tenant")
         return TenantStore(
             tenant_id=tenant_id,
@@ -101,5 +96,4 @@ class MemoryStore:
         )
 
     def group(self, tenant_ids: Sequence[str]) -> MemoryGroup:
-        """See the port."""
         return MemoryGroup(self.database, map(self.tenant, tenant_ids))

@@ -33,7 +33,6 @@ class MemorySubscriptions:
         self._tenant_id = tenant_id
 
     def add(self, subscription: Subscription) -> bool:
-        """See the port."""
         require_own(self._tenant_id, subscription.tenant_id, "a subscription")
         with self._database.lock:
             try:
@@ -45,11 +44,9 @@ class MemorySubscriptions:
             return fresh
 
     def enabled(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
-        """See the port."""
         return [rule for rule in self.all(unreadable) if rule.enabled]
 
     def all(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
-        """See the port."""
         rules = []
         for rule in map(_rule, self._own()):
             if isinstance(rule, Subscription):
@@ -59,13 +56,11 @@ class MemorySubscriptions:
         return rules
 
     def get(self, sub_ids: Iterable[str]) -> Mapping[str, Subscription | str]:
-        """See the port."""
         with self._database.lock:
             found = {sub_id: self._database.get(_SUBSCRIPTIONS, self._key(sub_id)) for sub_id in sub_ids}
         return {sub_id: _rule(document) for sub_id, document in found.items() if document is not None}
 
     def update(self, sub_id: str, change: Callable[[Subscription], Subscription]) -> Subscription:
-        """See the port."""
         with self._database.lock:
             rule = change(require_readable(self.get([sub_id]).get(sub_id), self._tenant_id, sub_id))
             stored, document = self._database.get(_SUBSCRIPTIONS, self._key(sub_id)) or {}, _document(rule)
@@ -75,7 +70,6 @@ class MemorySubscriptions:
             return require_readable(self.get([sub_id]).get(sub_id), self._tenant_id, sub_id)
 
     def set_enabled(self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None) -> bool:
-        """See the port."""
         with self._database.lock:
             document = self._database.get(_SUBSCRIPTIONS, self._key(sub_id))
             if document is None:
@@ -87,7 +81,6 @@ class MemorySubscriptions:
             return True
 
     def remember(self, rules: Sequence[Subscription]) -> str:
-        """See the port."""
         name = name_of_set(rules)
         with self._database.lock:
             if not name or self._database.get(_SETS, self._key(name)) is not None:
@@ -100,7 +93,6 @@ class MemorySubscriptions:
         return name
 
     def remembered(self, name: str) -> Sequence[Subscription] | None:
-        """See the port."""
         if not name:
             return []
         with self._database.lock:
@@ -112,7 +104,6 @@ class MemorySubscriptions:
         return sorted((rule for rule in rules if isinstance(rule, Subscription)), key=lambda rule: rule.sub_id)
 
     def versions(self, sub_id: str) -> Sequence[Subscription]:
-        """See the port."""
         with self._database.lock:
             kept = [
                 _rule(document["rule"])
@@ -122,11 +113,9 @@ class MemorySubscriptions:
         return [rule for rule in kept if isinstance(rule, Subscription)]
 
     def pauses(self) -> frozenset[Scope]:
-        """See the port."""
         return pauses_of_rules(self._database, self._tenant_id)
 
     def remove(self, sub_id: str) -> bool:
-        """See the port."""
         with self._database.lock:
             return self._database.delete(_SUBSCRIPTIONS, self._key(sub_id))
 

@@ -24,7 +24,6 @@ class MemoryTransactions:
 
     @contextmanager
     def begin(self) -> Iterator[Transaction]:
-        """See the port."""
         with self._database.lock:
             transaction = self._database.begin()
         try:

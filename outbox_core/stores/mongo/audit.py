@@ -12,7 +12,8 @@ from outbox_core.common.ids import join_key, require_own
 from outbox_core.errors import ContentionError, InvalidInputError
 from outbox_core.lifecycle.states import MAX_WHY_CHARS
 from outbox_core.store import AuditRecord
-from outbox_core.stores.mongo.documents import StoredDocument, Text, decode, raw
+from outbox_core.stores.codec.base import StoredDocument, Text
+from outbox_core.stores.mongo.documents import decode, raw
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.transactions import session_of
@@ -50,7 +51,6 @@ class MongoAuditLog:
         self._audit = database[AUDIT]
 
     def record(self, event: LifecycleEvent, by: str, why: str, transaction: Transaction) -> None:
-        """See the port."""
         require_own(self._tenant, event.tenant_id, "an event")
         detail: dict[str, str | int] = {"event_id": event.event_id, "sequence": event.sequence}
         if not write_audit(
@@ -67,7 +67,7 @@ class MongoAuditLog:
             raise ContentionError(f"lifecycle event {event.event_id} already has an audit record")
 
     def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRecord]:
-        """See the port. Malformed documents are skipped."""
+        """Malformed documents are skipped."""
         asked = {name: value for name, value in (("code", code), ("subject", subject)) if value is not None}
         query = {"tenant_id": self._tenant, **asked}
         with translated():
@@ -83,7 +83,6 @@ class MongoAuditLog:
         return rows
 
     def subjects(self, codes: Iterable[str], among: Iterable[str]) -> frozenset[str]:
-        """See the port."""
         query = {"tenant_id": self._tenant, "subject": {"$in": list(among)}, "code": {"$in": list(codes)}}
         with translated():
             found = self._audit.find(query, {"_id": 0, "subject": 1}).hint("by_subject").batch_size(_AT_ONCE)

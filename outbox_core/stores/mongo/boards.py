@@ -10,7 +10,8 @@ from pydantic import Field
 from outbox_core.boards.model import Binding, Board
 from outbox_core.common.ids import join_key, require_own
 from outbox_core.errors import BoardNotFoundError, ContentionError, DefinitiveError, InvalidInputError
-from outbox_core.stores.mongo.documents import StoredDocument, Whole, decode, decode_leniently, raw, why_invalid
+from outbox_core.stores.codec.base import StoredDocument, Whole, why_invalid
+from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.transactions import session_of
@@ -50,7 +51,6 @@ class MongoBoards:
         self._boards = database["boards"]
 
     def get(self, board_id: str, transaction: Transaction | None = None) -> Board:
-        """See the port."""
         with translated():
             found = self._boards.find_one({"_id": self._key(board_id)}, session=session_of(transaction))
         if found is None:
@@ -58,7 +58,7 @@ class MongoBoards:
         return _board(found)
 
     def put(self, board: Board, transaction: Transaction) -> Board:
-        """See the port. Inserts the first version; later writes require the version that was read."""
+        """Inserts the first version; later writes require the version that was read."""
         require_own(self._tenant, board.tenant_id, "a board")
         stored = replace(board, version=board.version + 1)
         if not self._write(board, _document(stored), session_of(transaction)):
@@ -66,12 +66,11 @@ class MongoBoards:
         return stored
 
     def all(self) -> Sequence[Board]:
-        """See the port."""
         with translated():
             return [_board(found) for found in self._boards.find({"tenant_id": self._tenant}).sort("board_id", 1)]
 
     def bindings(self, board_ids: Iterable[str]) -> Mapping[str, Binding | str]:
-        """See the port. Bindings are decoded one at a time, so a malformed one does not affect other boards."""
+        """Bindings are decoded one at a time, so a malformed one does not affect other boards."""
         keys = {self._key(board_id): board_id for board_id in board_ids}
         query = {"_id": {"$in": list(keys)}, "binding": {"$ne": None}}
         with translated():

@@ -17,7 +17,7 @@ from outbox_core.errors import (
     InvalidInputError,
     UnstorableRowError,
 )
-from outbox_core.stores.mongo.documents import StoredDocument, Text, Whole, why_invalid
+from outbox_core.stores.codec.base import StoredDocument, Text, Whole, why_invalid
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.transactions import session_of
@@ -76,14 +76,12 @@ class MongoCards:
         self._cards = database["board_cards"]
 
     def standing(self, card_ids: Iterable[str]) -> frozenset[str]:
-        """See the port."""
         keys = {self._key(card_id): card_id for card_id in card_ids}
         query = {"_id": {"$in": list(keys)}, "deleted_at": None}
         with translated():
             return frozenset(keys[found["_id"]] for found in self._cards.find(query, {"_id": 1}))
 
     def deletions(self, card_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, datetime]:
-        """See the port."""
         keys = {self._key(card_id): card_id for card_id in card_ids}
         query = {"_id": {"$in": list(keys)}, "deleted_at": {"$type": "date"}}
         with translated():
@@ -91,14 +89,13 @@ class MongoCards:
             return {keys[card["_id"]]: card["deleted_at"] for card in found.batch_size(len(keys) + 1)}
 
     def live(self, *, after: str = "", limit: int = 1_000) -> Sequence[Card]:
-        """See the port. Uses the `live` index, which excludes deleted cards."""
+        """Uses the `live` index, which excludes deleted cards."""
         query = {"tenant_id": self._tenant, "card_id": {"$gt": after}, "deleted_at": None}
         with translated():
             found = self._cards.find(query, hint="live").sort("card_id", 1).limit(limit).batch_size(limit)
             return [_card(document) for document in found]
 
     def get(self, card_id: str, transaction: Transaction | None = None) -> Card:
-        """See the port."""
         with translated():
             found = self._cards.find_one({"_id": self._key(card_id)}, session=session_of(transaction))
         if found is None:
@@ -113,14 +110,12 @@ class MongoCards:
         return None if found is None else _card(found)
 
     def in_column(self, board_id: str, column: str, transaction: Transaction, limit: int) -> Sequence[Card]:
-        """See the port."""
         query = {"tenant_id": self._tenant, "board": board_id, "state": column, "deleted_at": None}
         with translated():
             found = self._cards.find(query, session=session_of(transaction)).limit(limit).batch_size(limit)
             return [_card(document) for document in found]
 
     def listed(self, board_id: str, *, after: str = "", limit: int = 100) -> Sequence[Card]:
-        """See the port."""
         query = {
             "tenant_id": self._tenant,
             "board": board_id,
@@ -133,7 +128,7 @@ class MongoCards:
             return [_card(document) for document in found]
 
     def put(self, card: Card, transaction: Transaction) -> Card:
-        """See the port. Inserts the first version; later writes require the version that was read.
+        """Inserts the first version; later writes require the version that was read.
 
         Unknown fields are preserved (O08).
         """

@@ -13,7 +13,7 @@ from outbox_core.common.limits import MAX_EVENT_BATCH
 from outbox_core.errors import InvariantError, TransientError
 from outbox_core.events.model import Mark, Poison
 from outbox_core.events.store import JOURNAL_ITEMS, Cursor, JournalEntry
-from outbox_core.stores.mongo.documents import StoredDocument, Text, Whole, why_invalid
+from outbox_core.stores.codec.base import StoredDocument, Text, Whole, why_invalid
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import insert_all
 
@@ -90,12 +90,10 @@ class MongoDrainProgress:
         self._journal = database["drain_journal"]
 
     def look(self) -> Cursor | None:
-        """See the port."""
         found = self._read()
         return None if found is None else self.decode(found)
 
     def load(self) -> Cursor:
-        """See the port."""
         return self.look() or self.decode(self._create())
 
     def decode(self, found: Mapping[str, Any] | None) -> Cursor:
@@ -126,7 +124,6 @@ class MongoDrainProgress:
         poison: Poison,
         entry: JournalEntry | None,
     ) -> bool:
-        """See the port."""
         write = self.prepare_commit(read, seq=seq, marks=marks, poison=poison, entry=entry)
         with translated():
             return write is not None and self._cursors.bulk_write([write]).modified_count == 1
@@ -176,7 +173,7 @@ class MongoDrainProgress:
         return sorted(overlapping, key=lambda entry: (entry.last_seq, entry.first_seq))[:limit]
 
     def entries(self, entry_ids: Iterable[str]) -> Mapping[str, JournalEntry]:
-        """See the port. Reads the cursor first, like `journal`."""
+        """Reads the cursor first, like `journal`."""
         selector = set(entry_ids)
         keys = [join_key(self._tenant, entry_id) for entry_id in selector]
         with translated():

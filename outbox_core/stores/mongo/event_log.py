@@ -17,16 +17,8 @@ from outbox_core.effects.model import BOARD
 from outbox_core.errors import EventConflictError, InvalidInputError, InvariantError, UnstorableRowError
 from outbox_core.events.model import Event, Horizon, LogEntry, Tombstone, Undecodable, missing_between, tombstone_id
 from outbox_core.events.store import Allocation, Head
-from outbox_core.stores.mongo.documents import (
-    StoredAttributes,
-    StoredDocument,
-    Whole,
-    decode,
-    decode_leniently,
-    document_id,
-    raw,
-    why_invalid,
-)
+from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Whole, document_id, why_invalid
+from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import Rejection, insert_all
 from outbox_core.stores.mongo.transactions import session_of
@@ -76,7 +68,6 @@ class MongoEventLog:
         self._events = database["board_events"]
 
     def allocate(self, count: int) -> Allocation:
-        """See the port."""
         update = {
             "tenant_id": self._tenant,
             "last_seq": {"$add": [{"$ifNull": ["$last_seq", 0]}, count]},
@@ -95,7 +86,6 @@ class MongoEventLog:
         return Allocation(document.last_seq - count + 1, count, document.numbered_at, document.was_undrained)
 
     def insert(self, events: Sequence[Event], transaction: Transaction | None = None) -> None:
-        """See the port."""
         documents = [self._to_document(event) for event in events]
         # A duplicate costs as much as six inserts and enlarges the response. Too many in one command would time out.
         chunk_size = MAX_COMMAND_ROWS if transaction is None else max(1, len(documents))
@@ -120,7 +110,6 @@ class MongoEventLog:
         raise EventConflictError(duplicates=duplicates, taken=taken)
 
     def fill(self, seqs: Sequence[int]) -> int:
-        """See the port."""
         tombstones = [
             {
                 "_id": join_key(self._tenant, tombstone_id(seq)),
@@ -135,7 +124,6 @@ class MongoEventLog:
             return len(tombstones) - len(insert_all(self._events, tombstones))
 
     def find(self, event_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, int]:
-        """See the port."""
         ids = list(event_ids)
         query = {"tenant_id": self._tenant, "event_id": {"$in": ids}}
         events, session = self._events_in(transaction), session_of(transaction)
@@ -145,7 +133,6 @@ class MongoEventLog:
             return {event["event_id"]: event["seq"] for event in found}
 
     def get(self, event_ids: Iterable[str]) -> Mapping[str, Event | Undecodable]:
-        """See the port."""
         ids = list(event_ids)
         query = {"tenant_id": self._tenant, "event_id": {"$in": ids}}
         with translated():
@@ -155,7 +142,6 @@ class MongoEventLog:
         return {event_id: entry for event_id, entry in entries if isinstance(entry, Event | Undecodable)}
 
     def read_after(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
-        """See the port."""
         query = {"tenant_id": self._tenant, "seq": {"$gt": seq}}
         fields = {"data": 0, "trace": 0} if bare else None
         with translated():
@@ -164,7 +150,6 @@ class MongoEventLog:
         return [entry for document in documents if (entry := decode_entry(document)) is not None]
 
     def read_before(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
-        """See the port."""
         query = {"tenant_id": self._tenant, "seq": {"$lt": seq}}
         fields = {"data": 0, "trace": 0} if bare else None
         with translated():
@@ -173,7 +158,6 @@ class MongoEventLog:
         return [entry for document in documents if (entry := decode_entry(document)) is not None]
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
-        """See the port."""
         query: dict[str, Any] = {"tenant_id": self._tenant, "source": BOARD, "subject": card_id}
         if before is not None:
             query["seq"] = {"$lt": before}
@@ -183,7 +167,6 @@ class MongoEventLog:
         return [entry for document in documents if (entry := decode_entry(document)) is not None]
 
     def head(self) -> Head:
-        """See the port."""
         with translated():
             found = self._sequences.find_one({"_id": self._tenant}, {"last_seq": 1, "now": "$$NOW"})
             if found is None:
@@ -191,7 +174,6 @@ class MongoEventLog:
         return Head(whole_number(found.get("last_seq")) or 0, found["now"])
 
     def horizon(self, after: int) -> Horizon:
-        """See the port."""
         query = {"tenant_id": self._tenant, "seq": {"$gt": after}}
         with translated():
             found = [
@@ -202,7 +184,6 @@ class MongoEventLog:
         return Horizon(highest, tuple(missing_between(after, seqs, highest)))
 
     def clear_undrained(self, reached_seq: int) -> bool:
-        """See the port."""
         # Wait for a majority: ticks read the flag from a majority and would otherwise dispatch needless drains.
         with translated():
             cleared = self._sequences.update_one(
@@ -211,7 +192,6 @@ class MongoEventLog:
             return cleared.matched_count == 1 or self._sequences.find_one({"_id": self._tenant}, {"_id": 1}) is None
 
     def flag_undrained(self) -> bool:
-        """See the port."""
         with translated():
             flagged = self._sequences.update_one(
                 {"_id": self._tenant, "undrained": {"$ne": True}}, {"$set": {"undrained": True}}

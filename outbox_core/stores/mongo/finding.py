@@ -52,30 +52,24 @@ class WorkFinder(Protocol):
 
     def queues(self) -> Sequence[str]:
         """Return the stored queues that have pending effects, apart from the default one."""
-        ...
 
     def due_within(self, queue: str, horizon: timedelta) -> Mapping[str, float]:
         """Return, by tenant, the seconds until its first pending effect in a queue is due, if within `horizon`."""
-        ...
 
     def expired_tenants(self) -> Sequence[str]:
         """Return the tenants that have an expired lease."""
-        ...
 
     def is_tick_overdue(self, name: str, margin: timedelta) -> bool:
         """Return whether a tick has been due for `margin`, or has no valid time."""
-        ...
 
     def scheduled(self, queues: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
         """Return up to `limit` pending tasks in these queues that are not due yet."""
-        ...
 
     def watch(self, watched: Watched) -> Generator[Sequence[Inserted]]:
         """Yield the inserts committed from now on, in batches. The first batch is empty, and others may be.
 
         Raises an OutboxError if the deployment or the user's privileges do not allow it.
         """
-        ...
 
 
 class MongoWorkFinder:
@@ -87,11 +81,10 @@ class MongoWorkFinder:
         self._await_ms = max(1, int(timeout.total_seconds() * 1000 / 2))
 
     def queues(self) -> Sequence[str]:
-        """See the port."""
         return distinct_values(self._database, "queue", {"queue": {"$gt": ""}, "state": _PENDING}, "queued")
 
     def due_within(self, queue: str, horizon: timedelta) -> Mapping[str, float]:
-        """See the port. Reads a bounded sample and, if there is more, one index key for each tenant with due effects.
+        """Reads a bounded sample and, if there is more, one index key for each tenant with due effects.
 
         A tenant beyond the sample is reported only once it is due, as 0 seconds.
         """
@@ -115,13 +108,12 @@ class MongoWorkFinder:
         return delays
 
     def expired_tenants(self) -> Sequence[str]:
-        """See the port."""
         expired = {"$lte": estimated_now(self._database)}
         query = {"tenant_id": {"$gt": ""}, "state": State.CLAIMED.value, "not_before": expired}
         return list(filter(is_id, distinct_values(self._database, "tenant_id", query, "live")))
 
     def is_tick_overdue(self, name: str, margin: timedelta) -> bool:
-        """See the port. A time far ahead means that the server clock has stepped back."""
+        """A time far ahead means that the server clock has stepped back."""
         with translated():
             found = self._database["ticks"].find_one({"_id": name}, {"next_at": 1, "now": NOW})
         if found is None or not isinstance(found.get("next_at"), datetime):
@@ -130,7 +122,6 @@ class MongoWorkFinder:
         return not -margin < ahead < 10 * margin
 
     def scheduled(self, queues: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         later = {"$gt": estimated_now(self._database), "$lte": LAST_DATE}
         stored = [queue or None for queue in queues]
         query = {"queue": {"$in": stored}, "state": _PENDING, "not_before": later, "kind": TASK}
@@ -139,7 +130,6 @@ class MongoWorkFinder:
             return list(self._effects.find(query, fields).hint("queued").limit(limit).batch_size(limit + 1))
 
     def watch(self, watched: Watched) -> Generator[Sequence[Inserted]]:
-        """See the port."""
         pipeline: list[dict[str, Any]] = [
             {"$match": {"operationType": "insert"}},
             {"$project": {name: f"$fullDocument.{name}" for name in _STREAM_FIELDS}},

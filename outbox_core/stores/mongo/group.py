@@ -57,7 +57,6 @@ class MongoGroup:
         return {one: MongoDrainProgress(self._database, one) for one in self._tenants}
 
     def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
-        """See the port."""
         found: dict[str, dict[str, Event | Undecodable]] = {tenant: {} for tenant in self._tenants if tenant in wanted}
         for tenant, event_id, document in self._find("board_events", "event_id", wanted, "by_event_id"):
             entry = decode_entry(document)
@@ -66,7 +65,6 @@ class MongoGroup:
         return found
 
     def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
-        """See the port."""
         found: dict[str, dict[str, Subscription | str]] = {tenant: {} for tenant in self._tenants if tenant in wanted}
         for tenant, sub_id, document in self._find("trigger_subscriptions", "sub_id", wanted):
             found[tenant][sub_id] = decode_subscription(_detached(document))
@@ -88,11 +86,9 @@ class MongoGroup:
                 yield fields["tenant_id"], str(fields.get(field)), document
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
-        """See the port."""
         return self._pauses.by_tenant(self._tenants)
 
     def read(self, limit: int) -> Mapping[str, Undrained]:
-        """See the port."""
         entries = [{"$match": {"$expr": {"$gt": ["$seq", "$$seq"]}}}, {"$sort": {"seq": 1}}, {"$limit": limit}]
         enabled = [{"$match": {"enabled": {"$ne": False}}}, {"$sort": {"sub_id": 1}}, {"$limit": MAX_SUBSCRIPTIONS + 1}]
         idle = {"paused_at": None, "seq": {"$gte": 0}}
@@ -129,7 +125,6 @@ class MongoGroup:
         return Undrained(cursor, entries, subscriptions)
 
     def commit(self, batches: Mapping[str, tuple[Cursor, JournalEntry]]) -> frozenset[str]:
-        """See the port."""
         prepared = [
             self._progress[tenant].prepare_commit(
                 read, seq=entry.last_seq, marks=read.marks, poison=read.poison, entry=entry
@@ -151,7 +146,6 @@ class MongoGroup:
             return frozenset(cursor["_id"] for cursor in found)
 
     def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
-        """See the port."""
         tenants = [tenant for tenant in self._progress if tenant in reached]
         writes = [UpdateOne({"_id": one, "last_seq": reached[one]}, {"$set": {"undrained": False}}) for one in tenants]
         with translated():

@@ -34,13 +34,11 @@ class MongoLimiters:
         self._limiters, self._rows = latest["limiters"], latest["trigger_effects"]
 
     def read(self, key: str) -> Limiter:
-        """See the port."""
         with translated():
             found = next(self._limiters.aggregate([{"$match": {"_id": key}}, {"$set": {"now": NOW}}]), None)
         return Limiter.of(found or {}, found["now"] if found else server_now(self._database))
 
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         ids = [permit.effect_id for permit in limiter.permits]
         query = {"_id": {"$in": ids}, "tenant_id": {"$in": list({split_key(key)[0] for key in ids})}}
         with translated():
@@ -49,7 +47,6 @@ class MongoLimiters:
     def waiting(
         self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
     ) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         query = {
             "queue": queue or None,
             "state": State.PENDING.value,
@@ -68,7 +65,6 @@ class MongoLimiters:
             return list(found.limit(limit).batch_size(limit))
 
     def grant(self, key: str, request: PermitRequest) -> Limiter:
-        """See the port."""
         with translated():
             found = self._limiters.find_one_and_update(
                 {"_id": key}, _granting(request), upsert=True, return_document=ReturnDocument.AFTER

@@ -39,11 +39,9 @@ class MongoMaintenance:
         self._limits = limits
 
     def now(self) -> datetime:
-        """See the port."""
         return server_now(self._database)
 
     def tick_due(self, name: str, interval: timedelta) -> bool:
-        """See the port."""
         ticks, ahead = self._tolerant("ticks"), int(interval.total_seconds() * 1000)
         # $$NOW is the start time of the read. Another beat process may have recorded a tick since then.
         reach = ahead + int(self._limits.op_timeout.total_seconds() * 1000)
@@ -64,7 +62,6 @@ class MongoMaintenance:
                 return False
 
     def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
-        """See the port."""
         query = {"undrained": True, "tenant_id": {"$gt": after}}
         with translated():
             found = self._tolerant("event_sequences").find(query, {"_id": 0, "tenant_id": 1})
@@ -72,7 +69,6 @@ class MongoMaintenance:
         return [tenant for tenant in tenants if is_id(tenant)]
 
     def due_tenants(self) -> Sequence[str]:
-        """See the port."""
         due: dict[str, float] = {}
         for order, asked in ((1, {"$lte": ["$due", NOW]}), (-1, {"$gt": ["$due", LAST_DATE]})):
             # Scan one state at a time, with the tenant predicate, so that the scan reads one key per tenant: the first
@@ -92,12 +88,10 @@ class MongoMaintenance:
         return sorted(due, key=lambda tenant: (due[tenant], tenant))
 
     def tenants_to_unblock(self) -> Sequence[str]:
-        """See the port."""
         query = {"tenant_id": {"$gt": ""}, "key_changed": True}
         return list(filter(is_id, distinct_values(self._database, "tenant_id", query, "key_changed")))
 
     def due_queues(self, for_s: float = 0) -> Mapping[str, Sequence[str]]:
-        """See the port."""
         live = {"state": {"$in": [state.value for state in LIVE]}}
         queues = distinct_values(self._database, "queue", {"queue": {"$gt": ""}, **live}, "queued")
         if not queues:
@@ -109,7 +103,6 @@ class MongoMaintenance:
         return {queue: list(filter(is_id, tenants)) for queue, tenants in due.items() if tenants}
 
     def unfinished_tenants(self) -> Sequence[str]:
-        """See the port."""
         return sorted(filter(is_id, self._with_effects(UNFINISHED, "")))
 
     def _with_effects(self, states: Iterable[State], after: str) -> set[str]:
@@ -122,13 +115,11 @@ class MongoMaintenance:
         }
 
     def remember_revoked(self, keys: Sequence[str]) -> None:
-        """See the port."""
         writes = [UpdateOne({"_id": key}, {"$currentDate": {"at": True}}, upsert=True) for key in keys]
         with translated():
             self._database["revocations"].bulk_write(writes)
 
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
-        """See the port."""
         with translated():
             counters = list(
                 self._tolerant("event_sequences")
@@ -152,11 +143,9 @@ class MongoMaintenance:
         return self._database[collection].with_options(codec_options=TOLERANT)
 
     def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> Sequence[tuple[str, str]]:
-        """See the port."""
         return due_consumers(self._database, self._limits, consumer_ids, hold, limit)
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:
-        """See the port."""
         tenants = self._with_effects(State, after)
         with translated():
             for collection in ("event_sequences", "trigger_cursors"):
@@ -165,7 +154,6 @@ class MongoMaintenance:
         return sorted(filter(is_id, tenants))[:limit]
 
     def dead_tenants(self, after: str, limit: int) -> Sequence[str]:
-        """See the port."""
         found: set[Any] = set()
         for collection, state in (("trigger_effects", State.FAILED), (LETTERS, LetterState.UNRESOLVED)):
             pipeline: list[dict[str, Any]] = [
@@ -179,17 +167,14 @@ class MongoMaintenance:
         return sorted(filter(is_id, found))[:limit]
 
     def lifecycle_tenants(self, after: str, limit: int) -> Sequence[str]:
-        """See the port."""
         with translated():
             found = self._database[SEQUENCES].find({"_id": {"$gt": after}}, {"_id": 1}).sort("_id", 1).limit(limit)
             return [counter["_id"] for counter in found.batch_size(limit + 1)]
 
     def ensure_schema(self) -> Sequence[str]:
-        """See the port."""
         return apply_steps(self._database)
 
     def pending_schema(self) -> Sequence[str]:
-        """See the port."""
         return pending_steps(self._database)
 
 

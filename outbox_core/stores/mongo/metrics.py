@@ -67,7 +67,6 @@ class MongoMetricsStore:
         self._database = database
 
     def add(self, counts: Mapping[tuple[str, str], float]) -> None:
-        """See the port."""
         _write(
             self._of("counters"),
             [
@@ -77,7 +76,6 @@ class MongoMetricsStore:
         )
 
     def add_activity(self, done: int, failed: int, failures: Sequence[Failure]) -> None:
-        """See the port."""
         minute = estimated_now(self._database).replace(second=0, microsecond=0)
         update = {
             "$set": {"minute": minute},
@@ -87,18 +85,16 @@ class MongoMetricsStore:
         _write(self._of("activity"), [UpdateOne({"_id": minute.isoformat()}, update, upsert=True)])
 
     def activity(self) -> Sequence[Activity]:
-        """See the port."""
         now = server_now(self._database)
         with translated():
             found = self._of("activity").find({"minute": {"$gt": now - ACTIVITY_TTL, "$lte": now}}).sort("minute")
             return [activity_of(one) for one in found if isinstance(one["minute"], datetime)]
 
     def raised(self, conditions: Iterable[Raised]) -> None:
-        """See the port."""
         _write(self._of("alarms"), [_raising(one) for one in conditions])
 
     def read(self, top: int) -> Overview:
-        """See the port. Malformed documents are skipped so that they cannot break monitoring."""
+        """Malformed documents are skipped so that they cannot break monitoring."""
         with translated():
             # The first read uses the normal timeout, so that an outage is reported quickly.
             paused, paused_tenants, oldest_pause = self._paused()

@@ -23,9 +23,9 @@ from outbox_core.effects.pauses import (
 )
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError, InvariantError, SubscriptionNotFoundError
+from outbox_core.stores.codec.base import StoredDocument, Text
 from outbox_core.stores.mongo.audit import audited, write_audit
 from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.documents import StoredDocument, Text
 from outbox_core.stores.mongo.effects.rows import BY_ID
 from outbox_core.stores.mongo.effects.transitions import NOW
 from outbox_core.stores.mongo.errors import translated
@@ -133,7 +133,7 @@ class MongoPauses:
         return self._changed(write)
 
     def all(self) -> Sequence[Pause]:
-        """See the port. Malformed documents are skipped."""
+        """Malformed documents are skipped."""
         told = {
             (scope := stored.scope()).key: Pause(scope=scope, at=stored.at, by=stored.by, why=stored.why)
             for stored in self._read(_STANDS, "_id_")
@@ -166,7 +166,6 @@ class MongoPauses:
         return {one: frozenset(scope for scope in active if scope.tenant_id in {one, ""}) for one in tenant_ids}
 
     def complete(self) -> int:
-        """See the port."""
         rules = self._database[RULES]
         completed = 0
         for scope in self._standing(_OF_RULES):
@@ -184,7 +183,6 @@ class MongoPauses:
         return [scope for scope in scopes if scope is not None and scope.kind in kinds]
 
     def lifted(self, watch: timedelta) -> Sequence[LiftedPause]:
-        """See the port."""
         watched_ms = int(watch.total_seconds() * 1_000)
         over = {"over": {"$lte": ["$lifted_at", {"$subtract": [NOW, watched_ms]}]}}
         found = self._read({"lifted_at": {"$type": "date"}}, "lifted", over)
@@ -195,13 +193,11 @@ class MongoPauses:
         ]
 
     def forget(self, lifted: LiftedPause) -> bool:
-        """See the port."""
         with translated():
             gone = self._pauses.delete_one({"_id": lifted.scope.key, "lifted_at": lifted.at}, hint=BY_ID)
         return gone.deleted_count == 1
 
     def holding(self, after: str, limit: int) -> Sequence[str]:
-        """See the port."""
         pipeline: list[dict[str, Any]] = [
             {"$match": {"tenant_id": {"$gt": after}, "state": State.PAUSED.value}},
             {"$group": {"_id": "$tenant_id"}},
@@ -212,7 +208,7 @@ class MongoPauses:
             return [one["_id"] for one in self._rows(pipeline)]
 
     def free(self, tenants: Collection[str], scopes: Collection[Scope] = ()) -> Sequence[tuple[str, str]]:
-        """See the port. Reads only the effects' index keys and, with `scopes`, only those to be resumed."""
+        """Reads only the effects' index keys and, with `scopes`, only those to be resumed."""
         rules = self._database[RULES]
         queries: list[Mapping[str, Any]] = [{"tenant_id": {"$in": list(tenants)}}]
         with translated():

@@ -24,13 +24,11 @@ class MongoSchedules:
         self._schedules = database.get_collection("schedules", codec_options=TOLERANT)
 
     def find(self, tenant_id: str, schedule_id: str | None = None) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         query = {"_id": join_key(tenant_id, schedule_id)} if schedule_id else {"tenant_id": tenant_id}
         with translated():
             return sorted(self._schedules.find(query), key=lambda one: str(one["_id"]))
 
     def due(self, limit: int) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         pipeline: list[dict[str, Any]] = [
             {"$match": {"$expr": {"$lte": ["$check_at", NOW]}}},
             {"$sort": {"check_at": 1}},
@@ -41,19 +39,16 @@ class MongoSchedules:
             return list(self._schedules.aggregate(pipeline, hint="due"))
 
     def add(self, document: Mapping[str, Any]) -> bool:
-        """See the port."""
         rejections = insert_all(self._schedules, [dict(document)])
         if rejections and rejections[0].code != DUPLICATE_KEY:
             raise InvalidInputError(f"the schedule cannot be stored: {rejections[0].reason}")
         return not rejections
 
     def update(self, read: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
-        """See the port."""
         query = {"_id": read["_id"], **({"revision": read["revision"]} if is_id(read.get("revision")) else {})}
         with translated():
             return self._schedules.update_one(query, {"$set": changes}).matched_count == 1
 
     def remove(self, tenant_id: str, schedule_id: str) -> bool:
-        """See the port."""
         with translated():
             return self._schedules.delete_one({"_id": join_key(tenant_id, schedule_id)}).deleted_count == 1

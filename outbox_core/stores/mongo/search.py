@@ -25,7 +25,6 @@ class MongoSearch:
         self._database = database.with_options(codec_options=TOLERANT)
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
-        """See the port."""
         time = FINISHED_AT.get(state, "not_before")
         query = {"tenant_id": tenant_id or {"$gt": ""}, "state": state.value, time: {"$gte": first, "$lte": last}}
         between = () if state in FINISHED_AT else ("sub_id",) if state is State.PAUSED else ("state",)
@@ -49,7 +48,6 @@ class MongoSearch:
         ]
 
     def locate(self, tenant_ids: Sequence[str], item_id: str) -> Sequence[str]:
-        """See the port."""
         found = set()
         with translated():
             for collection, key in (("board_events", join_key), ("trigger_effects", task_key)):
@@ -58,7 +56,6 @@ class MongoSearch:
         return sorted(found)
 
     def owners(self, kind: str, after: str, limit: int) -> Sequence[str]:
-        """See the port."""
         with translated():
             found = self._database[OWNED[kind]].distinct("tenant_id", {"tenant_id": {"$gt": after}})
         return sorted(filter(is_id, found))[:limit]

@@ -59,26 +59,21 @@ class MongoStore:
 
     @property
     def maintenance(self) -> MongoMaintenance:
-        """See the port."""
         return self._maintenance
 
     @property
     def metrics(self) -> MongoMetricsStore:
-        """See the port."""
         return self._metrics
 
     @property
     def pauses(self) -> MongoPauses:
-        """See the port."""
         return self._pauses
 
     @property
     def search(self) -> MongoSearch:
-        """See the port."""
         return MongoSearch(self.database)
 
     def tenant(self, tenant_id: str) -> TenantStore:
-        """See the port."""
         return self._handle(require_id(tenant_id, "tenant"))
 
     def _new_handle(self, tenant_id: str) -> TenantStore:
@@ -99,6 +94,5 @@ class MongoStore:
         )
 
     def group(self, tenant_ids: Sequence[str]) -> MongoGroup:
-        """See the port."""
         valid = [require_id(tenant_id, "tenant") for tenant_id in tenant_ids]
         return MongoGroup(self.database, valid, self._limits, self._clock, self._entropy, self._pauses)

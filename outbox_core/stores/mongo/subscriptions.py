@@ -15,15 +15,8 @@ from outbox_core.effects.pauses import BOT_MARKS
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.model import Horizon
 from outbox_core.events.subscriptions import DIRECT, EDITABLE, Match, Subscription, name_of_set, require_readable
-from outbox_core.stores.mongo.documents import (
-    StoredDocument,
-    Text,
-    decode,
-    decode_leniently,
-    document_id,
-    raw,
-    why_invalid,
-)
+from outbox_core.stores.codec.base import StoredDocument, Text, document_id, why_invalid
+from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 
 if TYPE_CHECKING:
@@ -94,7 +87,6 @@ class MongoSubscriptions:
         self._kept = kept
 
     def add(self, subscription: Subscription) -> bool:
-        """See the port."""
         require_own(self._tenant, subscription.tenant_id, "a subscription")
         rejection = self._pauses.insert(subscription, _to_document(subscription))
         if rejection is not None and rejection.code != DUPLICATE_KEY:
@@ -104,11 +96,9 @@ class MongoSubscriptions:
         return rejection is None
 
     def enabled(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
-        """See the port."""
         return [rule for rule in self._read({"enabled": {"$ne": False}}, unreadable) if rule.enabled]
 
     def all(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
-        """See the port."""
         return self._read({}, unreadable)
 
     def _read(self, query: dict[str, Any], unreadable: Callable[[str], object] | None) -> Sequence[Subscription]:
@@ -122,12 +112,10 @@ class MongoSubscriptions:
         return rules
 
     def get(self, sub_ids: Iterable[str]) -> Mapping[str, Subscription | str]:
-        """See the port."""
         found = self._find({"sub_id": {"$in": list(sub_ids)}})
         return {str(decode_leniently(document).get("sub_id")): _to_subscription(document) for document in found}
 
     def update(self, sub_id: str, change: Callable[[Subscription], Subscription]) -> Subscription:
-        """See the port."""
         query = {"tenant_id": self._tenant, "sub_id": sub_id}
 
         def write(session: ClientSession | None) -> Subscription:
@@ -142,7 +130,6 @@ class MongoSubscriptions:
         return require_readable(self.get([sub_id]).get(sub_id), self._tenant, sub_id)
 
     def set_enabled(self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None) -> bool:
-        """See the port."""
         changed = {"enabled": enabled, **(_horizon_document(horizon) if horizon is not None else {})}
         query = {"tenant_id": self._tenant, "sub_id": sub_id}
         # A subscription without the field is enabled.
@@ -156,14 +143,12 @@ class MongoSubscriptions:
         return False
 
     def remember(self, rules: Sequence[Subscription]) -> str:
-        """See the port."""
         name = name_of_set(rules)
         if name:
             self._kept.keep(self._tenant, name, {rule.version: (rule.sub_id, rule) for rule in rules}, _to_document)
         return name
 
     def remembered(self, name: str) -> Sequence[Subscription] | None:
-        """See the port."""
         found = self._kept.read(self._tenant, name) if name else {}
         if found is None:
             return None
@@ -171,16 +156,13 @@ class MongoSubscriptions:
         return sorted((rule for rule in rules if isinstance(rule, Subscription)), key=lambda rule: rule.sub_id)
 
     def versions(self, sub_id: str) -> Sequence[Subscription]:
-        """See the port."""
         kept = [_to_subscription(document) for document in self._kept.versions(self._tenant, sub_id)]
         return [rule for rule in kept if isinstance(rule, Subscription)]
 
     def pauses(self) -> frozenset[Scope]:
-        """See the port."""
         return self._pauses.of_rules(self._tenant)
 
     def remove(self, sub_id: str) -> bool:
-        """See the port."""
         with translated():
             return self._rules.delete_one({"tenant_id": self._tenant, "sub_id": sub_id}).deleted_count == 1
 

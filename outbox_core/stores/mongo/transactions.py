@@ -59,7 +59,6 @@ class MongoTransaction:
         return self._database
 
     def commit(self) -> None:
-        """See the port."""
         if self._committed:
             return
         _require_open(self._session)
@@ -89,7 +88,7 @@ class AdoptedTransaction:
         self._options = transaction_options(session)
 
     def has_ended(self) -> bool:
-        """See the port. New options mean that the session has begun its next transaction."""
+        """New options mean that the session has begun its next transaction."""
         return not self._session.in_transaction or transaction_options(self._session) is not self._options
 
     @property
@@ -103,7 +102,6 @@ class AdoptedTransaction:
         return self._database
 
     def commit(self) -> None:
-        """See the port."""
         raise InvariantError("only the caller can commit a transaction that it started")
 
 
@@ -117,7 +115,6 @@ class MongoTransactions:
 
     @contextmanager
     def begin(self) -> Iterator[Transaction]:
-        """See the port."""
         with translated():
             session = self._database.client.start_session()
         try:
@@ -137,7 +134,6 @@ class MongoTransactions:
 
     @contextmanager
     def adopt(self, session: object) -> Iterator[AdoptedTransaction]:
-        """See the port."""
         # The caller's client may have no timeout.
         with pymongo.timeout(self._limits.op_timeout.total_seconds()):
             validated = self._callers.validate(session)

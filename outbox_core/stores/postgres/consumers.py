@@ -31,7 +31,6 @@ class PostgresConsumers(DeadLetters):
     """Implements ports.consumers.Consumers."""
 
     def register(self, consumer_id: str, start: Start, by: str) -> Consumer:
-        """See the port."""
         statement = f"""
             INSERT INTO OUTBOX.consumers AS c (tenant_id, consumer_id, start)
             VALUES (%(tenant)s, %(consumer)s, %(start)s) ON CONFLICT (tenant_id, consumer_id) DO UPDATE
@@ -44,7 +43,6 @@ class PostgresConsumers(DeadLetters):
             return consumer_of(self._lock(transaction, consumer_id))
 
     def look(self, consumer_id: str) -> ConsumerSnapshot:
-        """See the port."""
         (row,) = self._query(
             f"SELECT *, {REPLAYS} AS replays FROM (SELECT {HEAD} AS head, now()) h "
             f"LEFT JOIN OUTBOX.consumers c ON {ONE}",
@@ -54,12 +52,10 @@ class PostgresConsumers(DeadLetters):
         return ConsumerSnapshot(consumer=consumer, head=row["head"], now=row["now"], replays=row["replays"])
 
     def all(self) -> list[Consumer]:
-        """See the port."""
         rows = self._query("SELECT * FROM OUTBOX.consumers WHERE tenant_id = %(tenant)s ORDER BY consumer_id")
         return [consumer_of(row) for row in rows]
 
     def wake(self, consumer_ids: Iterable[str]) -> list[str]:
-        """See the port."""
         rows = self._query(
             f"""UPDATE OUTBOX.consumers SET {DUE_NOW}
             WHERE tenant_id = %(tenant)s AND consumer_id = ANY(%(ids)s) AND {POLLABLE} AND next_attempt_at IS NULL
@@ -70,14 +66,12 @@ class PostgresConsumers(DeadLetters):
         return sorted(row["consumer_id"] for row in rows)
 
     def require_reconcile(self, consumer_id: str, by: str, why: str) -> None:
-        """See the port."""
         changes = f"must_reconcile = true, stopped_for = '', {DUE_NOW}"
         with self._query.atomic() as transaction:
             self._lock(transaction, consumer_id)
             self._apply(delivery.ASK_RECONCILE, consumer_id, changes, transaction, by=by, why=why)
 
     def skip(self, consumer_id: str, by: str, why: str) -> int:
-        """See the port."""
         changes = f"must_reconcile = false, stopped_for = '', {DUE_NOW}"
         with self._query.atomic() as transaction:
             head: int = self._lock(transaction, consumer_id)["head"]
@@ -87,7 +81,6 @@ class PostgresConsumers(DeadLetters):
             return head
 
     def retire(self, consumer_id: str, by: str, why: str) -> bool:
-        """See the port."""
         resolve = f"UPDATE OUTBOX.dead_letters SET {RESOLVE} WHERE {ONE} AND state <> 'resolved'"
         with self._query.atomic() as transaction:
             detail = {"cursor": str(self._lock(transaction, consumer_id, even_retired=True)["last_acked_sequence"])}
@@ -97,7 +90,6 @@ class PostgresConsumers(DeadLetters):
             )
 
     def set_paused(self, consumer_ids: Iterable[str] | None, said: OperatorRequest, *, paused: bool) -> list[str]:
-        """See the port."""
         ids = {one.consumer_id for one in self.all()} if consumer_ids is None else set(consumer_ids)
         code, detail = AUDIT_PAUSED if paused else AUDIT_RESUMED, {"kind": "consumer", "operation": said.operation}
         statement = f"""UPDATE OUTBOX.consumers
@@ -112,9 +104,7 @@ class PostgresConsumers(DeadLetters):
             ]
 
     def lags(self) -> dict[str, int]:
-        """See the port."""
         return {row["consumer_id"]: row["lag"] for row in self._query(PROGRESS)}
 
     def oldest_unacknowledged(self) -> dict[str, datetime]:
-        """See the port."""
         return {row["consumer_id"]: row["waiting_since"] for row in self._query(PROGRESS) if row["waiting_since"]}

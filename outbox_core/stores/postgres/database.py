@@ -148,7 +148,6 @@ class PostgresTransaction:
     database: None = None
 
     def commit(self) -> None:
-        """See the port."""
         try:
             self.finish()
         except psycopg.Error as error:

@@ -52,7 +52,6 @@ class DeadLetters(Leasing):
         failure_class: str,
         traceback: str = "",
     ) -> bool:
-        """See the port."""
         detail = {"event_id": entry.event_id, "attempts": attempts}
         with self._query.atomic() as transaction:
             if self._apply(delivery.PARK, lease, "", transaction, read=read, sequence=entry.sequence, detail=detail):
@@ -76,7 +75,6 @@ class DeadLetters(Leasing):
     def letters(
         self, *, consumer_id: str | None = None, state: LetterState | None = None, after: str = "", limit: int = 100
     ) -> list[DeliveryLetter]:
-        """See the port."""
         statement = f"""SELECT * FROM OUTBOX.dead_letters WHERE tenant_id = %(tenant)s AND {_KEY} > %(after)s
             AND consumer_id = coalesce(%(consumer)s, consumer_id) AND state = coalesce(%(state)s, state)
             ORDER BY {_KEY} LIMIT %(limit)s"""
@@ -84,7 +82,6 @@ class DeadLetters(Leasing):
         return [_letter_of(row) for row in rows]
 
     def letter(self, consumer_id: str, event_id: str) -> DeliveryLetter:
-        """See the port."""
         rows = self._query(
             f"SELECT * FROM OUTBOX.dead_letters WHERE {_LETTER}", consumer=consumer_id, event_id=event_id
         )
@@ -93,7 +90,6 @@ class DeadLetters(Leasing):
         return _letter_of(rows[0])
 
     def dead(self, asked: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100) -> list[Row]:
-        """See the port."""
         later = f"AND (parked_at, {_ID}) > (%(at)s, %(key)s)" if after else ""
         return self._query(
             f"SELECT *, {_ID} AS _id {_DEAD} {later} ORDER BY parked_at, _id LIMIT %(limit)s",
@@ -104,7 +100,6 @@ class DeadLetters(Leasing):
         )
 
     def dead_counts(self, asked: DeadFilter) -> dict[LetterGroup, int]:
-        """See the port."""
         statement, kind = f"SELECT consumer_id, failure_class, count(*) {_DEAD} GROUP BY 1, 2", LetterKind.DELIVERY
         return {
             LetterGroup(kind=kind, name=row["consumer_id"], error_class=row["failure_class"]): row["count"]
@@ -114,7 +109,6 @@ class DeadLetters(Leasing):
     def ask_replay(
         self, consumer_id: str, event_id: str, by: str, why: str, operation: str = "", *, upto: datetime | None = None
     ) -> bool:
-        """See the port."""
         self.letter(consumer_id, event_id)
         detail = {"event_id": event_id, **({"operation": operation} if operation else {})}
         statement = f"""UPDATE OUTBOX.dead_letters SET state = 'replaying', replays = replays + 1
@@ -129,17 +123,14 @@ class DeadLetters(Leasing):
             )
 
     def replayed(self, lease: Lease, event_id: str, *, why: str) -> bool:
-        """See the port."""
         with self._query.atomic() as transaction:
             return self._end_replay(transaction, lease, RESOLVE, event_id=event_id, why=why) is not None
 
     def replayed_in(self, transaction: Transaction, lease: Lease, event_id: str, *, why: str) -> None:
-        """See the port."""
         if not self._end_replay(transaction, lease, RESOLVE, event_id=event_id, why=why):
             raise LeaseLostError(f"consumer {lease.consumer.consumer_id}: the lease was lost or the replay has ended")
 
     def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
-        """See the port."""
         failure = {"event_id": event_id, "kind": failure_class, "traceback": traceback}
         with self._query.atomic() as transaction:
             return self._end_replay(transaction, lease, _FAILED, **failure) is not None
@@ -155,7 +146,6 @@ class DeadLetters(Leasing):
     def resolve(
         self, consumer_id: str, event_id: str, by: str, why: str, operation: str = "", *, upto: datetime | None = None
     ) -> bool:
-        """See the port."""
         self.letter(consumer_id, event_id)
         code, detail = (
             delivery.AUDIT_RESOLVED,
@@ -169,7 +159,6 @@ class DeadLetters(Leasing):
             )
 
     def prune_letters(self, older_than: timedelta, limit: int) -> int:
-        """See the port."""
         old = """FROM OUTBOX.dead_letters
             WHERE tenant_id = %(tenant)s AND state = 'resolved' AND settled_at < now() - %(age)s"""
         statement = f"DELETE {old} AND ctid = ANY(ARRAY(SELECT ctid {old} LIMIT %(limit)s)) RETURNING 1"

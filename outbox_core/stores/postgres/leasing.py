@@ -48,7 +48,6 @@ class Leasing:
         self._limits = query.database.limits
 
     def lease(self, consumer_id: str, owner: str, duration: timedelta) -> Lease | None:
-        """See the port."""
         rows = self._query(
             f"""UPDATE OUTBOX.consumers
             SET fence = fence + 1, lease_owner = %(owner)s, lease_until = now() + %(duration)s, heartbeat_at = now()
@@ -66,23 +65,19 @@ class Leasing:
         )
 
     def renew(self, lease: Lease, duration: timedelta) -> bool:
-        """See the port."""
         extend = "lease_until = greatest(lease_until, now() + %(duration)s), heartbeat_at = now()"
         return self._apply(delivery.RENEW, lease, extend, duration=duration)
 
     def acknowledge(self, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()) -> bool:
-        """See the port."""
         return self._acknowledge(None, lease, read, sequence, superseded) or self._is_at(lease, sequence)
 
     def acknowledge_in(
         self, transaction: Transaction, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()
     ) -> None:
-        """See the port."""
         if not self._acknowledge(transaction, lease, read, sequence, superseded):
             raise LeaseLostError(f"consumer {lease.consumer.consumer_id}: the lease was lost or the cursor has moved")
 
     def fail(self, lease: Lease, *, event_id: str, attempts: int, delay: timedelta, failure_class: str) -> bool:
-        """See the port."""
         failure = """failing_event_id = %(event)s, attempts = %(attempts)s, failure_class = %(kind)s,
             next_attempt_at = now() + %(delay)s"""
         return self._apply(
@@ -90,20 +85,16 @@ class Leasing:
         )
 
     def reconciled(self, lease: Lease, *, head: int, why: str) -> bool:
-        """See the port."""
         done = "must_reconcile = false, stopped_for = '', idle_polls = 0"
         return self._apply(delivery.RECONCILE, lease, done, sequence=head, why=why, detail={"head": head})
 
     def begin(self, lease: Lease) -> bool:
-        """See the port."""
         return self.acknowledge(lease, read=None, sequence=0)
 
     def stop(self, lease: Lease, why: str) -> bool:
-        """See the port."""
         return self._apply(delivery.STOP, lease, "stopped_for = %(why)s", why=why)
 
     def rest(self, lease: Lease, *, idle: bool, delay: timedelta) -> bool:
-        """See the port."""
         later = f"idle_polls = {'idle_polls + 1' if idle else 0}, next_poll_at = now() + %(delay)s"
         return self._apply(delivery.REST, lease, later, delay=delay) or self._matches(lease, "lease_owner = ''")
 

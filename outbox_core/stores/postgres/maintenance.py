@@ -46,19 +46,16 @@ class PostgresMaintenance:
         self._limits = query.database.limits
 
     def now(self) -> datetime:
-        """See the port."""
         now: datetime = self._query("SELECT date_trunc('milliseconds', now()) AS now")[0]["now"]
         return now
 
     def tick_due(self, name: str, interval: timedelta) -> bool:
-        """See the port."""
         statement = """INSERT INTO OUTBOX.ticks AS t (name, next_at) VALUES (%(name)s, now() + %(interval)s)
             ON CONFLICT (name) DO UPDATE SET next_at = excluded.next_at
             WHERE t.next_at NOT BETWEEN now() AND excluded.next_at + %(margin)s RETURNING 1"""
         return bool(self._query(statement, name=name, interval=interval, margin=self._limits.op_timeout))
 
     def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> list[tuple[str, str]]:
-        """See the port."""
         limits = self._limits
         backoff = {"poll": limits.consumer_poll, "step": limits.consumer_idle_step, "cap": limits.consumer_idle_cap}
         longest = limits.longest_consumer_lease + limits.op_timeout
@@ -66,11 +63,9 @@ class PostgresMaintenance:
         return [(row["tenant_id"], row["consumer_id"]) for row in rows]
 
     def dead_tenants(self, after: str, limit: int) -> list[str]:
-        """See the port."""
         return self._tenants("dead_letters", "state = 'unresolved'", after, limit)
 
     def lifecycle_tenants(self, after: str, limit: int) -> list[str]:
-        """See the port."""
         return self._tenants("sequences", "true", after, limit)
 
     def consumer_tenants(self, after: str, limit: int) -> list[str]:
@@ -92,5 +87,4 @@ class PostgresMaintenance:
         return applied
 
     def pending_schema(self) -> list[str]:
-        """See the port."""
         return schema.pending(self._query)

@@ -45,7 +45,6 @@ class PostgresMetrics:
         return ()
 
     def raised(self, conditions: Iterable[Raised]) -> None:
-        """See the port."""
         self._query("DELETE FROM OUTBOX.alarms WHERE last_at < now() - %(age)s", age=ALARM_ACTIVE_FOR)
         statement = """INSERT INTO OUTBOX.alarms (alarm, subject, text) VALUES (%(alarm)s, %(subject)s, %(text)s)
             ON CONFLICT (alarm, subject) DO UPDATE SET text = excluded.text, last_at = now()"""
@@ -53,7 +52,6 @@ class PostgresMetrics:
             self._query(statement, **asdict(condition))
 
     def read(self, top: int) -> Overview:
-        """See the port."""
         query = self._query
         now = query("SELECT now()")[0]["now"]
         if pending := schema.pending(query):

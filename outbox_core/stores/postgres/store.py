@@ -50,7 +50,6 @@ class PostgresStore:
         self.listener = Listener(self.database)
 
     def tenant(self, tenant_id: str) -> PostgresTenant:
-        """See the port."""
         query = Queries(self.database, require_id(tenant_id, "tenant"))
         return PostgresTenant(
             tenant_id, PostgresStream(query), PostgresConsumers(query), TableRows(query, self._table), query

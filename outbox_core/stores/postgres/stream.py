@@ -42,11 +42,10 @@ class PostgresStream:
         self._query = query
 
     def head(self) -> int:
-        """See the port."""
         return int(self._query(f"SELECT {HEAD} AS head")[0]["head"])
 
     def read_after(self, sequence: int, limit: int) -> StreamPage:
-        """See the port. One statement reads the head and the events from one snapshot."""
+        """One statement reads the head and the events from one snapshot."""
         rows = self._query(
             f"""SELECT * FROM (SELECT {HEAD} AS head) h LEFT JOIN (
                 SELECT * FROM OUTBOX.events WHERE tenant_id = %(tenant)s AND sequence > %(after)s
@@ -58,12 +57,10 @@ class PostgresStream:
         return StreamPage(rows[0]["head"], [_entry(row) for row in rows if row["sequence"] is not None])
 
     def floor(self) -> int:
-        """See the port."""
         lowest = f"SELECT coalesce(min(sequence), {HEAD} + 1) AS floor FROM OUTBOX.events WHERE tenant_id = %(tenant)s"
         return int(self._query(lowest)[0]["floor"])
 
     def prune(self, up_to: int, older_than: timedelta, limit: int) -> int:
-        """See the port."""
         statement = """
             DELETE FROM OUTBOX.events WHERE tenant_id = %(tenant)s AND sequence <= (
                 SELECT max(sequence) FILTER (WHERE all_old) FROM (

@@ -158,7 +158,6 @@ class TableRows:
         return {event.sequence for event in deletions if latest[event.task_id] > event.sequence}
 
     def live(self) -> Iterator[Card]:
-        """See the port."""
         table, tenant, after = self._table(), self._query.tenant_id, None
         while rows := self._query(
             f"""SELECT t.{table.id.sql}::text AS id FROM {table.sql} t

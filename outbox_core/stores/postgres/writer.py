@@ -79,7 +79,6 @@ class PostgresWriter:
         self._checked: WeakKeyDictionary[Connection, Table] = WeakKeyDictionary()
 
     def write(self, connection: object, change: RowChange) -> LifecycleEvent | None:
-        """See the port."""
         driver, tenant = _driver_connection(connection), change.tenant_id
         table, deleting = self._table(driver), change.event_type == CARD_DELETED
         row_id = table.id.canonical(change.row_id, "row id")

@@ -32,7 +32,6 @@ class AuditedRows:
     _tenant_id: str
 
     def made(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[CreatedEffect]:
-        """See the port."""
         prefixes = tuple(join_key(self._tenant_id, event_id, "") for event_id in event_ids)
         dead = {dead_event_key(self._tenant_id, named) for named in document_ids}
         with self._database.lock:
@@ -40,7 +39,6 @@ class AuditedRows:
         return [_made(row) for row in found]
 
     def walk(self, after: str, limit: int) -> Sequence[CreatedEffect]:
-        """See the port."""
         prefix = join_key(self._tenant_id, "")
         with self._database.lock:
             own = [row for row in self._by_key() if str(row["_id"]).startswith(prefix) and str(row["_id"]) > after]
@@ -49,7 +47,6 @@ class AuditedRows:
     def restore(
         self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, said: OperatorRequest
     ) -> frozenset[str]:
-        """See the port."""
         opened, audit = inside(transaction), MemoryAuditLog(self._database, self._tenant_id)
         made: set[str] = set()
         with self._database.lock:

@@ -48,7 +48,6 @@ class DeadRows:
     def dead(
         self, asked: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
     ) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         with self._database.lock:
             found = sorted(self._dead(asked), key=lambda row: order_of(row["updated_at"], row["_id"]))
         if after is not None:
@@ -57,7 +56,6 @@ class DeadRows:
         return deepcopy(found[:limit])
 
     def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
-        """See the port."""
         with self._database.lock:
             return Counter(
                 LetterGroup(
@@ -74,7 +72,6 @@ class DeadRows:
         *,
         upto: datetime | None = None,
     ) -> frozenset[str]:
-        """See the port."""
         only, edge = frozenset({LetterKind.EFFECT}), lifecycle.REPLAY
         return self._audited(transaction, effect_ids, said, edge, AUDIT_REPLAYED, only=only, upto=upto)
 
@@ -86,23 +83,19 @@ class DeadRows:
         *,
         upto: datetime | None = None,
     ) -> frozenset[str]:
-        """See the port."""
         edge = lifecycle.DISCARD
         return self._audited(transaction, effect_ids, said, edge, AUDIT_DISCARDED, outcome=DISCARDED, upto=upto)
 
     def rematched(self, transaction: Transaction, effect_id: str, said: OperatorRequest, rows: int) -> bool:
-        """See the port."""
         only, edge, told = frozenset({LetterKind.EVENT}), lifecycle.REMATCH, {"rows": rows}
         return effect_id in self._audited(
             transaction, [effect_id], said, edge, AUDIT_REMATCHED, only=only, outcome=REMATCHED, told=told
         )
 
     def cancel(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
-        """See the port."""
         return bool(self._audited(transaction, [effect_id], said, lifecycle.CANCEL, AUDIT_CANCELLED, outcome=CANCELLED))
 
     def run_now(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
-        """See the port."""
         return bool(self._audited(transaction, [effect_id], said, lifecycle.RUN_NOW, AUDIT_MADE_DUE))
 
     def _audited(  # noqa: PLR0913 - shared by all operator actions

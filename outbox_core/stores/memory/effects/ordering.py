@@ -26,7 +26,6 @@ class OrderedRows:
     _tenant_id: str
 
     def unblock(self, effect_ids: Collection[str] = ()) -> Unblocked:
-        """See the port."""
         with self._database.lock:
             changed = [row for row in self._with(key_changed=True) if not effect_ids or row["_id"] in effect_ids]
             queues = set()
@@ -41,7 +40,6 @@ class OrderedRows:
         return Unblocked(frozenset(queues), more=False)
 
     def key_holder(self, key: str) -> Mapping[str, Any] | None:
-        """See the port."""
         with self._database.lock:
             holders = self._with(ordering_key=key, key_held=True)
         return next(({"_id": row["_id"], "state": row["state"]} for row in holders), None)

@@ -57,17 +57,14 @@ class MemoryEffectStore(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedRo
         self._entropy = entropy
 
     def check(self, effect: NewEffect) -> None:
-        """See the port."""
         self._born(effect, self._database.clock.now())
 
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
-        """See the port."""
         rows = [self._born(effect, now) for effect in effects]
         with self._database.lock:
             return frozenset(row["_id"] for row in rows if self._database.insert(_EFFECTS, row) is None)
 
     def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
-        """See the port."""
         opened = None if transaction is None else inside(transaction)
         for task in tasks:
             require_own(self._tenant_id, task.tenant_id, "a task")
@@ -82,7 +79,6 @@ class MemoryEffectStore(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedRo
         return now
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
-        """See the port."""
         revoked = []
         with self._database.lock:
             for task_id in sorted(set(task_ids)):
@@ -105,7 +101,6 @@ class MemoryEffectStore(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedRo
         reserved: Reservation | None = None,
         suspects: bool = True,
     ) -> Claim:
-        """See the port."""
         claim_id = reserved.claim_id if reserved else self._entropy.token()
         values = TransitionValues(claim_id=claim_id, worker=worker, duration=lease)
         lease_ends = self._clock.monotonic() + lease.total_seconds()
@@ -135,15 +130,12 @@ class MemoryEffectStore(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedRo
         )
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
-        """See the port."""
         return len(self._move(claim, effect_ids, lifecycle.RENEW, TransitionValues(duration=lease)))
 
     def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
-        """See the port."""
         return len(self._move(claim, effect_ids, lifecycle.RELEASE, TransitionValues()))
 
     def reclaim(self, *, except_worker: str = "") -> int:
-        """See the port."""
         with self._database.lock:
             now = self._database.clock.now()
             others = [row for row in self._own() if row.get("claimed_by") != except_worker]
@@ -157,7 +149,6 @@ class MemoryEffectStore(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedRo
         return len(expired)
 
     def mark_shutdown(self, worker: str) -> None:
-        """See the port."""
         key = self._tenant_id
         with self._database.lock:
             tenant = self._database.get(_TENANTS, key) or {"_id": key, "tenant_id": key}
@@ -165,7 +156,6 @@ class MemoryEffectStore(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedRo
             self._database.put(_TENANTS, {**tenant, "stopped_workers": workers[-MAX_STOPPED_WORKERS:]})
 
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
-        """See the port."""
         with self._database.lock:
             runs = [self._run(effect_id) for effect_id in effect_ids]
         return frozenset(
@@ -175,7 +165,6 @@ class MemoryEffectStore(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedRo
         )
 
     def settle(self, claim: Claim, settlements: Mapping[str, Settlement]) -> Settled:
-        """See the port."""
         effects = {effect.effect_id: effect for effect in claim.effects}
         with self._database.lock:
             for effect_id, settlement in settlements.items():
@@ -189,19 +178,16 @@ class MemoryEffectStore(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedRo
         return Settled(frozenset(owned), frozenset(settlements) - owned)
 
     def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
-        """See the port."""
         results = [self.settle(claim, settlements) for claim, settlements in claims]
         owned = frozenset(key for result in results for key in result.owned)
         return Settled(owned, frozenset(key for result in results for key in result.fenced_out))
 
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
-        """See the port."""
         opened = inside(transaction)
         if not self._move(claim, [effect_id], lifecycle.MARK_CONSUMED, TransitionValues(), opened):
             raise ClaimLostError(f"effect {effect_id} is not held by claim {claim.claim_id} any more")
 
     def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> None:
-        """See the port."""
         opened = inside(transaction)
         effects = {effect.effect_id: effect for effect in claim.effects}
         with self._database.lock:
@@ -210,17 +196,14 @@ class MemoryEffectStore(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedRo
                 raise ClaimLostError(f"effect {effect_id} is not held by claim {claim.claim_id} any more")
 
     def next_due(self) -> datetime | None:
-        """See the port."""
         with self._database.lock:
             return min((due for row in self._own() if (due := due_time(row)) is not None), default=None)
 
     def limiter(self, bot_id: str) -> Limiter | None:
-        """See the port."""
         found = map(MemoryLimiters(self._database).read, (bot_id, join_key(self._tenant_id, bot_id)))
         return max((one for one in found if one.limits), key=lambda one: one.granted_at, default=None)
 
     def get(self, effect_id: str) -> Mapping[str, Any]:
-        """See the port."""
         with self._database.lock:
             row, run = self._row(effect_id), self._run(effect_id)
         if row is None:
@@ -230,7 +213,6 @@ class MemoryEffectStore(AuditedRows, PagingRows, DeadRows, PausedRows, OrderedRo
     def list(
         self, *, state: str | None = None, sub_id: str | None = None, after: str = "", limit: int = 100
     ) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         with self._database.lock:
             rows = [
                 row

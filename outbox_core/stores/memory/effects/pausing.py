@@ -27,7 +27,6 @@ class PausedRows:
     _tenant_id: str
 
     def pause_due(self, sub_ids: Collection[str], limit: int) -> int:
-        """See the port."""
         with self._database.lock:
             now = self._database.clock.now()
             due = [row for row in self._in(State.PENDING) if (at := due_time(row)) is not None and at <= now]
@@ -35,7 +34,6 @@ class PausedRows:
             return self._take(lifecycle.LAY_DOWN, found, now)
 
     def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
-        """See the port."""
         with self._database.lock:
             held = [row for row in self._in(State.PAUSED) if row.get("sub_id") == sub_id]
             waiting = sorted((row for row in held if row.get("bot_id") not in but), key=_since)

@@ -31,7 +31,6 @@ class PagingRows:
     _tenant_id: str
 
     def page(self, state: str, *, sub_id: str | None = None, after: str = "", limit: int = 100) -> EffectPage:
-        """See the port."""
         wanted = State(state)
         place = parse_position(after, wanted.value, sub_id)
         if place is not None:
@@ -55,19 +54,16 @@ class PagingRows:
         return EffectPage(deepcopy(rows), after, len(looked))
 
     def rows(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
-        """See the port."""
         with self._database.lock:
             found = {effect_id: self._database.get(_EFFECTS, effect_id) for effect_id in effect_ids}
         return deepcopy({key: row for key, row in found.items() if row is not None and self._is_own(row)})
 
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
-        """See the port."""
         with self._database.lock:
             found = {effect_id: self._database.get(_RUNS, effect_id) for effect_id in effect_ids}
         return deepcopy({key: run for key, run in found.items() if run is not None and self._is_own(run)})
 
     def counts(self) -> Mapping[str, int]:
-        """See the port."""
         states = {state.value for state in State}
         with self._database.lock:
             own = [row for row in self._database.documents(_EFFECTS).values() if self._is_own(row)]
@@ -78,7 +74,6 @@ class PagingRows:
             )
 
     def history_of(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         events = list(event_ids)
         documents = {*document_ids, *(join_key(self._tenant_id, event_id) for event_id in events)}
         dead = {dead_event_key(self._tenant_id, document) for document in documents}
@@ -92,7 +87,6 @@ class PagingRows:
         return deepcopy([found[key] for key in sorted(found)])
 
     def runs_of(self, event_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
-        """See the port."""
         prefixes = tuple(join_key(self._tenant_id, event_id, "") for event_id in event_ids)
         with self._database.lock:
             found = {str(key): run for key, run in self._database.documents(_RUNS).items() if self._is_own(run)}

@@ -26,7 +26,6 @@ class MemoryConsumers(LeasedRows, LetterRows):
     """Implements ports.consumers.Consumers."""
 
     def register(self, consumer_id: str, start: Start, by: str) -> Consumer:
-        """See the port."""
         with self._database.lock:
             now, found = self._now(), self._find(consumer_id)
             if found is not None and found.get("retired_at") is None:
@@ -55,7 +54,6 @@ class MemoryConsumers(LeasedRows, LetterRows):
             return consumer_of(document)
 
     def look(self, consumer_id: str) -> ConsumerSnapshot:
-        """See the port."""
         with self._database.lock:
             found = self._find(consumer_id)
             replays = any(letter["state"] == LetterState.REPLAYING for letter in self._letters(consumer_id))
@@ -67,12 +65,10 @@ class MemoryConsumers(LeasedRows, LetterRows):
             )
 
     def all(self) -> Sequence[Consumer]:
-        """See the port."""
         with self._database.lock:
             return [consumer_of(document) for document in self._documents()]
 
     def retire(self, consumer_id: str, by: str, why: str) -> bool:
-        """See the port."""
         with self._database.lock:
             found = self._found(consumer_id)
             if found.get("retired_at") is not None:
@@ -89,7 +85,6 @@ class MemoryConsumers(LeasedRows, LetterRows):
             return True
 
     def set_paused(self, consumer_ids: Iterable[str] | None, said: OperatorRequest, *, paused: bool) -> Sequence[str]:
-        """See the port."""
         write, code = (write_pause, AUDIT_PAUSED) if paused else (write_resumption, AUDIT_RESUMED)
         with self._database.lock:
             asked = [self._scope(one) for one in consumer_ids or () if is_id(one)]
@@ -111,7 +106,6 @@ class MemoryConsumers(LeasedRows, LetterRows):
         return Scope(PauseKind.CONSUMER, self._tenant_id, consumer_id)
 
     def require_reconcile(self, consumer_id: str, by: str, why: str) -> None:
-        """See the port."""
         with self._database.lock:
             found = self._active(consumer_id)
             asked = {
@@ -126,7 +120,6 @@ class MemoryConsumers(LeasedRows, LetterRows):
             self._audit_once(delivery.AUDIT_RECONCILE_ASKED, consumer_id, by, why, {})
 
     def skip(self, consumer_id: str, by: str, why: str) -> int:
-        """See the port."""
         with self._database.lock:
             found, head = self._active(consumer_id), self._stream.head()
             skipped = {
@@ -144,7 +137,6 @@ class MemoryConsumers(LeasedRows, LetterRows):
             return head
 
     def wake(self, consumer_ids: Iterable[str]) -> Sequence[str]:
-        """See the port."""
         wanted = set(consumer_ids)
         with self._database.lock:
             now, head = self._now(), self._stream.head()
@@ -163,14 +155,12 @@ class MemoryConsumers(LeasedRows, LetterRows):
         return sorted(document["consumer_id"] for document in woken)
 
     def lags(self) -> Mapping[str, int]:
-        """See the port."""
         with self._database.lock:
             head = self._stream.head()
             waiting = [one for one in self.all() if one.retired_at is None]
         return {one.consumer_id: lag(one.cursor, head) for one in waiting}
 
     def oldest_unacknowledged(self) -> Mapping[str, datetime]:
-        """See the port."""
         found: dict[str, datetime] = {}
         with self._database.lock:
             for consumer_id, behind in self.lags().items():

@@ -43,7 +43,6 @@ class LetterRows(ConsumerRows):
         failure_class: str,
         traceback: str = "",
     ) -> bool:
-        """See the port."""
         with self._database.lock:
             held = self._held(lease, delivery.PARK, read=read)
             consumer_id, event_id = lease.consumer.consumer_id, entry.event_id
@@ -71,7 +70,6 @@ class LetterRows(ConsumerRows):
     def letters(
         self, *, consumer_id: str | None = None, state: LetterState | None = None, after: str = "", limit: int = 100
     ) -> Sequence[DeliveryLetter]:
-        """See the port."""
         with self._database.lock:
             found = [
                 letter_of(letter)
@@ -82,7 +80,6 @@ class LetterRows(ConsumerRows):
         return [letter for key, letter in keyed if key > after][:limit]
 
     def letter(self, consumer_id: str, event_id: str) -> DeliveryLetter:
-        """See the port."""
         with self._database.lock:
             letter = self._letter(consumer_id, event_id)
         try:
@@ -93,7 +90,6 @@ class LetterRows(ConsumerRows):
     def dead(
         self, asked: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
     ) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         with self._database.lock:
             found = sorted(self._dead(asked), key=lambda letter: order_of(letter["parked_at"], letter["_id"]))
         if after is not None:
@@ -102,7 +98,6 @@ class LetterRows(ConsumerRows):
         return deepcopy(found[:limit])
 
     def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
-        """See the port."""
         with self._database.lock:
             return Counter(
                 LetterGroup(
@@ -132,7 +127,6 @@ class LetterRows(ConsumerRows):
         *,
         upto: datetime | None = None,
     ) -> bool:
-        """See the port."""
         what = join_key(consumer_id, event_id, operation) if operation else ""
         with self._database.lock:
             letter = self._letter(consumer_id, event_id)
@@ -150,7 +144,6 @@ class LetterRows(ConsumerRows):
             return True
 
     def replayed(self, lease: Lease, event_id: str, *, why: str) -> bool:
-        """See the port."""
         with self._database.lock:
             if not self._change(lease, delivery.RENEW, heartbeat_at=self._now()):
                 return False
@@ -158,7 +151,6 @@ class LetterRows(ConsumerRows):
             return True
 
     def replayed_in(self, transaction: Transaction, lease: Lease, event_id: str, *, why: str) -> None:
-        """See the port."""
         opened = inside(transaction)
         with self._database.lock:
             held = self._held(lease, delivery.RENEW, opened)
@@ -168,7 +160,6 @@ class LetterRows(ConsumerRows):
             self._database.put(CURSORS, {**held, "heartbeat_at": self._now()}, opened)
 
     def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
-        """See the port."""
         with self._database.lock:
             if not self._change(lease, delivery.RENEW, heartbeat_at=self._now()):
                 return False
@@ -195,7 +186,6 @@ class LetterRows(ConsumerRows):
         *,
         upto: datetime | None = None,
     ) -> bool:
-        """See the port."""
         what = join_key(consumer_id, event_id, operation) if operation else ""
         with self._database.lock:
             letter = self._letter(consumer_id, event_id)
@@ -209,7 +199,6 @@ class LetterRows(ConsumerRows):
             return True
 
     def prune_letters(self, older_than: timedelta, limit: int) -> int:
-        """See the port."""
         with self._database.lock:
             before = self._now() - older_than
             over = [

@@ -23,7 +23,6 @@ class LeasedRows(ConsumerRows):
     """Operations of the lease holder."""
 
     def lease(self, consumer_id: str, owner: str, duration: timedelta) -> Lease | None:
-        """See the port."""
         with self._database.lock:
             now, found = self._now(), self._find(consumer_id)
             if found is None or found.get("retired_at") is not None or found.get("paused_at") is not None:
@@ -44,7 +43,6 @@ class LeasedRows(ConsumerRows):
             return Lease(consumer=row, fence=row.fence, taken_at=now) if row.lease_owner == owner else None
 
     def renew(self, lease: Lease, duration: timedelta) -> bool:
-        """See the port."""
         with self._database.lock:
             now, held = self._now(), self._held(lease, delivery.RENEW)
             if held is None:
@@ -54,7 +52,6 @@ class LeasedRows(ConsumerRows):
             return True
 
     def acknowledge(self, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()) -> bool:
-        """See the port."""
         edge = delivery.SUPERSEDE if superseded else delivery.ACK
         with self._database.lock:
             held = self._held(lease, edge, read=read)
@@ -67,7 +64,6 @@ class LeasedRows(ConsumerRows):
     def acknowledge_in(
         self, transaction: Transaction, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()
     ) -> None:
-        """See the port."""
         opened = inside(transaction)
         edge = delivery.SUPERSEDE if superseded else delivery.ACK
         with self._database.lock:
@@ -78,7 +74,6 @@ class LeasedRows(ConsumerRows):
             self._pass_over(lease, superseded, opened)
 
     def fail(self, lease: Lease, *, event_id: str, attempts: int, delay: timedelta, failure_class: str) -> bool:
-        """See the port."""
         with self._database.lock:
             held = self._held(lease, delivery.FAIL)
             if held is None:
@@ -93,7 +88,6 @@ class LeasedRows(ConsumerRows):
             return True
 
     def reconciled(self, lease: Lease, *, head: int, why: str) -> bool:
-        """See the port."""
         with self._database.lock:
             held = self._held(lease, delivery.RECONCILE)
             if held is None:
@@ -105,15 +99,12 @@ class LeasedRows(ConsumerRows):
             return True
 
     def begin(self, lease: Lease) -> bool:
-        """See the port."""
         return self.acknowledge(lease, read=None, sequence=0)
 
     def stop(self, lease: Lease, why: str) -> bool:
-        """See the port."""
         return self._change(lease, delivery.STOP, stopped_for=why)
 
     def rest(self, lease: Lease, *, idle: bool, delay: timedelta) -> bool:
-        """See the port."""
         with self._database.lock:
             held = self._held(lease, delivery.REST)
             if held is None:

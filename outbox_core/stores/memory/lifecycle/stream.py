@@ -31,7 +31,6 @@ class MemoryLifecycleStream:
         self._tenant_id = tenant_id
 
     def append(self, change: LifecycleChange, transaction: Transaction) -> LifecycleEvent:
-        """See the port."""
         event_type(change.event_type)
         opened = inside(transaction)
         with self._database.lock:
@@ -55,7 +54,6 @@ class MemoryLifecycleStream:
         return event
 
     def head(self) -> int:
-        """See the port."""
         with self._database.lock:
             counter = self._database.get(_SEQUENCES, self._tenant_id)
         head = 0 if counter is None else counter["last_sequence"]
@@ -64,20 +62,17 @@ class MemoryLifecycleStream:
         return head
 
     def read_after(self, sequence: int, limit: int) -> StreamPage:
-        """See the port."""
         with self._database.lock:
             head = self.head()
             found = [one for one in self.rows_after(sequence) if one["sequence"] <= head]
         return StreamPage(head, tuple(entry_of(document) for document in found[:limit]))
 
     def floor(self) -> int:
-        """See the port."""
         with self._database.lock:
             rows = self.rows_after(0)
             return int(rows[0]["sequence"]) if rows else self.head() + 1
 
     def prune(self, up_to: int, older_than: timedelta, limit: int) -> int:
-        """See the port."""
         with self._database.lock:
             before = self._database.clock.now() - older_than
             removed = 0

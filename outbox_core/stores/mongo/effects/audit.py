@@ -8,8 +8,9 @@ from outbox_core.common.ids import dead_event_key, join_key, require_own
 from outbox_core.effects.dead_letters import REPAIRED
 from outbox_core.effects.store import CreatedEffect
 from outbox_core.errors import ContentionError
+from outbox_core.stores.codec.base import StoredAttributes, document_id
 from outbox_core.stores.mongo.audit import AUDIT, write_audit
-from outbox_core.stores.mongo.documents import StoredAttributes, decode_leniently, document_id, raw
+from outbox_core.stores.mongo.documents import decode_leniently, raw
 from outbox_core.stores.mongo.effects.documents import new_row_document
 from outbox_core.stores.mongo.effects.rows import BY_ID, EffectRows, prefix_range
 from outbox_core.stores.mongo.errors import translated
@@ -33,7 +34,6 @@ class AuditedRows(EffectRows):
     """Reads effects by key and recreates missing ones."""
 
     def made(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[CreatedEffect]:
-        """See the port."""
         ranges = [prefix_range(join_key(self._tenant, event_id, "")) for event_id in event_ids]
         dead = [dead_event_key(self._tenant, stored_id) for stored_id in document_ids]
         clauses = [*ranges, *([{"_id": {"$in": dead}}] if dead else [])]
@@ -47,7 +47,6 @@ class AuditedRows(EffectRows):
             return [_made(decode_leniently(document)) for document in found]
 
     def walk(self, after: str, limit: int) -> Sequence[CreatedEffect]:
-        """See the port."""
         key_range = prefix_range(join_key(self._tenant, ""))["_id"]
         query = {"_id": {**key_range, "$gt": max(after, key_range["$gt"])}, "tenant_id": self._tenant}
         with translated():
@@ -57,7 +56,6 @@ class AuditedRows(EffectRows):
     def restore(
         self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, said: OperatorRequest
     ) -> frozenset[str]:
-        """See the port."""
         for effect in effects:
             require_own(self._tenant, effect.tenant_id, "an effect")
         database, session = transaction.database, session_of(transaction)

@@ -17,8 +17,9 @@ from outbox_core.effects.order import candidate_limit, select_candidates
 from outbox_core.effects.outcomes import TransitionValues, bounded
 from outbox_core.effects.states import State
 from outbox_core.errors import AccessDeniedError, TransientError
+from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.documents import decode, decode_leniently, raw, why_invalid
+from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.effects.documents import decode_effect
 from outbox_core.stores.mongo.effects.rows import BY_ID, CLAIM_ORDER, EPOCH, LIVE_STATES, EffectRows
 from outbox_core.stores.mongo.effects.transitions import DUE, MALFORMED, NOW, edge_filter, edge_update
@@ -53,7 +54,6 @@ class ClaimingRows(EffectRows):
         reserved: Reservation | None = None,
         suspects: bool = True,
     ) -> Claim:
-        """See the port."""
         claim_id = reserved.claim_id if reserved else self._entropy.token()
         window = _SINGLE_WINDOW if limit == 1 else candidate_limit(limit, crowded=crowded)
         candidates = reserved.rows if reserved else self._candidates(window, queue, suspects=suspects)
@@ -213,7 +213,6 @@ class ClaimingRows(EffectRows):
         return dead_lettered.modified_count
 
     def reclaim(self, *, except_worker: str = "") -> int:
-        """See the port."""
         query = {"tenant_id": self._tenants, "state": State.CLAIMED.value, "claimed_by": {"$ne": except_worker}, **DUE}
         limit = self._limits.claim_batch
         with translated():
@@ -245,7 +244,6 @@ class ClaimingRows(EffectRows):
         return tuple(map(str, workers)) if isinstance(workers, list) else ()
 
     def mark_shutdown(self, worker: str) -> None:
-        """See the port."""
         earlier = {"$cond": [{"$isArray": "$stopped_workers"}, "$stopped_workers", []]}
         workers = {"$slice": [{"$concatArrays": [earlier, [{"$literal": worker}]]}, -MAX_STOPPED_WORKERS]}
         update = [{"$set": {"tenant_id": {"$literal": self._tenant}, "stopped_workers": workers}}]
@@ -253,11 +251,9 @@ class ClaimingRows(EffectRows):
             self._rows.database["tenant_slots"].update_one({"_id": self._tenant}, update, upsert=True)
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
-        """See the port."""
         return self._move(lifecycle.RENEW, claim, effect_ids, TransitionValues(duration=lease))
 
     def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
-        """See the port."""
         return self._move(lifecycle.RELEASE, claim, effect_ids, TransitionValues())
 
 

@@ -20,9 +20,10 @@ from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues
 from outbox_core.effects.states import State
 from outbox_core.errors import ContentionError
+from outbox_core.stores.codec.base import document_id
 from outbox_core.stores.mongo.audit import audit_document, audited, write_audits
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
-from outbox_core.stores.mongo.documents import document_id, raw, readable
+from outbox_core.stores.mongo.documents import raw, readable
 from outbox_core.stores.mongo.effects.rows import BY_ID, EffectRows
 from outbox_core.stores.mongo.effects.transitions import NOW, edge_filter, edge_update
 from outbox_core.stores.mongo.errors import translated
@@ -47,14 +48,12 @@ class DeadRows(EffectRows):
     def dead(
         self, asked: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
     ) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         query = self._dead_query(asked)
         if query is None:
             return []
         return dead_page(self._rows, query, "updated_at", asked=asked, after=after, limit=limit)
 
     def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
-        """See the port."""
         query = self._dead_query(asked)
         if query is None:
             return {}
@@ -73,7 +72,6 @@ class DeadRows(EffectRows):
         *,
         upto: datetime | None = None,
     ) -> frozenset[str]:
-        """See the port."""
         only = {**_NO_EVENT, **_parked_by(upto)}
         return self._audited(transaction, effect_ids, said, lifecycle.REPLAY, AUDIT_REPLAYED, only=only)
 
@@ -85,12 +83,10 @@ class DeadRows(EffectRows):
         *,
         upto: datetime | None = None,
     ) -> frozenset[str]:
-        """See the port."""
         edge, only = lifecycle.DISCARD, _parked_by(upto)
         return self._audited(transaction, effect_ids, said, edge, AUDIT_DISCARDED, only=only, outcome=DISCARDED)
 
     def rematched(self, transaction: Transaction, effect_id: str, said: OperatorRequest, rows: int) -> bool:
-        """See the port."""
         edge, extra_detail = lifecycle.REMATCH, {"rows": rows}
         return effect_id in self._audited(
             transaction,
@@ -104,11 +100,9 @@ class DeadRows(EffectRows):
         )
 
     def cancel(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
-        """See the port."""
         return bool(self._audited(transaction, [effect_id], said, lifecycle.CANCEL, AUDIT_CANCELLED, outcome=CANCELLED))
 
     def run_now(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
-        """See the port."""
         return bool(
             self._audited(
                 transaction,

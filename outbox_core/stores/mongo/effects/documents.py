@@ -13,7 +13,7 @@ from outbox_core.common.limits import MAX_RESULT_BYTES
 from outbox_core.common.payload import json_bytes
 from outbox_core.effects.model import LAUNCH, TASK, Effect, StoredCall, key_of
 from outbox_core.effects.states import State
-from outbox_core.stores.mongo.documents import StoredAttributes, StoredDocument, Text
+from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text
 
 if TYPE_CHECKING:
     from outbox_core.effects.model import Claim, NewEffect

@@ -36,7 +36,6 @@ class OrderedRows(EffectRows):
     """Passes each ordering key to its next effect."""
 
     def unblock(self, effect_ids: Collection[str] = ()) -> Unblocked:
-        """See the port."""
         rows, limit = self._rows.with_options(codec_options=TOLERANT), self._limits.command_rows
         named = {"_id": {"$in": list(effect_ids)}} if effect_ids else {}
         # The session keeps each read at least as recent as the first, across a failover.
@@ -77,7 +76,6 @@ class OrderedRows(EffectRows):
                 self._rows.bulk_write(writes, ordered=False)
 
     def key_holder(self, key: str) -> Mapping[str, Any] | None:
-        """See the port."""
         query = {"tenant_id": self._tenant, "ordering_key": key, "key_held": True}
         with translated():
             return self._rows.with_options(codec_options=TOLERANT).find_one(query, ["state"], hint="key_held")

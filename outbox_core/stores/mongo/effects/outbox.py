@@ -32,7 +32,6 @@ class MongoEffectStore(
     """Implements ports.effect_outbox.EffectOutbox. The base classes provide everything except effect creation."""
 
     def check(self, effect: NewEffect) -> None:
-        """See the port."""
         require_own(self._tenant, effect.tenant_id, "an effect")
         try:
             if effect.attributes is not None:
@@ -43,7 +42,6 @@ class MongoEffectStore(
             raise UnstorableRowError(str(error)) from error
 
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
-        """See the port."""
         for effect in effects:
             if effect.tenant_id not in self._others:
                 require_own(self._tenant, effect.tenant_id, "an effect")

@@ -21,7 +21,6 @@ class PausedRows(EffectRows):
     """Pauses and resumes a tenant's effects."""
 
     def pause_due(self, sub_ids: Collection[str], limit: int) -> int:
-        """See the port."""
         query = {"tenant_id": self._tenant, "state": State.PENDING.value, **DUE}
         with translated():
             found = self._rows.find(query, {"sub_id": 1}).hint("live").sort("not_before", 1)
@@ -30,7 +29,6 @@ class PausedRows(EffectRows):
             return self._take(lifecycle.LAY_DOWN, ids) if ids else 0
 
     def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
-        """See the port."""
         query: dict[str, Any] = {"tenant_id": self._tenant, "sub_id": sub_id, "state": State.PAUSED.value}
         if but:
             query["bot_id"] = {"$nin": list(but)}

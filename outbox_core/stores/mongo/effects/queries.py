@@ -34,7 +34,6 @@ class ReadingRows(EffectRows):
     """Reads by id and by time."""
 
     def next_due(self) -> datetime | None:
-        """See the port."""
         times = []
         for state in LIVE_STATES:
             query = {"tenant_id": self._tenant, "state": state, "not_before": {"$gte": FIRST_DATE, "$lte": LAST_DATE}}
@@ -45,12 +44,10 @@ class ReadingRows(EffectRows):
         return min(times, default=None)
 
     def limiter(self, bot_id: str) -> Limiter | None:
-        """See the port."""
         found = map(MongoLimiters(self._rows.database).read, (bot_id, join_key(self._tenant, bot_id)))
         return max((one for one in found if one.limits), key=lambda one: one.granted_at, default=None)
 
     def get(self, effect_id: str) -> Mapping[str, Any]:
-        """See the port."""
         query = {"_id": effect_id, "tenant_id": self._tenant}
         with translated():
             found, run = raw(self._rows).find_one(query), raw(self._runs).find_one(query)
@@ -61,7 +58,6 @@ class ReadingRows(EffectRows):
     def list(
         self, *, state: str | None = None, sub_id: str | None = None, after: str = "", limit: int = 100
     ) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         query = {**self._own_rows(after), "tenant_id": self._tenant}
         query |= {name: value for name, value in (("state", state), ("sub_id", sub_id)) if value is not None}
         with translated():
@@ -97,7 +93,6 @@ class PagingRows(EffectRows):
     """Pages, counts and bulk reads of effects."""
 
     def page(self, state: str, *, sub_id: str | None = None, after: str = "", limit: int = 100) -> EffectPage:
-        """See the port."""
         wanted = State(state)
         cursor = parse_position(after, wanted.value, sub_id)
         filtered = sub_id is not None and not _ORDERS[wanted].keys_say_rule
@@ -144,7 +139,6 @@ class PagingRows(EffectRows):
             return list(found if cursor is None else found.skip(cursor.skip))
 
     def rows(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
-        """See the port."""
         found: dict[str, Mapping[str, Any]] = {}
         for ids in _chunks(list(effect_ids), _EFFECT_BATCH):
             query = {"_id": {"$in": ids}, "tenant_id": self._tenant}
@@ -153,7 +147,6 @@ class PagingRows(EffectRows):
         return found
 
     def runs(self, effect_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
-        """See the port."""
         found: dict[str, Mapping[str, Any]] = {}
         for ids in _chunks(list(effect_ids), _RUN_BATCH):
             query = {"_id": {"$in": ids}, "tenant_id": self._tenant}
@@ -162,7 +155,6 @@ class PagingRows(EffectRows):
         return found
 
     def counts(self) -> Mapping[str, int]:
-        """See the port."""
         rows: list[Mapping[str, Any]] = [{"$count": "rows"}]
         counted: dict[str, int] = {}
         queries = [(state.value, index, rows) for state, index in STATE_INDEX.items() if state is not State.DONE]
@@ -177,7 +169,6 @@ class PagingRows(EffectRows):
         return counted
 
     def history_of(self, event_ids: Iterable[str], document_ids: Iterable[str] = ()) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         events, documents = list(event_ids), list(document_ids)
         dead = {dead_event_key(self._tenant, join_key(self._tenant, event_id)) for event_id in events}
         dead |= {dead_event_key(self._tenant, document) for document in documents}
@@ -185,7 +176,6 @@ class PagingRows(EffectRows):
         return [found[key] for key in sorted(found)]
 
     def runs_of(self, event_ids: Iterable[str]) -> Mapping[str, Mapping[str, Any]]:
-        """See the port."""
         return self._by_events(self._runs, list(event_ids), _RUN_BATCH)
 
     def _by_events(

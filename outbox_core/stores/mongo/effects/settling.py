@@ -33,7 +33,6 @@ class SettlingRows(EffectRows):
     """Settles effects, in batches or inside a transaction."""
 
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
-        """See the port."""
         ids = list(effect_ids)
         query = {
             "_id": {"$in": ids},
@@ -46,11 +45,9 @@ class SettlingRows(EffectRows):
             return frozenset(run["_id"] for run in found)
 
     def settle(self, claim: Claim, settlements: Mapping[str, Settlement]) -> Settled:
-        """See the port."""
         return self.settle_claims([(claim, settlements)])
 
     def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
-        """See the port."""
         groups: dict[tuple[str, Edge, TransitionValues], list[str]] = defaultdict(list)
         expected: dict[str, tuple[str, State]] = {}
         for claim, settlements in claims:
@@ -104,12 +101,10 @@ class SettlingRows(EffectRows):
         return effect.tenant_id if effect.tenant_id in self._others else self._tenant
 
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
-        """See the port."""
         with translated():
             self._transition_in(transaction, lifecycle.MARK_CONSUMED, claim, effect_id, TransitionValues())
 
     def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> None:
-        """See the port."""
         session = session_of(transaction)
         effect = next(effect for effect in claim.effects if effect.effect_id == effect_id)
         try:

@@ -33,7 +33,6 @@ class TaskRows(EffectRows):
     """Enqueues and revokes tasks."""
 
     def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
-        """See the port."""
         for tenant_id in {task.tenant_id for task in tasks}.difference(self._others):
             require_own(self._tenant, tenant_id, "a task")
         if transaction is not None and transaction.session is None:
@@ -65,7 +64,6 @@ class TaskRows(EffectRows):
                 raise InvalidInputError(f"task {tasks[rejection.index].task_id} cannot be stored: {rejection.reason}")
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
-        """See the port."""
         keys = [task_key(tenant, task_id) for tenant in (self._tenant, *self._others) for task_id in task_ids]
         states = [state.value for state in UNFINISHED]
         query: dict[str, Any] = {"_id": {"$in": keys}, "tenant_id": self._tenants, "state": {"$in": states}}

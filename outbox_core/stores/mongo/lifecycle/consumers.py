@@ -42,7 +42,6 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
     """Implements ports.consumers.Consumers."""
 
     def register(self, consumer_id: str, start: Start, by: str) -> Consumer:
-        """See the port."""
         require_id(consumer_id, "consumer id")
 
         def write(transaction: Transaction) -> Consumer:
@@ -75,7 +74,7 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
         return self._transact(write)
 
     def look(self, consumer_id: str) -> ConsumerSnapshot:
-        """See the port. Reads the consumer before the head, so an advancing cursor never appears beyond the head."""
+        """Reads the consumer before the head, so an advancing cursor never appears beyond the head."""
         key, prefix = self._key(consumer_id), f"{self._key(consumer_id)}|"
         asked = {"tenant_id": self._tenant, "state": LetterState.REPLAYING.value}
         pipeline: list[dict[str, Any]] = [
@@ -96,13 +95,12 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
             )
 
     def all(self) -> Sequence[Consumer]:
-        """See the port. Includes malformed registrations, which block pruning of the stream."""
+        """Includes malformed registrations, which block pruning of the stream."""
         with translated():
             found = raw(self._cursors).find({"tenant_id": self._tenant}).sort("consumer_id", 1)
             return [consumer_of(document) for document in found.batch_size(_ROWS_AT_ONCE)]
 
     def wake(self, consumer_ids: Iterable[str]) -> Sequence[str]:
-        """See the port."""
         with translated():
             head = self._head()
             waiting = {
@@ -131,7 +129,7 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
         return sorted(woken.values())
 
     def require_reconcile(self, consumer_id: str, by: str, why: str) -> None:
-        """See the port. Revokes the lease, so a reconciliation already in progress cannot satisfy this request."""
+        """Revokes the lease, so a reconciliation already in progress cannot satisfy this request."""
         update = edge_update(
             delivery.ASK_RECONCILE, must_reconcile=True, stopped_for="", idle_polls=0, next_poll_at=NOW
         )
@@ -159,7 +157,6 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
         return self._transact(write)
 
     def retire(self, consumer_id: str, by: str, why: str) -> bool:
-        """See the port."""
         update = edge_update(delivery.RETIRE, retired_at=NOW)
 
         def write(transaction: Transaction) -> bool:
@@ -179,7 +176,7 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
         return self._transact(write)
 
     def set_paused(self, consumer_ids: Iterable[str] | None, said: OperatorRequest, *, paused: bool) -> Sequence[str]:
-        """See the port. All consumers are updated in one transaction."""
+        """All consumers are updated in one transaction."""
         named = {} if consumer_ids is None else {"consumer_id": {"$in": list(consumer_ids)}}
         other = {"paused_at": None} if paused else {"paused_at": {"$ne": None}}
         query = {"tenant_id": self._tenant, **named, **STANDING, **other}
@@ -212,14 +209,14 @@ class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
         return Scope(PauseKind.CONSUMER, self._tenant, consumer_id)
 
     def lags(self) -> Mapping[str, int]:
-        """See the port. Reads the consumers before the head."""
+        """Reads the consumers before the head."""
         rows = self.all()
         with translated():
             head = self._head()
         return {row.consumer_id: lag(row.cursor, head) for row in rows if row.retired_at is None}
 
     def oldest_unacknowledged(self) -> Mapping[str, datetime]:
-        """See the port. If the event after a cursor was pruned, uses the oldest remaining event."""
+        """If the event after a cursor was pruned, uses the oldest remaining event."""
         rows = {row.consumer_id: resume_after(row.cursor) for row in self.all() if row.retired_at is None}
         with translated():
             head = self._head()

@@ -14,9 +14,10 @@ from outbox_core.lifecycle import states as delivery
 from outbox_core.lifecycle.consumers import LetterState, damaged_delivery
 from outbox_core.lifecycle.events import LifecycleEvent
 from outbox_core.lifecycle.states import MAX_FAILURE_CLASS_CHARS, MAX_WHY_CHARS
+from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.mongo.audit import audited
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
-from outbox_core.stores.mongo.documents import decode, raw, readable, why_invalid
+from outbox_core.stores.mongo.documents import decode, raw, readable
 from outbox_core.stores.mongo.effects.transitions import NOW
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.lifecycle.documents import event_document, letter_of
@@ -53,7 +54,7 @@ class LetterRows(ConsumerRows):
         failure_class: str,
         traceback: str = "",
     ) -> bool:
-        """See the port. Reopens an existing dead letter for the event, left from before the consumer started over."""
+        """Reopens an existing dead letter for the event, left from before the consumer started over."""
         edge, consumer_id = delivery.PARK, lease.consumer.consumer_id
         update = edge_update(edge, number=entry.sequence)
         letter = {
@@ -94,7 +95,7 @@ class LetterRows(ConsumerRows):
     def letters(
         self, *, consumer_id: str | None = None, state: LetterState | None = None, after: str = "", limit: int = 100
     ) -> Sequence[DeliveryLetter]:
-        """See the port. Malformed documents are skipped."""
+        """Malformed documents are skipped."""
         prefix = f"{self._tenant}|" if consumer_id is None else f"{self._key(consumer_id)}|"
         place = {"$gt": max(prefix, join_key(self._tenant, after)), "$lt": end_of(prefix)}
         query: dict[str, Any] = {"tenant_id": self._tenant, "_id": place}
@@ -112,7 +113,6 @@ class LetterRows(ConsumerRows):
         return letters
 
     def letter(self, consumer_id: str, event_id: str) -> DeliveryLetter:
-        """See the port."""
         found = self._stored(consumer_id, event_id)
         try:
             return letter_of(decode(found))
@@ -129,7 +129,7 @@ class LetterRows(ConsumerRows):
         *,
         upto: datetime | None = None,
     ) -> bool:
-        """See the port. Makes the consumer due immediately."""
+        """Makes the consumer due immediately."""
         code = delivery.ASK_REPLAY.audit
         key = _audit_key(code, consumer_id, event_id, operation)
 
@@ -160,7 +160,7 @@ class LetterRows(ConsumerRows):
         return self._transact(write)
 
     def replayed(self, lease: Lease, event_id: str, *, why: str) -> bool:
-        """See the port. A dead letter already resolved by an operator or an earlier attempt is unchanged."""
+        """A dead letter already resolved by an operator or an earlier attempt is unchanged."""
 
         def write(transaction: Transaction) -> None:
             at = self._held_in(transaction, lease)
@@ -169,13 +169,12 @@ class LetterRows(ConsumerRows):
         return self._under_lease(write)
 
     def replayed_in(self, transaction: Transaction, lease: Lease, event_id: str, *, why: str) -> None:
-        """See the port. If the dead letter is already settled, the observer's writes must not commit."""
+        """If the dead letter is already settled, the observer's writes must not commit."""
         consumer_id, at = lease.consumer.consumer_id, self._held_in(transaction, lease)
         if not self._settle(transaction, consumer_id, event_id, _REPLAYING, _resolved(at, lease, why)):
             raise LeaseLostError(f"{consumer_id}: dead letter {event_id} is no longer awaiting replay")
 
     def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
-        """See the port."""
         back = {
             "state": LetterState.UNRESOLVED.value,
             "failure_class": literal(failure_class[:MAX_FAILURE_CLASS_CHARS]),
@@ -199,7 +198,6 @@ class LetterRows(ConsumerRows):
         *,
         upto: datetime | None = None,
     ) -> bool:
-        """See the port."""
         key = _audit_key(delivery.AUDIT_RESOLVED, consumer_id, event_id, operation)
 
         def write(transaction: Transaction) -> bool:
@@ -226,7 +224,6 @@ class LetterRows(ConsumerRows):
         return self._transact(write)
 
     def prune_letters(self, older_than: timedelta, limit: int) -> int:
-        """See the port."""
         ripe = {"$subtract": [NOW, int(older_than.total_seconds() * 1_000)]}
         query = {
             "tenant_id": self._tenant,
@@ -344,14 +341,12 @@ class DeadLetterRows(ConsumerRows):
     def dead(
         self, asked: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
     ) -> Sequence[Mapping[str, Any]]:
-        """See the port."""
         if not asked.asks_for(LetterKind.DELIVERY):
             return []
         query = self._asked(asked)
         return dead_page(self._letters, query, "parked_at", asked=asked, after=after, limit=limit)
 
     def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
-        """See the port."""
         if not asked.asks_for(LetterKind.DELIVERY):
             return {}
         group = {"name": "$consumer_id", "error_class": "$failure_class"}

@@ -18,7 +18,8 @@ from outbox_core.lifecycle.events import (
     StreamEntry,
     UnreadableEvent,
 )
-from outbox_core.stores.mongo.documents import StoredDocument, Text, Whole, decode, decode_leniently, why_invalid
+from outbox_core.stores.codec.base import StoredDocument, Text, Whole, why_invalid
+from outbox_core.stores.mongo.documents import decode, decode_leniently
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

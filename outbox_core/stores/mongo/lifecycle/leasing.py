@@ -36,7 +36,7 @@ class LeasedRows(ConsumerRows):
     """Operations of the lease holder."""
 
     def lease(self, consumer_id: str, owner: str, duration: timedelta) -> Lease | None:
-        """See the port. A single atomic write ensures that only one process gets the lease."""
+        """A single atomic write ensures that only one process gets the lease."""
         if not owner:
             raise InvariantError("a lease requires an owner; an empty owner marks it as released")
         free = {
@@ -60,12 +60,11 @@ class LeasedRows(ConsumerRows):
         return Lease(consumer=row, fence=row.fence, taken_at=written_at(found))
 
     def renew(self, lease: Lease, duration: timedelta) -> bool:
-        """See the port."""
         later = {"$max": ["$lease_until", ahead(duration)]}
         return self._move(delivery.RENEW, lease, edge_update(delivery.RENEW, lease_until=later, heartbeat_at=NOW))
 
     def acknowledge(self, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()) -> bool:
-        """See the port. Uses a transaction only if an audit record is needed."""
+        """Uses a transaction only if an audit record is needed."""
         if not superseded:
             update = edge_update(delivery.ACK, number=sequence)
             return self._move(delivery.ACK, lease, update, read=read, done=lambda row: row.cursor == sequence)
@@ -78,7 +77,6 @@ class LeasedRows(ConsumerRows):
     def acknowledge_in(
         self, transaction: Transaction, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()
     ) -> None:
-        """See the port."""
         edge = delivery.SUPERSEDE if superseded else delivery.ACK
         consumer_id, update = lease.consumer.consumer_id, edge_update(edge, number=sequence)
         at = self._move_in(transaction, edge, consumer_id, update, lease=lease, read=read)
@@ -89,7 +87,7 @@ class LeasedRows(ConsumerRows):
             self._audit(transaction, edge.audit, consumer_id, at, detail)
 
     def fail(self, lease: Lease, *, event_id: str, attempts: int, delay: timedelta, failure_class: str) -> bool:
-        """See the port. Idempotent: the attempt count is set, not incremented."""
+        """Idempotent: the attempt count is set, not incremented."""
         failing = {
             "event_id": literal(event_id),
             "attempts": attempts,
@@ -99,7 +97,7 @@ class LeasedRows(ConsumerRows):
         return self._move(delivery.FAIL, lease, edge_update(delivery.FAIL, failing=failing))
 
     def reconciled(self, lease: Lease, *, head: int, why: str) -> bool:
-        """See the port. Idempotent: a retry finds the audit record for this lease and head."""
+        """Idempotent: a retry finds the audit record for this lease and head."""
         edge, consumer_id = delivery.RECONCILE, lease.consumer.consumer_id
         # Include the time, because fences restart if a registration is lost and recreated.
         key = f"{edge.name}|{consumer_id}|{lease.fence}|{lease.taken_at:%Y%m%dT%H%M%S%f}|{head}"
@@ -118,16 +116,13 @@ class LeasedRows(ConsumerRows):
             return True
 
     def begin(self, lease: Lease) -> bool:
-        """See the port."""
         update = edge_update(delivery.BEGIN, number=0)
         return self._move(delivery.BEGIN, lease, update, done=lambda row: row.cursor == 0)
 
     def stop(self, lease: Lease, why: str) -> bool:
-        """See the port."""
         return self._move(delivery.STOP, lease, edge_update(delivery.STOP, stopped_for=literal(why[:MAX_WHY_CHARS])))
 
     def rest(self, lease: Lease, *, idle: bool, delay: timedelta) -> bool:
-        """See the port."""
         polls = plus_one("idle_polls") if idle else 0
         update = edge_update(delivery.REST, idle_polls=polls, next_poll_at=ahead(delay))
         return self._move(delivery.REST, lease, update, done=lambda _row: True, given_back=True)

@@ -12,7 +12,8 @@ from outbox_core.common.ids import join_key
 from outbox_core.errors import EventConflictError, InvariantError, UnstorableRowError
 from outbox_core.lifecycle.events import LifecycleChange, LifecycleEvent, event_type
 from outbox_core.lifecycle.store import StreamPage
-from outbox_core.stores.mongo.documents import StoredDocument, Whole, decode_leniently, raw, why_invalid
+from outbox_core.stores.codec.base import StoredDocument, Whole, why_invalid
+from outbox_core.stores.mongo.documents import decode_leniently, raw
 from outbox_core.stores.mongo.effects.transitions import NOW
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.event_log import whole_number
@@ -52,7 +53,7 @@ class MongoLifecycleStream:
         self._outbox = database[OUTBOX]
 
     def append(self, change: LifecycleChange, transaction: Transaction) -> LifecycleEvent:
-        """See the port. The counter is incremented inside the transaction, so an abort leaves no gap."""
+        """The counter is incremented inside the transaction, so an abort leaves no gap."""
         event_type(change.event_type)
         session = session_of(transaction)
         counter = self._next(transaction.database[SEQUENCES], session)
@@ -93,12 +94,11 @@ class MongoLifecycleStream:
             ) from error
 
     def head(self) -> int:
-        """See the port."""
         with translated():
             return self._head(None)
 
     def read_after(self, sequence: int, limit: int) -> StreamPage:
-        """See the port. Reads the head first; otherwise the page could miss events committed below it."""
+        """Reads the head first; otherwise the page could miss events committed below it."""
         with translated(), self._client.start_session(causal_consistency=True) as session:
             head = self._head(session)
             if head <= sequence:
@@ -113,7 +113,7 @@ class MongoLifecycleStream:
         )
 
     def floor(self) -> int:
-        """See the port. Reads the head first, so the result never exceeds an event that commits later."""
+        """Reads the head first, so the result never exceeds an event that commits later."""
         with translated(), self._client.start_session(causal_consistency=True) as session:
             head = self._head(session)
             query = {"tenant_id": self._tenant, "sequence": {"$gt": 0}}
@@ -122,10 +122,7 @@ class MongoLifecycleStream:
         return head + 1 if lowest is None else lowest
 
     def prune(self, up_to: int, older_than: timedelta, limit: int) -> int:
-        """See the port.
-
-        The hint makes the delete run in ascending order, so a kill or failover leaves no gaps above the floor.
-        """
+        """The hint makes the delete run in ascending order, so a kill or failover leaves no gaps above the floor."""
         ripe = {"$subtract": [NOW, int(older_than.total_seconds() * 1_000)]}
         query = {"tenant_id": self._tenant, "sequence": {"$lte": up_to}}
         # An event without a date counts as old. Every consumer has already passed it.

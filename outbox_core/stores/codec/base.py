@@ -1,0 +1,92 @@
+"""What all stored documents share. Each is decoded by itself, so a malformed one affects no others."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
+
+from outbox_core.effects.model import Attributes, Snapshot
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+def _none_is_missing(value: Any) -> Any:  # noqa: ANN401 - any stored value
+    return "" if value is None else value
+
+
+Text = Annotated[str, BeforeValidator(_none_is_missing)]
+"""A string that other versions may store as null when it is absent."""
+
+
+def _whole_is_integer(value: Any) -> Any:  # noqa: ANN401 - any stored value
+    return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
+Whole = Annotated[int, BeforeValidator(_whole_is_integer)]
+"""An integer that may be stored as a double, as older shells and many tools do."""
+
+
+class StoredDocument(BaseModel):
+    """Base model for stored documents. Unknown fields are ignored and missing fields use defaults (O08)."""
+
+    model_config = ConfigDict(extra="ignore", frozen=True, strict=True, populate_by_name=True)
+
+
+class StoredSnapshot(StoredDocument):
+    """`snapshot` of an event or an effect."""
+
+    state: Text = ""
+    from_state: Text = ""
+    labels: list[str] = []
+    repo: Text = ""
+    author: Text = ""
+    board: Text = ""
+
+
+class StoredAttributes(StoredDocument):
+    """The attributes that subscriptions match, stored on events and effects."""
+
+    source: str
+    type: str
+    action: Text = ""
+    subject: Text = ""
+    snapshot: StoredSnapshot = StoredSnapshot()
+    reason: Text = ""
+    run_id: Text = ""
+
+    def to_domain(self) -> Attributes:
+        """Convert to the domain object."""
+        seen = self.snapshot
+        return Attributes(
+            source=self.source,
+            type=self.type,
+            action=self.action,
+            subject=self.subject,
+            snapshot=Snapshot(
+                state=seen.state,
+                from_state=seen.from_state,
+                labels=tuple(seen.labels),
+                repo=seen.repo,
+                author=seen.author,
+                board=seen.board,
+            ),
+            reason=self.reason,
+            run_id=self.run_id,
+        )
+
+
+def why_invalid(error: ValueError) -> str:
+    """Summarize a validation error in one line."""
+    if isinstance(error, ValidationError):
+        first = error.errors(include_url=False, include_input=False)[0]
+        place = ".".join(str(part) for part in first["loc"])
+        return f"{place or 'document'}: {first['msg']}"[:300]
+    return str(error)[:300]
+
+
+def document_id(document: Mapping[str, Any]) -> str:
+    """Return the document's `_id` as a string."""
+    identity = document.get("_id")
+    return identity if isinstance(identity, str) else repr(identity)
