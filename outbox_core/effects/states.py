@@ -126,7 +126,7 @@ RELEASE = Edge(name="release", sources=_C, target=State.PENDING, not_before=NotB
 FAIL = Edge(name="fail", sources=_C, target=State.FAILED, attempts=Attempts.SPEND, remembered=True, promise="E33")
 PARK_MALFORMED = Edge(name="park_malformed", sources=_P + _C, guard=Guard.MALFORMED, target=State.FAILED, fence=Fence.NONE, remembered=True, promise="E45")  # noqa: E501
 PAUSE = Edge(name="pause", sources=_C, target=State.PAUSED, not_before=NotBefore.GIVEN_BACK, promise="O09")
-LAY_DOWN = Edge(name="pause_due", sources=_P, target=State.PAUSED, fence=Fence.NONE, promise="O09")
+PAUSE_DUE = Edge(name="lay_down", sources=_P, target=State.PAUSED, fence=Fence.NONE, promise="O09")
 RESUME = Edge(name="resume", sources=_H, target=State.PENDING, fence=Fence.NONE, promise="O09")
 REPLAY = Edge(name="replay", sources=_F, target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, runs_alone=Flag.CLEAR, done_at=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="O01")  # noqa: E501
 REMATCH = Edge(name="rematch", sources=_F, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O01")  # noqa: E501
@@ -160,7 +160,7 @@ EDGES = (
     FAIL,
     PARK_MALFORMED,
     PAUSE,
-    LAY_DOWN,
+    PAUSE_DUE,
     RESUME,
     REPLAY,
     REMATCH,

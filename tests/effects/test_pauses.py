@@ -222,7 +222,7 @@ def test_a_refused_rule_whose_bot_is_paused_pauses_nothing_else(harness: Harness
 def test_a_pause_that_comes_while_rows_are_let_go_on_ends_that(
     harness: Harness, runs: Runs, scope: Scope, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(release_paused, "ROWS_AT_ONCE", 2)
+    monkeypatch.setattr(release_paused, "EFFECTS_PER_WRITE", 2)
     pause_work(harness.store, runs.runtime, scope, said())
     append(harness.acme, runs.runtime, *"abcde")
     drain_whole(harness.acme, runs.runtime)

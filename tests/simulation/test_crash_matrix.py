@@ -162,11 +162,8 @@ def test_every_call_of_every_port_is_struck_or_says_why_not(
     calls = {f"{port}.{name}" for port, protocol in PORTS.items() for name in port_methods(protocol)}
     calls |= {f"maintenance.{name}" for name in port_methods(Maintenance)} | {"transaction.commit"}
     calls |= {f"group.{name}" for name in port_methods(TenantGroup)}
-    calls |= {
-        f"{port.__name__.lower()}.{name}"
-        for port in (PauseStore, LimiterStore, ScheduleStore)
-        for name in port_methods(port)
-    }
+    for port, protocol in {"pauses": PauseStore, "limiters": LimiterStore, "schedules": ScheduleStore}.items():
+        calls |= {f"{port}.{name}" for name in port_methods(protocol)}
     if store == MEMORY:
         calls -= {"transactions.adopt"}  # The twin has no sessions.
     calls -= {"effects.settle"}  # `settle_claims` for one claim. No use case calls it.

@@ -31,7 +31,7 @@ class PausedRows:
             now = self._database.clock.now()
             due = [row for row in self._in(State.PENDING) if (at := due_time(row)) is not None and at <= now]
             found = [row for row in sorted(due, key=_since)[:limit] if row.get("sub_id") in sub_ids]
-            return self._take(lifecycle.LAY_DOWN, found, now)
+            return self._take(lifecycle.PAUSE_DUE, found, now)
 
     def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
         with self._database.lock:

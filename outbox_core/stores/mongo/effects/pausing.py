@@ -26,7 +26,7 @@ class PausedRows(EffectRows):
             found = self._rows.find(query, {"sub_id": 1}).hint("live").sort("not_before", 1)
             oldest = list(found.limit(limit).batch_size(limit + 1))
             ids = [row["_id"] for row in oldest if isinstance(row.get("sub_id"), str) and row["sub_id"] in sub_ids]
-            return self._take(lifecycle.LAY_DOWN, ids) if ids else 0
+            return self._take(lifecycle.PAUSE_DUE, ids) if ids else 0
 
     def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
         query: dict[str, Any] = {"tenant_id": self._tenant, "sub_id": sub_id, "state": State.PAUSED.value}
