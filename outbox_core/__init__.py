@@ -53,9 +53,9 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.observers import Observer as Observer
     from outbox_core.lifecycle.observers import Reconciliation as Reconciliation
     from outbox_core.operations.audit.report import AuditReport as AuditReport
-    from outbox_core.operations.dead_letters.api import DeadLetters as DeadLetters
-    from outbox_core.operations.dead_letters.queries import WholeLetter as WholeLetter
-    from outbox_core.operations.explain.targets import Explanation as Explanation
+    from outbox_core.operations.dead_letters import DeadLetters as DeadLetters
+    from outbox_core.operations.dead_letters import WholeLetter as WholeLetter
+    from outbox_core.operations.explain.model import Explanation as Explanation
     from outbox_core.outbox import Outbox as Outbox
     from outbox_core.sources.deliveries import Ignored as Ignored
     from outbox_core.sources.ingest import Ingested as Ingested
@@ -94,9 +94,8 @@ _EXPORTS = {
     "lifecycle.events": "LifecycleEvent",
     "lifecycle.observers": "Observation Observer Reconciliation",
     "operations.audit.report": "AuditReport",
-    "operations.dead_letters.api": "DeadLetters",
-    "operations.dead_letters.queries": "WholeLetter",
-    "operations.explain.targets": "Explanation",
+    "operations.dead_letters": "DeadLetters WholeLetter",
+    "operations.explain.model": "Explanation",
     "outbox": "Outbox",
     "sources.deliveries": "Ignored",
     "sources.ingest": "Ingested",

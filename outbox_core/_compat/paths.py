@@ -44,7 +44,21 @@ MOVED = {
 }
 """Each former module, and the modules that now define its names."""
 
-RENAMED: dict[str, dict[str, str]] = {}
+RENAMED: dict[str, dict[str, str]] = {
+    "domain.explanation": {
+        "Asked": "OperatorAction",
+        "Drained": "DrainBatch",
+        "EventTold": "EventSummary",
+        "LeftRow": "AbsentEffect",
+        "Ran": "RunSummary",
+        "Reason": "MismatchReason",
+        "RowStory": "EffectSummary",
+        "RuleVerdict": "SubscriptionMatch",
+        "Stands": "DrainStatus",
+        "Try": "AttemptSummary",
+        "Verdict": "MatchOutcome",
+    },
+}
 """The former and current names of a former module's classes."""
 
 

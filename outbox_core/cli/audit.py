@@ -14,14 +14,14 @@ from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.output import counted, echo, json_option, print_json, print_table
 from outbox_core.common.terminal import Exit, say
 from outbox_core.errors import InvalidInputError, InvariantError
+from outbox_core.operations.audit import ROWS
 from outbox_core.operations.audit.report import UNPROVEN, Fault
-from outbox_core.operations.audit.tenant import ROWS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
+    from outbox_core.operations.audit import AuditProgress
     from outbox_core.operations.audit.report import AuditReport, Finding
-    from outbox_core.operations.audit.tenant import Tell
     from outbox_core.outbox import Outbox
 
 
@@ -182,7 +182,7 @@ def _findings(findings: Sequence[Finding]) -> Sequence[Mapping[str, Any]]:
 
 
 @contextlib.contextmanager
-def _bar(tenant: str, *, hidden: bool) -> Iterator[Tell | None]:
+def _bar(tenant: str, *, hidden: bool) -> Iterator[AuditProgress | None]:
     """Show a progress bar if stderr is a terminal."""
     if hidden or not sys.stderr.isatty():
         yield None

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from outbox_core.effects.dead_letters import DeadLetter
-    from outbox_core.operations.dead_letters.queries import WholeLetter
+    from outbox_core.operations.dead_letters import WholeLetter
 
 _FIELDS = (
     "letter_id",

@@ -11,12 +11,12 @@ import click
 
 from outbox_core.cli.output import format_time, parse_time
 from outbox_core.effects.dead_letters import LetterKind
-from outbox_core.operations.dead_letters.api import dead_filter
+from outbox_core.operations.dead_letters import dead_filter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from outbox_core.operations.dead_letters.api import DeadLetters
+    from outbox_core.operations.dead_letters import DeadLetters
     from outbox_core.outbox import Outbox
 
 _Command = TypeVar("_Command", bound="Callable[..., Any]")

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from types import FrameType
 
-    from outbox_core.operations.dead_letters.api import DeadLetters
+    from outbox_core.operations.dead_letters import DeadLetters
     from outbox_core.outbox import Outbox
 
 _RATE = re.compile(r"([0-9]{1,6})(?:/s)?", re.ASCII)

@@ -14,22 +14,23 @@ from outbox_core.cli.output import counted, echo, json_option, print_json, tenan
 from outbox_core.common.terminal import say
 from outbox_core.effects.model import TASK
 from outbox_core.errors import EventNotFoundError
+from outbox_core.operations.explain import MAX_EVENTS
 from outbox_core.operations.explain.history import moment
 from outbox_core.operations.explain.model import (
     CardExplanation,
     EffectExplanation,
     EventExplanation,
+    Explanation,
+    MatchOutcome,
     SubscriptionExplanation,
-    Verdict,
 )
-from outbox_core.operations.explain.targets import MOST, Explanation
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     from outbox_core.boards.model import Card
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.operations.explain.model import Asked, Ran, RowStory, RuleVerdict
+    from outbox_core.operations.explain.model import EffectSummary, OperatorAction, RunSummary, SubscriptionMatch
     from outbox_core.outbox import Outbox
 
 _DEFAULT_SHOWN = 20
@@ -43,7 +44,7 @@ _KINDS = ("event", "card", "subscription", "run", "task")
 @click.argument("named", metavar="ID")
 @click.option(
     "--limit",
-    type=click.IntRange(1, MOST),
+    type=click.IntRange(1, MAX_EVENTS),
     help="Maximum events listed for a card (default 20), events tested against a subscription (100), "
     "or subscriptions and effects listed for an event (20).",
 )
@@ -145,7 +146,7 @@ def _event_lines(found: EventExplanation, shown: int) -> Iterator[str]:
         yield found.text
     if found.rules:
         yield f"subscriptions ({len(found.rules)}):"
-        ordered = sorted(found.rules, key=lambda sub: (sub.verdict is not Verdict.MATCHED, sub.sub_id))
+        ordered = sorted(found.rules, key=lambda sub: (sub.verdict is not MatchOutcome.MATCHED, sub.sub_id))
         yield from (f"  {_format_verdict(sub)}" for sub in ordered[:shown])
         if len(ordered) > shown:
             yield f"  and {len(ordered) - shown} more that did not match; --limit shows more of them"
@@ -175,13 +176,13 @@ def _data_lines(found: EventExplanation) -> Iterator[str]:
         yield "data: " + json.dumps(found.event.data, ensure_ascii=False, default=str)
 
 
-def _format_verdict(sub: RuleVerdict) -> str:
+def _format_verdict(sub: SubscriptionMatch) -> str:
     since = "".join(f"; {item}" for item in sub.since)
     row = f"; {sub.row}" if sub.row else ""
     return f"{sub.sub_id} -> {sub.bot_id}: {sub.text}{row}{since}"
 
 
-def _history_lines(row: RowStory) -> Iterator[str]:
+def _history_lines(row: EffectSummary) -> Iterator[str]:
     yield f"  {row.effect_id}  {row.state}: {row.text}"
     for number, item in enumerate(row.tries, 1):
         until = "" if item.ended_at is None else f" to {moment(item.ended_at)}"
@@ -196,11 +197,11 @@ def _history_lines(row: RowStory) -> Iterator[str]:
         yield from (f"      {line}" for line in row.traceback.splitlines())
 
 
-def _format_request(request: Asked) -> str:
+def _format_request(request: OperatorAction) -> str:
     return f"{request.what} at {moment(request.at)} by {request.by or 'unknown'}: {request.why}"
 
 
-def _format_run(run: Ran) -> str:
+def _format_run(run: RunSummary) -> str:
     summary = f"run of {run.bot_id} by {run.worker}, {moment(run.started_at)} to {moment(run.finished_at)}: "
     if run.error is not None:
         return summary + f"failed: {run.error}"

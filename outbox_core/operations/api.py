@@ -18,10 +18,16 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.lifecycle.observers import forbid_in_observer
-from outbox_core.operations.audit.tenant import audit_tenant, repair_tenant
-from outbox_core.operations.dead_letters.api import DeadLetters, dead_filter, settle_letters, whole_letter
-from outbox_core.operations.dead_letters.queries import BothDatabases, LetterSource
-from outbox_core.operations.explain.targets import explain
+from outbox_core.operations.audit import audit_tenant, repair_tenant
+from outbox_core.operations.dead_letters import (
+    BothDatabases,
+    DeadLetters,
+    LetterSource,
+    dead_filter,
+    settle_letters,
+    whole_letter,
+)
+from outbox_core.operations.explain import explain
 from outbox_core.operations.listing import Timeline
 from outbox_core.store import OWNED
 from outbox_core.telemetry.metrics import with_consumers
@@ -36,10 +42,10 @@ if TYPE_CHECKING:
     from outbox_core.effects.pausing import Resumed
     from outbox_core.effects.store import EffectPage
     from outbox_core.events.subscriptions import Subscription
+    from outbox_core.operations.audit import AuditProgress
     from outbox_core.operations.audit.report import AuditReport
-    from outbox_core.operations.audit.tenant import Tell
-    from outbox_core.operations.dead_letters.queries import WholeLetter
-    from outbox_core.operations.explain.targets import Explanation
+    from outbox_core.operations.dead_letters import WholeLetter
+    from outbox_core.operations.explain.model import Explanation
     from outbox_core.store import Store, TenantStore
     from outbox_core.telemetry.metrics import Activity, Overview
 
@@ -252,7 +258,7 @@ class OperatorMethods(Wiring):
         )
 
     def audit(
-        self, tenant: Id, *, first_seq: int = 1, last_seq: int | None = None, tell: Tell | None = None
+        self, tenant: Id, *, first_seq: int = 1, last_seq: int | None = None, tell: AuditProgress | None = None
     ) -> AuditReport:
         """Verify that each event up to the cursor, or `last_seq`, has its effects or a recorded skip reason (O03).
 
@@ -269,7 +275,7 @@ class OperatorMethods(Wiring):
         why: str,
         first_seq: int = 1,
         last_seq: int | None = None,
-        tell: Tell | None = None,
+        tell: AuditProgress | None = None,
     ) -> AuditReport:
         """Audit the tenant and recreate missing effects, recording `by` and `why` for each.
 

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from outbox_core.events.model import LogEntry
     from outbox_core.store import Store, TenantStore
 
+    _EffectsBySeq = Mapping[int, Sequence[Mapping[str, Any]]]
+
 
 MOST_LOOKED_AT = 10_000
 """Maximum effects or events that one call scans."""
@@ -29,7 +31,8 @@ _EVENT_BATCH = 200
 _MAX_SEQ = 2**62
 
 _CURSOR = re.compile(r"(-?\d{1,15})\|([\w.-]+)\|([#\w.-]*)\|(\d{1,9})", re.ASCII)
-_EARLIEST, _LATEST = datetime.min.replace(tzinfo=UTC), datetime.max.replace(microsecond=999_000, tzinfo=UTC)
+_EARLIEST = datetime.min.replace(tzinfo=UTC)
+_LATEST = datetime.max.replace(microsecond=999_000, tzinfo=UTC)
 _MAX_READS = 150
 
 _Position = tuple[int, str, str, int]
@@ -51,67 +54,80 @@ def list_effects(
     if page.next_after or sub_id not in {None, TASKS}:
         return page
     found = store.effects.list(after=after if after.startswith(prefix) else prefix, limit=limit - len(page.rows))
-    rows = [*page.rows, *(row for row in found if row["_id"].startswith(prefix))]
-    return EffectPage(rows, rows[-1]["_id"] if len(rows) == limit else "", page.looked + len(rows) - len(page.rows))
+    documents = [*page.rows, *(document for document in found if document["_id"].startswith(prefix))]
+    return EffectPage(
+        documents,
+        documents[-1]["_id"] if len(documents) == limit else "",
+        page.looked + len(documents) - len(page.rows),
+    )
 
 
 def _of_state(store: TenantStore, state: str, sub_id: str | None, after: str, limit: int) -> EffectPage:
-    rows: list[Mapping[str, Any]] = []
+    documents: list[Mapping[str, Any]] = []
     scanned = 0
     while True:
-        page = store.effects.page(state, sub_id=sub_id, after=after, limit=limit - len(rows))
-        rows += page.rows
-        scanned, after = scanned + page.looked, page.next_after
-        if len(rows) == limit or not after or scanned >= MOST_LOOKED_AT:
-            return EffectPage(rows, after, scanned)
+        page = store.effects.page(state, sub_id=sub_id, after=after, limit=limit - len(documents))
+        documents += page.rows
+        scanned += page.looked
+        after = page.next_after
+        if len(documents) == limit or not after or scanned >= MOST_LOOKED_AT:
+            return EffectPage(documents, after, scanned)
 
 
 def _by_event(store: TenantStore, sub_id: str | None, after: str, limit: int) -> EffectPage:
     cursor = parse_position(after, BY_EVENT)
-    below, skip = (_MAX_SEQ, 0) if cursor is None else (min(cursor.number, _MAX_SEQ) + 1, cursor.skip)
-    rows: list[Mapping[str, Any]] = []
+    below = _MAX_SEQ if cursor is None else min(cursor.number, _MAX_SEQ) + 1
+    skip = 0 if cursor is None else cursor.skip
+    scanned = 0
+    documents: list[Mapping[str, Any]] = []
     # Start small: an event may have many effects, and a page should not read far more than it returns.
-    scanned, batch_size = 0, max(1, limit // 10)
+    batch_size = max(1, limit // 10)
     while scanned < MOST_LOOKED_AT:
         entries = store.log.read_before(below, batch_size if sub_id is None else _EVENT_BATCH, bare=True)
         if not entries:
-            return EffectPage(rows, "", scanned)
-        found = _rows_of(store, entries, sub_id)
+            return EffectPage(documents, "", scanned)
+        found = effects_of(store, entries) if sub_id is None else _launches_of(store, entries, sub_id)
         for entry in entries:
             scanned += 1
-            shown = found.get(entry.seq, ())[skip : skip + limit - len(rows)]
-            rows += shown
-            if len(rows) == limit:
-                return EffectPage(rows, position_text(EffectPosition(BY_EVENT, entry.seq, skip + len(shown))), scanned)
+            shown = found.get(entry.seq, ())[skip : skip + limit - len(documents)]
+            documents += shown
+            if len(documents) == limit:
+                return EffectPage(
+                    documents, position_text(EffectPosition(BY_EVENT, entry.seq, skip + len(shown))), scanned
+                )
             skip = 0
-        below, batch_size = entries[-1].seq, min(2 * batch_size, _EVENT_BATCH)
-    return EffectPage(rows, position_text(EffectPosition(BY_EVENT, below - 1, 0)), scanned)
+        below = entries[-1].seq
+        batch_size = min(2 * batch_size, _EVENT_BATCH)
+    return EffectPage(documents, position_text(EffectPosition(BY_EVENT, below - 1, 0)), scanned)
 
 
-def _rows_of(
-    store: TenantStore, entries: Sequence[LogEntry], sub_id: str | None
-) -> Mapping[int, Sequence[Mapping[str, Any]]]:
-    """Return the entries' effects, keyed by sequence number and ordered by id."""
+def _launches_of(store: TenantStore, entries: Sequence[LogEntry], sub_id: str) -> _EffectsBySeq:
+    """Read one subscription's effects for these entries."""
+    seq_by_event = seqs_by_event_id(store.tenant_id, entries)
+    keys = {launch_key(store.tenant_id, event_id, sub_id): seq for event_id, seq in seq_by_event.items()}
+    return {keys[key]: [document] for key, document in store.effects.rows(keys).items()}
+
+
+def effects_of(store: TenantStore, entries: Sequence[LogEntry]) -> _EffectsBySeq:
+    """Read the entries' effects in bulk. Those of one entry are ordered by id."""
     tenant = store.tenant_id
-    seq_by_event = {event_id: entry.seq for entry in entries if (event_id := event_id_of(tenant, entry))}
-    if sub_id is not None:
-        keys = {launch_key(tenant, event_id, sub_id): seq for event_id, seq in seq_by_event.items()}
-        return {keys[key]: [row] for key, row in store.effects.rows(keys).items()}
-    return rows_of(store, entries)
-
-
-def rows_of(store: TenantStore, entries: Sequence[LogEntry]) -> Mapping[int, Sequence[Mapping[str, Any]]]:
-    """Read the entries' effects in bulk, keyed by sequence number."""
-    tenant = store.tenant_id
-    seq_by_event = {event_id: entry.seq for entry in entries if (event_id := event_id_of(tenant, entry))}
+    seq_by_event = seqs_by_event_id(tenant, entries)
     broken = {entry.document_id: entry.seq for entry in entries if isinstance(entry, Undecodable)}
-    dead = {dead_event_key(tenant, document): seq for document, seq in broken.items()}
+    dead = {dead_event_key(tenant, document_id): seq for document_id, seq in broken.items()}
     dead |= {dead_event_key(tenant, join_key(tenant, event_id)): seq for event_id, seq in seq_by_event.items()}
     found: dict[int, list[Mapping[str, Any]]] = {}
-    for row in store.effects.history_of(seq_by_event, broken):
-        seq = dead[row["_id"]] if row["_id"] in dead else seq_by_event[split_key(row["_id"])[1]]
-        found.setdefault(seq, []).append(row)
+    for document in store.effects.history_of(seq_by_event, broken):
+        effect_id = document["_id"]
+        seq = dead[effect_id] if effect_id in dead else seq_by_event[split_key(effect_id)[1]]
+        found.setdefault(seq, []).append(document)
     return found
+
+
+def seqs_by_event_id(tenant_id: str, entries: Sequence[LogEntry]) -> dict[str, int]:
+    """Return the sequence numbers of the entries that have an event id."""
+    seqs = {event_id_of(tenant_id, entry): entry.seq for entry in entries}
+    seqs.pop("", None)
+    return seqs
 
 
 def event_id_of(tenant_id: str, entry: LogEntry) -> str:
@@ -136,15 +152,15 @@ class Timeline:
 
     def page(self, tenant_id: str | None, bot_id: str | None, after: str, limit: int) -> EffectPage:
         """Return a page. No index has the bot, so a page can end early after a bounded search."""
-        rows: list[Mapping[str, Any]] = []
-        looked = 0
-        for position, row in self._merged(tenant_id, max(_parse(after), (self._start, "", "", 0))):
-            if len(rows) == limit or (looked and (looked >= MOST_LOOKED_AT or self._reads >= _MAX_READS)):
-                return EffectPage(rows, "|".join(map(str, position)), looked)
-            looked += 1
-            if bot_id is None or row.get("bot_id") == bot_id:
-                rows.append(row)
-        return EffectPage(rows, "", looked)
+        documents: list[Mapping[str, Any]] = []
+        scanned = 0
+        for position, document in self._merged(tenant_id, max(_parse(after), (self._start, "", "", 0))):
+            if len(documents) == limit or (scanned and (scanned >= MOST_LOOKED_AT or self._reads >= _MAX_READS)):
+                return EffectPage(documents, "|".join(map(str, position)), scanned)
+            scanned += 1
+            if bot_id is None or document.get("bot_id") == bot_id:
+                documents.append(document)
+        return EffectPage(documents, "", scanned)
 
     def _merged(self, tenant_id: str | None, start: _Position) -> Iterator[tuple[_Position, Mapping[str, Any]]]:
         """Yield the effects from a position on. A tenant is read only once its head is next."""
@@ -156,29 +172,34 @@ class Timeline:
                 head = start if head[1:3] == start[1:3] else (start[0] + 1, tenant, sub_id, 0)
             heapq.heappush(heap, (head, None, self._listing(head)))
         while heap and heap[0][0][0] <= self._end:
-            position, row, listing = heapq.heappop(heap)
-            if row is not None:
-                yield position, row
+            position, document, listing = heapq.heappop(heap)
+            if document is not None:
+                yield position, document
             if following := next(listing, None):
                 heapq.heappush(heap, (*following, listing))
 
     def _listing(self, start: _Position) -> Iterator[tuple[_Position, Mapping[str, Any]]]:
         ms, tenant, sub_id, skip = start
-        after, size = position_text(EffectPosition(self._state.value, self._sign * ms, skip, sub_id)), 16
+        after = position_text(EffectPosition(self._state.value, self._sign * ms, skip, sub_id))
+        size = 16
         while after:
             self._reads += 1
             page = self._store.tenant(tenant).effects.page(self._state, sub_id=sub_id or None, after=after, limit=size)
-            for row in page.rows:
-                at = self._sign * in_ms(row[FINISHED_AT.get(self._state, "not_before")])
-                ms, skip = at, skip if at == ms else 0
-                yield (ms, tenant, sub_id, skip), row
+            for document in page.rows:
+                at = self._sign * in_ms(document[FINISHED_AT.get(self._state, "not_before")])
+                if at != ms:
+                    ms = at
+                    skip = 0
+                yield (ms, tenant, sub_id, skip), document
                 skip += 1
-            after, size = page.next_after, min(4 * size, MAX_SCANNED)
+            after = page.next_after
+            size = min(4 * size, MAX_SCANNED)
 
 
 def _parse(after: str) -> _Position:
     if not after:
         return -(2**63), "", "", 0
-    if (found := _CURSOR.fullmatch(after)) is None:
+    found = _CURSOR.fullmatch(after)
+    if found is None:
         raise InvalidInputError(f"after: {after!r:.80} is not a pagination cursor; use the previous page's next_after")
     return int(found[1]), found[2], found[3], int(found[4])

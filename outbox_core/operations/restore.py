@@ -1,4 +1,4 @@
-"""Prepare a restored backup, so that an operator can review its unfinished work before any of it runs (O10)."""
+"""Prepare a restored backup, so that an operator can review its unfinished work before any of it runs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _MOMENT = timedelta(milliseconds=1)
 
 
 class RestoreWriter(Protocol):
-    """Every call may raise TransientError."""
+    """The database writes of a restore. Every call may raise TransientError."""
 
     def tenants(self) -> Iterable[str]:
         """Return every tenant with stored work or numbers, even if its counters are missing."""

@@ -14,8 +14,8 @@ from outbox_core import InvalidInputError, Outbox
 from outbox_core.cli import outbox
 from outbox_core.effects.dead_letters import REPAIRED, OperatorRequest
 from outbox_core.events.subscribing import add_subscription
+from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.audit.report import Repair
-from outbox_core.operations.audit.tenant import audit_tenant, repair_tenant
 from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness
 from tests.simulation.audited import EVENTS, lived_before

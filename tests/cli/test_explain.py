@@ -15,8 +15,14 @@ from outbox_core.cli import outbox
 from outbox_core.common.limits import Limits
 from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.pauses import PauseKind, Scope
-from outbox_core.operations.explain.model import EventExplanation, Ran, RowStory, RuleVerdict, Try
-from outbox_core.operations.explain.targets import explain
+from outbox_core.operations.explain import explain
+from outbox_core.operations.explain.model import (
+    AttemptSummary,
+    EffectSummary,
+    EventExplanation,
+    RunSummary,
+    SubscriptionMatch,
+)
 from tests.harness.examples import new_effect
 from tests.stores.mongo.test_query_plans import profiled
 
@@ -145,8 +151,8 @@ def test_a_pause_is_told_with_who_asked_for_it_and_why(opened: Outbox) -> None:
 def test_documents_keep_their_shape(opened: Outbox) -> None:
     event = document("event", "e1", "--data")
     assert set(event) == names(EventExplanation)
-    assert {frozenset(rule) for rule in event["rules"]} == {frozenset(names(RuleVerdict))}
-    assert {frozenset(row) for row in event["rows"]} == {frozenset(names(RowStory))}
+    assert {frozenset(rule) for rule in event["rules"]} == {frozenset(names(SubscriptionMatch))}
+    assert {frozenset(row) for row in event["rows"]} == {frozenset(names(EffectSummary))}
     assert event["event"]["attributes"]["snapshot"]["state"] == "open"
     assert event["event"]["data"] == {"n": 1}
     assert (event["stands"], event["drained"]["rules_known"], event["rules"][0]["verdict"]) == (
@@ -163,12 +169,12 @@ def test_documents_keep_their_shape(opened: Outbox) -> None:
     opened.tenant("t").effects.claim_due(9, worker="w", lease=Limits().effect_lease)
     effect = document("run", "t|e1|every")
     assert set(effect) == {"verdict", "tenant_id", "effect_id", "row", "run", "rule", "event", "card", "asked"}
-    assert set(effect["row"]["tries"][0]) == names(Try)
+    assert set(effect["row"]["tries"][0]) == names(AttemptSummary)
     assert effect["run"] is None
     database = opened.tenant("t").effects._runs
     database.insert_one({"_id": "t|e1|every", "tenant_id": "t", "args": {"folder": HUSH}, "result": [1]})
     effect = document("run", "t|e1|every")
-    assert (set(effect["run"]), effect["run"]["arguments"]) == (names(Ran), ["folder"])
+    assert (set(effect["run"]), effect["run"]["arguments"]) == (names(RunSummary), ["folder"])
 
 
 @pytest.mark.promise("O06")

@@ -10,7 +10,7 @@ from outbox_core.events.drain import drain_tenant
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.events.transaction import retry_transaction
-from outbox_core.operations.explain.targets import explain_effect
+from outbox_core.operations.explain import explain
 from outbox_core.worker.slice import run_slice
 
 LIMITED = "#limit:work"
@@ -68,7 +68,7 @@ class World:
         return self.harness.row(f"acme|{event_id}|s")
 
     def why(self, event_id):
-        return explain_effect(self.harness.acme, self.harness.limits, (), f"acme|{event_id}|s").verdict
+        return explain(self.harness.acme, self.harness.limits, (), effect=f"acme|{event_id}|s").verdict
 
 
 def use_limiter(store, key, claim_id="claim"):

@@ -9,7 +9,7 @@ from bson.raw_bson import RawBSONDocument
 from outbox_core.errors import InvariantError, TransientError
 from outbox_core.events.drain import Step, drain_group, drain_tenant
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.operations.audit.tenant import audit_tenant
+from outbox_core.operations.audit import audit_tenant
 from outbox_core.stores.mongo.client import TOLERANT
 from tests.harness.examples import claim, done, materialize, new_effect, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at

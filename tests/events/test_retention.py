@@ -11,8 +11,8 @@ from pymongo.collection import Collection
 from outbox_core import ConfigurationError, DefinitiveError, Outbox
 from outbox_core.effects.retention import Pass, prune_tenants
 from outbox_core.events.append import append_events
-from outbox_core.operations.audit.tenant import audit_tenant
-from outbox_core.operations.explain.event import explain_event
+from outbox_core.operations.audit import audit_tenant
+from outbox_core.operations.explain import explain
 from outbox_core.settings import Settings, load_settings
 from outbox_core.stores.mongo.retention import EventRetention
 from tests.effects.world import World, first_letter
@@ -52,10 +52,10 @@ def test_only_old_drained_events_that_nothing_needs_are_pruned(world):
     assert [entry["last_seq"] for entry in world.harness.journal()] == [7, 8]
 
     store, limits = world.harness.acme, world.harness.limits
-    assert "the event was pruned" in explain_event(store, limits, (), 1).verdict
-    assert "a dead letter" in explain_event(store, limits, (), "dead").verdict
+    assert "the event was pruned" in explain(store, limits, (), event=1).verdict
+    assert "a dead letter" in explain(store, limits, (), event="dead").verdict
     with pytest.raises(DefinitiveError, match="up to sequence 7 were pruned"):
-        explain_event(store, limits, (), "a")
+        explain(store, limits, (), event="a")
 
     world.operate("replay", "dead")
     world.append("a")

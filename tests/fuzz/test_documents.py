@@ -24,7 +24,7 @@ from outbox_core.lifecycle.consumers import Start
 from outbox_core.lifecycle.observers import Observer
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import prune_lifecycle
-from outbox_core.operations.explain.targets import explain
+from outbox_core.operations.explain import explain
 from outbox_core.operations.listing import list_effects
 from outbox_core.telemetry.meters import Alarm
 from outbox_core.telemetry.metrics import Failure, Raised

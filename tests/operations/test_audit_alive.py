@@ -15,9 +15,9 @@ from outbox_core.effects.dead_letters import DeadFilter, LetterKind, OperatorReq
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.operations.audit.tenant import NUMBERS, audit_tenant
-from outbox_core.operations.dead_letters.queries import list_dead_letters
-from outbox_core.operations.dead_letters.resolve import RateLimiter, rematch_event, settle_dead_letters
+from outbox_core.operations.audit import NUMBERS, audit_tenant
+from outbox_core.operations.dead_letters import list_dead_letters, settle_dead_letters
+from outbox_core.operations.replay import RateLimiter, rematch_event
 from tests.harness.base import ACME
 from tests.harness.examples import attributes, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, with_calls
@@ -155,7 +155,7 @@ def test_dead_events_that_an_operator_settled_are_no_finding(harness: Harness) -
     }
     assert rematch_event(harness.acme, runtime, letters["poison"], said).rows == 1
     for settling, left in ((Settling.DISCARD, [letters[""]]), (Settling.REPLAY, DeadFilter(until=harness.now()))):
-        settle_dead_letters(harness.acme, runtime, settling, said, left, pace=RateLimiter(runtime, 100))
+        settle_dead_letters(harness.acme, runtime, settling, said, left, limiter=RateLimiter(runtime, 100))
     run_whole(harness.acme, runtime)
     report = audited(harness)
     assert told(report) == []
@@ -195,9 +195,9 @@ def test_small_pages_prove_the_same(harness: Harness, monkeypatch: pytest.Monkey
     append(harness.acme, runtime, *(f"wide-{number}" for number in range(20)))
     drain_whole(harness.acme, runtime_of(harness, event_batch=7))
     whole = audited(harness)
-    monkeypatch.setattr("outbox_core.operations.audit.tenant._PAGE", page)
-    monkeypatch.setattr("outbox_core.operations.audit.tenant._MOST_ENTRIES", entries)
-    monkeypatch.setattr("outbox_core.operations.audit.effects._AT_ONCE", 2)
+    monkeypatch.setattr("outbox_core.operations.audit._PAGE", page)
+    monkeypatch.setattr("outbox_core.operations.audit._MAX_ENTRIES", entries)
+    monkeypatch.setattr("outbox_core.operations.audit.checks._AT_ONCE", 2)
     small = audited(harness)
     assert told(small) == []
     assert (small.numbers, small.rows) == (whole.numbers, whole.rows)
@@ -231,7 +231,7 @@ def test_a_cursor_far_ahead_is_found_at_once(harness: Harness) -> None:
 def test_a_report_holds_the_first_findings_and_counts_the_rest(
     twin: TwinHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox_core.operations.audit.tenant.MAX_FINDINGS", 2)
+    monkeypatch.setattr("outbox_core.operations.audit.MAX_FINDINGS", 2)
     lived(twin)
     for row in twin.raw("trigger_effects"):
         twin.change("trigger_effects", row["_id"], seq=1)

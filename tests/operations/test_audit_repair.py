@@ -12,8 +12,8 @@ from outbox_core.common.ids import join_key
 from outbox_core.effects.dead_letters import REPAIRED, OperatorRequest
 from outbox_core.errors import TransientError, UnclearCommitError
 from outbox_core.events.subscribing import add_subscription
+from outbox_core.operations.audit import audit_tenant, repair_tenant
 from outbox_core.operations.audit.report import Repair
-from outbox_core.operations.audit.tenant import audit_tenant, repair_tenant
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, with_calls

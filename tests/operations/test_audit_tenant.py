@@ -9,7 +9,7 @@ import pytest
 
 from outbox_core.common.ids import join_key
 from outbox_core.events.model import Event
-from outbox_core.operations.audit.tenant import audit_tenant
+from outbox_core.operations.audit import audit_tenant
 from tests.harness.base import ACME
 from tests.simulation.audited import EVENTS, drained_again, lived, lived_before, runtime_of
 from tests.simulation.play import append, drain_whole

@@ -29,9 +29,15 @@ from outbox_core.errors import (
 )
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.operations.dead_letters.api import DeadLetters, dead_filter, settle_letters, whole_letter
-from outbox_core.operations.dead_letters.queries import list_dead_letters
-from outbox_core.operations.dead_letters.resolve import RateLimiter, rematch_event, settle_dead_letters
+from outbox_core.operations.dead_letters import (
+    DeadLetters,
+    dead_filter,
+    list_dead_letters,
+    settle_dead_letters,
+    settle_letters,
+    whole_letter,
+)
+from outbox_core.operations.replay import RateLimiter, rematch_event
 from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
@@ -98,7 +104,7 @@ def settle(
     tell: Any = None,
 ) -> SettleReport:
     return settle_dead_letters(
-        store or harness.acme, runtime, settling, said, asked, pace=RateLimiter(runtime, rate), tell=tell
+        store or harness.acme, runtime, settling, said, asked, limiter=RateLimiter(runtime, rate), progress=tell
     )
 
 
@@ -205,7 +211,7 @@ def test_of_two_operators_at_once_each_letter_is_settled_by_one(harness: Harness
         if not seconds:
             theirs = [whole_letter(harness.store, f"acme|e{number}|s").letter for number in (2, 3)]
             seconds.append(
-                settle_dead_letters(harness.acme, runtime, settling, OTHER, theirs, pace=RateLimiter(runtime, 50))
+                settle_dead_letters(harness.acme, runtime, settling, OTHER, theirs, limiter=RateLimiter(runtime, 50))
             )
         return page
 
@@ -516,7 +522,7 @@ def test_a_discarded_delivery_is_resolved_and_one_whose_consumer_is_gone_says_wh
     asked = replace(FOREVER, kinds=frozenset({DELIVERY}))
     letters = list_dead_letters(harness.acme, asked).letters
     assert (
-        settle_dead_letters(harness.acme, runtime, DISCARD, SAID, letters[:1], pace=RateLimiter(runtime, 9)).settled
+        settle_dead_letters(harness.acme, runtime, DISCARD, SAID, letters[:1], limiter=RateLimiter(runtime, 9)).settled
         == 1
     )
     assert harness.acme.consumers.letter("cache", first).settled_by == "ann"

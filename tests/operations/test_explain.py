@@ -23,15 +23,15 @@ from outbox_core.events.drain import drain_tenant
 from outbox_core.events.store import JOURNAL_ITEMS
 from outbox_core.events.subscribing import add_subscription, enable_subscription
 from outbox_core.events.subscriptions import Term
+from outbox_core.operations.explain import explain
 from outbox_core.operations.explain.model import (
     CardExplanation,
+    DrainStatus,
     EffectExplanation,
     EventExplanation,
-    Stands,
+    MatchOutcome,
     SubscriptionExplanation,
-    Verdict,
 )
-from outbox_core.operations.explain.targets import explain
 from outbox_core.worker.slice import run_slice
 from tests.harness.examples import claim, subscription
 from tests.harness.faults import with_calls
@@ -41,7 +41,7 @@ from tests.simulation.play import append, drain, drain_whole, run_whole
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from outbox_core.operations.explain.model import RuleVerdict
+    from outbox_core.operations.explain.model import SubscriptionMatch
     from outbox_core.runtime import Runtime
     from tests.harness.base import Harness
 
@@ -88,7 +88,7 @@ def _settled(harness: Harness, what: str, why: str) -> None:
         transaction.commit()
 
 
-def one(rules: Sequence[RuleVerdict], sub_id: str = "sub") -> RuleVerdict:
+def one(rules: Sequence[SubscriptionMatch], sub_id: str = "sub") -> SubscriptionMatch:
     (found,) = [rule for rule in rules if rule.sub_id == sub_id]
     return found
 
@@ -123,8 +123,8 @@ class TestWhatDidNotMatch:
         found = of_event(harness, "e1")
         assert found.verdict == f"did not fire: subscription sub {text}"
         verdict = one(found.rules)
-        assert (verdict.verdict, verdict.term, verdict.text) == (Verdict.TERM, term.value, text)
-        assert (found.stands, found.rows) == (Stands.DRAINED, ())
+        assert (verdict.verdict, verdict.term, verdict.text) == (MatchOutcome.TERM, term.value, text)
+        assert (found.stands, found.rows) == (DrainStatus.DRAINED, ())
         assert of_rule(harness).reasons[0].name == term.value
 
     def test_of_several_rules_the_nearest_is_named(self, harness: Harness) -> None:
@@ -147,7 +147,7 @@ class TestWhatDidNotMatch:
         drain_whole(harness.acme, runtime)
         verdict = one(of_event(harness, "e1").rules)
         assert (verdict.verdict, verdict.text) == (
-            Verdict.HORIZON,
+            MatchOutcome.HORIZON,
             "was created or enabled after the event was appended",
         )
         assert of_event(harness, "e2").verdict.startswith("fired: subscription sub, bot bot: due since")
@@ -221,7 +221,7 @@ class TestRulesOfThen:
         add_subscription(store, subscription(types=("other",), bot_id="another", vars={"token": "whisper"}))
         found = of_event(harness, "e1")
         rule = one(found.rules)
-        assert (rule.verdict, rule.bot_id, rule.version) == (Verdict.MATCHED, "bot", before.version)
+        assert (rule.verdict, rule.bot_id, rule.version) == (MatchOutcome.MATCHED, "bot", before.version)
         assert rule.since == (
             "edited since: bot_id is 'bot', not 'another'",
             "edited since: types are ['thing'], not ['other']",
@@ -238,9 +238,9 @@ class TestRulesOfThen:
         harness.acme.subscriptions.set_enabled("off", enabled=False)
         found = of_event(harness, "e1")
         assert {rule.sub_id: (rule.verdict, rule.since) for rule in found.rules} == {
-            "kept": (Verdict.MATCHED, ()),
-            "gone": (Verdict.MATCHED, ("removed since",)),
-            "off": (Verdict.MATCHED, ("disabled since",)),
+            "kept": (MatchOutcome.MATCHED, ()),
+            "gone": (MatchOutcome.MATCHED, ("removed since",)),
+            "off": (MatchOutcome.MATCHED, ("disabled since",)),
         }
         texts = {row.sub_id: row.text for row in found.rows}
         assert texts["gone"].endswith("; it will be dropped because its subscription was removed")
@@ -256,9 +256,9 @@ class TestRulesOfThen:
         add_subscription(harness.acme, subscription("late"))
         enable_subscription(harness.acme, "off")
         found = of_event(harness, "e1")
-        assert one(found.rules, "off").verdict is Verdict.DISABLED
+        assert one(found.rules, "off").verdict is MatchOutcome.DISABLED
         assert one(found.rules, "off").text == "was disabled or unreadable when the event was drained"
-        assert one(found.rules, "late").verdict is Verdict.LATER
+        assert one(found.rules, "late").verdict is MatchOutcome.LATER
         assert one(found.rules, "late").text.endswith(", after the event was drained")
         assert found.verdict.startswith("did not fire: none of 2 subscriptions matched")
         assert of_rule(harness, "late").reasons[0].text == "the subscription did not exist or was disabled"
@@ -316,10 +316,10 @@ class TestRulesOfThen:
         assert found.drained.entry_id == harness.raw("trigger_cursors")[0]["entry_id"]
         assert "latest of 2 drains" in found.text
         assert {rule.sub_id: rule.verdict for rule in found.rules} == {
-            "first": Verdict.MATCHED,
-            "edited": Verdict.MATCHED,
-            "second": Verdict.MATCHED,
-            "never": Verdict.TERM,
+            "first": MatchOutcome.MATCHED,
+            "edited": MatchOutcome.MATCHED,
+            "second": MatchOutcome.MATCHED,
+            "never": MatchOutcome.TERM,
         }
         assert one(found.rules, "never").text == "needs types [another], the event had 'thing'"
         assert {name: of_rule(harness, name).matched for name in ("first", "edited", "second", "never")} == {
@@ -339,7 +339,7 @@ class TestBeforeTheDrain:
             "has not fired: waiting for a drain, with 1 event ahead of it; "
             "if this persists, check the worker and beat; currently matches sub"
         )
-        assert (found.stands, [rule.sub_id for rule in found.rules]) == (Stands.WAITING, ["sub"])
+        assert (found.stands, [rule.sub_id for rule in found.rules]) == (DrainStatus.WAITING, ["sub"])
 
     def test_one_whose_card_is_gone_will_launch_nothing(self, harness: Harness) -> None:
         add_subscription(harness.acme, subscription())
@@ -367,7 +367,7 @@ class TestBeforeTheDrain:
         drain(harness.acme, runtime)
         assert "at sequence 2 (since 2" in of_event(harness, "e3").text
         hole = of_event(harness, 2)
-        assert hole.stands is Stands.MISSING
+        assert hole.stands is DrainStatus.MISSING
         assert hole.text.startswith("waiting on a gap at this sequence number (since ")
 
     def test_a_counter_that_fell_below_the_cursor(self, harness: Harness) -> None:
@@ -402,7 +402,7 @@ class TestBeforeTheDrain:
         harness.remove_raw("board_events", "acme|e2")
         found = of_event(harness, 2)
         assert (found.stands, found.verdict) == (
-            Stands.MISSING,
+            DrainStatus.MISSING,
             "the cursor has passed this sequence number, but the log has no entry for it; run `outbox audit`",
         )
 
@@ -626,7 +626,7 @@ class TestRows:
         run_whole(harness.acme, runtime)
         harness.change("trigger_cursors", "acme", seq=0, journal=[])
         found = of_event(harness, "e1")
-        assert found.stands is Stands.WAITING
+        assert found.stands is DrainStatus.WAITING
         assert found.verdict.startswith("fired: subscription sub, bot bot: its bot finished, at ")
         assert "; the cursor has not reached it yet: waiting for a drain" in found.verdict
 
@@ -750,7 +750,7 @@ class TestRuns:
         assert found.run is not None
         assert found.run.result == {"ran": "e1"}
         assert found.rule is not None
-        assert (found.rule.sub_id, found.rule.verdict) == ("sub", Verdict.MATCHED)
+        assert (found.rule.sub_id, found.rule.verdict) == ("sub", MatchOutcome.MATCHED)
         assert found.event is not None
         assert (found.event.seq, found.event.event_id, found.event.rows) == (1, "e1", ())
         assert found.card is not None
@@ -820,11 +820,11 @@ def test_a_whole_history_is_explained_as_it_is(harness: Harness) -> None:
         assert found.drained is not None
         assert found.drained.skip == skips.get(seq, "")
         launches = {row["sub_id"] for row in rows if row["seq"] == seq and row["kind"] == "launch"}
-        assert {rule.sub_id for rule in found.rules if rule.verdict is Verdict.MATCHED} == launches, seq
+        assert {rule.sub_id for rule in found.rules if rule.verdict is MatchOutcome.MATCHED} == launches, seq
         assert {row.effect_id for row in found.rows} == {row["_id"] for row in rows if row["seq"] == seq}
         assert found.verdict.startswith("fired: ") is any(row.kind != "dead_event" for row in found.rows)
         seen |= {rule.verdict for rule in found.rules}
-    assert seen == set(Verdict) - {Verdict.DISABLED}
+    assert seen == set(MatchOutcome) - {MatchOutcome.DISABLED}
 
 
 def test_an_explanation_changes_nothing(harness: Harness) -> None:

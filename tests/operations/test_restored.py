@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from outbox_core.events.append import append_events
-from outbox_core.operations.audit.tenant import audit_tenant
+from outbox_core.operations.audit import audit_tenant
 from outbox_core.operations.restore import declare_restore
 from outbox_core.stores.mongo.restore import MongoRestore
 from tests.effects.world import World

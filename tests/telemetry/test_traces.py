@@ -24,7 +24,8 @@ from outbox_core.events.append import append_events, append_in_session
 from outbox_core.events.bots import Bot
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.operations.dead_letters.resolve import RateLimiter, settle_dead_letters
+from outbox_core.operations.dead_letters import settle_dead_letters
+from outbox_core.operations.replay import RateLimiter
 from outbox_core.sources.cloudevents import read_json
 from outbox_core.telemetry.otel import MAX_CARRIER_CHARS, MAX_LINKS, OtelSpans
 from tests.harness.base import ACME
@@ -327,7 +328,9 @@ def test_what_an_operator_replays_a_dead_event_too_runs_in_the_trace_of_its_even
     harness.change("board_events", join_key(ACME, "dead"), type="thing")
     harness.advance(timedelta(seconds=1))
     said, all_of_them = OperatorRequest(by="ann", why="mended", operation="op"), DeadFilter(until=harness.now())
-    report = settle_dead_letters(store, runtime, Settling.REPLAY, said, all_of_them, pace=RateLimiter(runtime, 1_000))
+    report = settle_dead_letters(
+        store, runtime, Settling.REPLAY, said, all_of_them, limiter=RateLimiter(runtime, 1_000)
+    )
     assert report.settled == 2
     run_whole(store, runtime)
     runs = [span for span in traced.spans("outbox run bot") if span.status.status_code is not StatusCode.ERROR]

@@ -6,8 +6,6 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.model import LAUNCH
-
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
@@ -35,7 +33,7 @@ class Fault(StrEnum):
     ROW_WITHOUT_EVENT = "row_without_event"
 
 
-TO_DO: Mapping[Fault, str] = {
+_TO_DO: Mapping[Fault, str] = {
     Fault.COUNTER_BELOW_CURSOR: (
         "raise last_seq in the tenant's event_sequences to at least the cursor's seq (needed after restoring an older "
         "backup); nothing is drained until then"
@@ -53,7 +51,6 @@ TO_DO: Mapping[Fault, str] = {
     Fault.ROW_UNOWED: "find out who wrote the effect; if it is pending, `outbox subscriptions disable` drops it",
     Fault.ROW_WITHOUT_EVENT: "find out who wrote the effect or removed its event; its bot cannot run without the event",
 }
-"""The recommended action for each fault."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,7 +70,7 @@ class Finding:
     @property
     def to_do(self) -> str:
         """The recommended action."""
-        return TO_DO[self.fault]
+        return _TO_DO[self.fault]
 
 
 class Repair(StrEnum):
@@ -140,8 +137,3 @@ class AuditReport:
     def consistent(self) -> bool:
         """Whether no fault was found, or all were repaired."""
         return sum(self.found.values()) == self.mended
-
-
-def may_have_run(owed: NewEffect) -> bool:
-    """Return whether the effect could have a run record."""
-    return owed.kind == LAUNCH

@@ -1,1 +1,339 @@
-"""Explain what happened to an event, card, subscription or effect."""
+"""Explain an event, card, subscription or effect."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import is_event_id, launch_key, split_key, task_key
+from outbox_core.effects.dead_letters import (
+    AUDIT_CANCELLED,
+    AUDIT_DISCARDED,
+    AUDIT_MADE_DUE,
+    AUDIT_REMATCHED,
+    AUDIT_REPLAYED,
+    REPAIRED,
+)
+from outbox_core.effects.states import State
+from outbox_core.errors import CardNotFoundError, EffectNotFoundError, InvalidInputError, SubscriptionNotFoundError
+from outbox_core.events.matching import BY_RULES
+from outbox_core.events.model import Event
+from outbox_core.operations.explain.context import ExplainContext
+from outbox_core.operations.explain.event import explain_entries, explain_event, explain_number
+from outbox_core.operations.explain.history import describe_effect, describe_run, moment
+from outbox_core.operations.explain.model import (
+    CardExplanation,
+    EffectExplanation,
+    EventExplanation,
+    Explanation,
+    MatchOutcome,
+    MismatchReason,
+    OperatorAction,
+    SubscriptionExplanation,
+    describe_match,
+    skip_text,
+)
+from outbox_core.operations.listing import event_id_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.boards.model import Card
+    from outbox_core.common.limits import Limits
+    from outbox_core.effects.pauses import Pause
+    from outbox_core.events.model import LogEntry
+    from outbox_core.events.store import JournalEntry
+    from outbox_core.events.subscriptions import Subscription
+    from outbox_core.operations.explain.model import EffectSummary, RunSummary
+    from outbox_core.store import AuditRecord, TenantStore
+
+
+MAX_EVENTS = 1_000
+"""Maximum events per explanation."""
+
+_LAUNCH_PARTS = 3
+_MAX_AUDIT_RECORDS = 100
+_AUDITED = {
+    AUDIT_REPLAYED: "replayed",
+    AUDIT_DISCARDED: "discarded",
+    AUDIT_REMATCHED: "matched again",
+    AUDIT_CANCELLED: "cancelled",
+    AUDIT_MADE_DUE: "made due",
+    REPAIRED: "made again",
+}
+_BATCHES_EACH = 10
+"""Average batches read per sequence number. An event is drained again if the cursor is rewound."""
+
+
+def explain(  # noqa: PLR0913 - one keyword per target
+    store: TenantStore,
+    limits: Limits,
+    pauses: Sequence[Pause],
+    *,
+    event: str | int | None = None,
+    card: str | None = None,
+    subscription: str | None = None,
+    effect: str | None = None,
+    task: str | None = None,
+    before: int | None = None,
+    limit: int | None = None,
+    data: bool = False,
+) -> Explanation:
+    """Explain one target. Raises InvalidInputError unless exactly one is given and `limit` is in range."""
+    if sum(item is not None for item in (event, card, subscription, effect, task)) != 1:
+        raise InvalidInputError("explain: pass exactly one of event, card, subscription, effect or task")
+    if limit is not None and not 1 <= limit <= MAX_EVENTS:
+        raise InvalidInputError(f"limit: {limit} is not between 1 and {MAX_EVENTS}")
+    context = ExplainContext(store, limits, pauses)
+    if event is not None:
+        return explain_event(context, event, data=data)
+    if card is not None:
+        return _explain_card(context, card, before=before, limit=limit or 20, data=data)
+    if subscription is not None:
+        return _explain_subscription(context, subscription, limit=limit or 100)
+    effect_id = str(effect) if task is None else task_key(store.tenant_id, str(task))
+    if task is not None and not store.effects.rows([effect_id]):
+        raise EffectNotFoundError(
+            f"tenant {store.tenant_id} has no task {task!r:.200}; a chain's step is stored when the previous one ends"
+        )
+    return _explain_effect(context, effect_id, data=data)
+
+
+def _explain_card(
+    context: ExplainContext, card_id: str, *, before: int | None, limit: int, data: bool
+) -> CardExplanation:
+    """Explain a card and up to `limit` of its board events below sequence number `before`, newest first.
+
+    Raises CardNotFoundError if there is neither a card nor an event for it.
+    """
+    store = context.store
+    card = _card(store, card_id)
+    found = store.log.of_card(card_id, before=before, limit=limit + 1)
+    entries = found[:limit]
+    if card is None and not entries and (before is None or not store.log.of_card(card_id, limit=1)):
+        raise CardNotFoundError(f"tenant {store.tenant_id} has no card {card_id[:100]!r} and no events for it")
+    events = tuple(explain_entries(context, entries, data=data))
+    return CardExplanation(
+        tenant_id=store.tenant_id,
+        card_id=card_id,
+        verdict=_card_verdict(card, [event.verdict for event in events]),
+        card=card,
+        events=events,
+        next_before=entries[-1].seq if len(found) > limit else None,
+    )
+
+
+def _card_verdict(card: Card | None, verdicts: Sequence[str]) -> str:
+    if card is None:
+        status = "there is no such card"
+    elif card.deleted_at is not None:
+        status = f"deleted at {moment(card.deleted_at)}"
+    else:
+        archived = f", archived at {moment(card.archived_at)}" if card.archived_at else ""
+        labels = f", labels [{', '.join(card.labels)}]" if card.labels else ""
+        status = f"in {card.state or 'no column'}{labels}{archived}"
+    return f"{status}; its newest event {verdicts[0]}" if verdicts else f"{status}; no events found"
+
+
+def _explain_effect(context: ExplainContext, effect_id: str, *, data: bool) -> EffectExplanation:
+    """Explain an effect, or only its run record if the effect has expired.
+
+    Raises EffectNotFoundError if neither exists.
+    """
+    store = context.store
+    document = store.effects.rows([effect_id]).get(effect_id)
+    run = store.effects.runs([effect_id]).get(effect_id)
+    if document is None and run is None:
+        raise EffectNotFoundError(
+            f"tenant {store.tenant_id} has no effect or run {effect_id[:200]!r};"
+            " find the id with `outbox effects list` and quote it in the shell"
+        )
+    event = _event(context, effect_id, document, data=data)
+    effect = None
+    match = None
+    card = None
+    if event is not None:
+        parts = split_key(effect_id)
+        sub_id = parts[2] if len(parts) == _LAUNCH_PARTS else ""
+        effect = next((item for item in event.rows if item.effect_id == effect_id), None)
+        match = next((item for item in event.rules if item.sub_id == sub_id), None)
+        attributes = event.event.attributes
+        if attributes is not None and attributes.concerns_card:
+            card = _card(store, attributes.subject)
+        event = replace(event, rules=(), rows=(), left=())
+    if effect is None and document is not None:
+        paused = context.paused(str(document.get("sub_id")), str(document.get("bot_id")))
+        waits = filter(None, (context.flow_wait(document), context.tenant_paused(), paused))
+        effect = describe_effect({**document, "run": run}, context.now, waits)
+    run_summary = None if run is None else describe_run(run)
+    records = store.audit.rows(subject=effect_id, limit=_MAX_AUDIT_RECORDS)
+    return EffectExplanation(
+        tenant_id=store.tenant_id,
+        effect_id=effect_id,
+        verdict=_effect_verdict(effect, run_summary),
+        row=effect,
+        run=run_summary,
+        rule=match,
+        event=event,
+        card=card,
+        asked=tuple(map(_operator_action, reversed(records))),
+    )
+
+
+def _operator_action(record: AuditRecord) -> OperatorAction:
+    what = _AUDITED.get(record.code, record.code)
+    return OperatorAction(
+        what=what, at=record.at, by=record.by, why=record.why, operation=str(record.detail.get("operation", ""))
+    )
+
+
+def _event(
+    context: ExplainContext, effect_id: str, document: Mapping[str, Any] | None, *, data: bool
+) -> EventExplanation | None:
+    """Explain an effect's event, found by the id in its key or else by sequence number. None if it is missing."""
+    # The event id is the last part of a dead event's key and the second part of any other key.
+    parts = split_key(effect_id)
+    event_id = parts[1] if len(parts) > 1 else ""
+    if len(parts) > _LAUNCH_PARTS:
+        event_id = parts[-1]
+    seq = context.store.log.find([event_id]).get(event_id) if is_event_id(event_id) else (document or {}).get("seq")
+    if not isinstance(seq, int) or not 1 <= seq <= context.head:
+        return None
+    return explain_number(context, seq, data=data)
+
+
+def _card(store: TenantStore, card_id: str) -> Card | None:
+    try:
+        card = store.cards.get(card_id)
+    except CardNotFoundError:
+        return None
+    return replace(card, bot_args=_without_values(card.bot_args))
+
+
+def _without_values(arguments: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Hide the values of bot arguments, because they may be secrets."""
+    return dict.fromkeys(arguments, "***")
+
+
+def _effect_verdict(effect: EffectSummary | None, run: RunSummary | None) -> str:
+    if effect is not None:
+        claims = f"claimed {effect.claims} times" if effect.claims != 1 else "claimed once"
+        return f"{effect.state}: {effect.text} ({claims}, attempts used: {effect.attempts})"
+    if run is not None and run.error is None:
+        return f"effect expired; its bot finished at {moment(run.finished_at)}"
+    return f"effect expired; its last run failed: {run.error if run is not None else ''}"
+
+
+def _explain_subscription(context: ExplainContext, sub_id: str, *, limit: int) -> SubscriptionExplanation:
+    """Explain how a subscription matched the last `limit` drained sequence numbers at the time.
+
+    Raises SubscriptionNotFoundError if no version of the subscription is stored.
+    """
+    store = context.store
+    subscription = context.subscriptions.get(sub_id)
+    if subscription is None and not store.subscriptions.versions(sub_id):
+        unreadable = store.subscriptions.get([sub_id]).get(sub_id)
+        why = f": it cannot be read: {unreadable}" if isinstance(unreadable, str) else ""
+        raise SubscriptionNotFoundError(f"tenant {store.tenant_id} has no subscription {sub_id[:100]!r}{why}")
+    entries = store.log.read_before(context.cursor.seq + 1, limit, bare=True) if context.head else ()
+    entries = [entry for entry in entries if entry.seq > context.cursor.floor]
+    journal = store.progress.journal(entries[-1].seq - 1, entries[0].seq, _BATCHES_EACH * limit) if entries else ()
+    matched: list[Event] = []
+    reasons: dict[str, MismatchReason] = {}
+    for entry in entries:
+        name, text = _match_result(context, sub_id, entry, journal)
+        if not name and isinstance(entry, Event):
+            matched.append(entry)
+        elif name in reasons:
+            reasons[name] = replace(reasons[name], count=reasons[name].count + 1)
+        else:
+            event_id = event_id_of(store.tenant_id, entry)
+            reasons[name] = MismatchReason(name=name, count=1, text=text, seq=entry.seq, event_id=event_id)
+    counts = _effect_counts(store, sub_id, matched)
+    by_frequency = tuple(sorted(reasons.values(), key=lambda reason: (-reason.count, reason.name)))
+    paused = "" if subscription is None else context.tenant_paused() or context.paused(sub_id, subscription.bot_id)
+    return SubscriptionExplanation(
+        tenant_id=store.tenant_id,
+        sub_id=sub_id,
+        verdict=_summary(
+            subscription, paused, len(entries), len(matched), by_frequency, counts, pruned=context.cursor.floor > 0
+        ),
+        rule=None if subscription is None else replace(subscription, vars=_without_values(subscription.vars)),
+        paused=paused,
+        first_seq=entries[-1].seq if entries else 0,
+        last_seq=entries[0].seq if entries else 0,
+        matched=len(matched),
+        reasons=by_frequency,
+        rows=counts,
+    )
+
+
+def _match_result(
+    context: ExplainContext, sub_id: str, entry: LogEntry, journal: Sequence[JournalEntry]
+) -> tuple[str, str]:
+    """Return a match if the entry matched in any batch, otherwise the result of its latest batch."""
+    batches: Sequence[JournalEntry | None] = context.covering(journal, entry.seq) or [None]
+    results = [_batch_result(context, sub_id, entry, item) for item in batches]
+    return next((item for item in results if not item[0]), results[-1])
+
+
+def _batch_result(
+    context: ExplainContext, sub_id: str, entry: LogEntry, drained: JournalEntry | None
+) -> tuple[str, str]:
+    """Return the name and description of the reason for a mismatch, or empty strings for a match."""
+    skip = "" if drained is None else dict(drained.skips).get(entry.seq, "")
+    if not isinstance(entry, Event) or skip not in BY_RULES:
+        return skip or "unknown", skip_text(skip) if skip else "no journal entry covers the event"
+    snapshot = None if drained is None else context.subscriptions_of(drained)
+    if snapshot is None:
+        subscription = context.subscriptions.get(sub_id)
+        subscription = subscription if subscription is not None and subscription.enabled else None
+    else:
+        subscription = snapshot.get(sub_id)
+    if subscription is None:
+        return "not asked", "the subscription did not exist or was disabled"
+    verdict = describe_match(subscription, entry.attributes, entry.seq, drained=True)
+    if verdict.verdict is MatchOutcome.MATCHED:
+        return "", ""
+    return verdict.term or verdict.verdict.value, f"the subscription {verdict.text}"
+
+
+def _effect_counts(store: TenantStore, sub_id: str, matched: Sequence[Event]) -> Mapping[str, int]:
+    keys = [launch_key(store.tenant_id, event.event_id, sub_id) for event in matched]
+    found = store.effects.rows(keys)
+    counted = Counter(
+        f"{document['state']}:{document.get('outcome')}"
+        if document.get("state") == State.DONE
+        else str(document.get("state"))
+        for document in found.values()
+    )
+    if len(found) < len(keys):
+        counted["gone"] = len(keys) - len(found)
+    return dict(sorted(counted.items()))
+
+
+def _summary(
+    subscription: Subscription | None,
+    paused: str,
+    scanned: int,
+    matched: int,
+    reasons: Sequence[MismatchReason],
+    counts: Mapping[str, int],
+    *,
+    pruned: bool,
+) -> str:
+    if subscription is None:
+        status = "was removed"
+    elif not subscription.enabled:
+        status = "is disabled"
+    else:
+        status = f"is enabled, but {paused}" if paused else "is enabled"
+    if not scanned:
+        return f"{status}; no events have been drained {'since the last pruning' if pruned else 'yet'}"
+    text = f"{status}; matched {matched} of the last {scanned} events"
+    if counts:
+        text += " (" + ", ".join(f"{count} {name}" for name, count in counts.items()) + ")"
+    if reasons and not matched:
+        text += f"; most common reason: {reasons[0].text}"
+    return text

@@ -46,52 +46,60 @@ class ExplainContext:
         self._sets: dict[str, Mapping[str, Subscription] | None] = {}
 
     @cached_property
-    def rules(self) -> Mapping[str, Subscription]:
+    def subscriptions(self) -> Mapping[str, Subscription]:
         """Current subscriptions, including disabled ones. Decoding errors are collected in `unreadable`."""
-        return {rule.sub_id: rule for rule in self.store.subscriptions.all(self.unreadable.append)}
+        return {
+            subscription.sub_id: subscription for subscription in self.store.subscriptions.all(self.unreadable.append)
+        }
 
-    def rule(self, sub_id: str) -> Subscription | str | None:
+    def subscription(self, sub_id: str) -> Subscription | str | None:
         """Return a current subscription, its decoding error, or None if it does not exist."""
-        return self.rules.get(sub_id) or self.store.subscriptions.get([sub_id]).get(sub_id)
+        return self.subscriptions.get(sub_id) or self.store.subscriptions.get([sub_id]).get(sub_id)
 
     @cached_property
     def ahead(self) -> Sequence[LogEntry]:
         """The entries that the next drain batch would read."""
         return self.store.log.read_after(self.cursor.seq, self.limits.event_batch, bare=True)
 
-    def stands(self, card_id: str) -> bool:
+    def card_exists(self, card_id: str) -> bool:
         """Return whether a card exists and is not deleted."""
         if card_id not in self._card_exists:
             self._card_exists[card_id] = card_id in self.store.cards.standing({card_id})
         return self._card_exists[card_id]
 
     def entries_of(self, seq: int) -> Sequence[JournalEntry]:
-        """Return the journal entries that cover a sequence number, oldest first."""
-        found = self.store.progress.journal(seq - 1, seq, _MAX_ENTRIES)
-        covering = [entry for entry in found if entry.first_seq <= seq <= entry.last_seq]
+        """Read the journal entries that cover a sequence number, oldest first."""
+        return self.covering(self.store.progress.journal(seq - 1, seq, _MAX_ENTRIES), seq)
+
+    def covering(self, journal: Sequence[JournalEntry], seq: int) -> Sequence[JournalEntry]:
+        """Select the entries that cover a sequence number, oldest first."""
+        covering = [entry for entry in journal if entry.first_seq <= seq <= entry.last_seq]
         # Entries without a timestamp predate all entries that have one.
         return sorted(covering, key=lambda entry: (entry.drained_at is not None, entry.drained_at or self.now))
 
-    def rules_of(self, entry: JournalEntry) -> Mapping[str, Subscription] | None:
+    def subscriptions_of(self, entry: JournalEntry) -> Mapping[str, Subscription] | None:
         """Return the subscriptions that a batch was matched against, or None if unknown."""
         if entry.rules is None:
             return None
         if entry.rules not in self._sets:
             stored = self.store.subscriptions.remembered(entry.rules) if entry.rules else ()
-            self._sets[entry.rules] = None if stored is None else {rule.sub_id: rule for rule in stored}
+            self._sets[entry.rules] = (
+                None if stored is None else {subscription.sub_id: subscription for subscription in stored}
+            )
         return self._sets[entry.rules]
 
-    def flow_wait(self, row: Mapping[str, Any]) -> str:
+    def flow_wait(self, document: Mapping[str, Any]) -> str:
         """Describe the ordering key or limit that an effect waits for, or return "" if there is none."""
-        if row.get("state") == State.BLOCKED:
-            holder = self.store.effects.key_holder(str(row.get("ordering_key")))
+        if document.get("state") == State.BLOCKED:
+            holder = self.store.effects.key_holder(str(document.get("ordering_key")))
             if holder is None:
                 return "the key is free, so the next sweep will unblock its first effect"
             if holder.get("state") == State.FAILED:
                 return f"the dead letter {holder['_id']} holds the key until it is replayed or discarded"
             return f"{holder['_id']} holds the key and is {holder.get('state')}"
-        bot_id = limited_bot(str(row.get("queue"))) if row.get("state") == State.PENDING else ""
-        if not bot_id or (limiter := self.store.effects.limiter(bot_id)) is None:
+        bot_id = limited_bot(str(document.get("queue"))) if document.get("state") == State.PENDING else ""
+        limiter = self.store.effects.limiter(bot_id) if bot_id else None
+        if limiter is None:
             return ""
         return f"limited to {limiter.limits}; the last start was at {moment(limiter.granted_at)}"
 

@@ -14,46 +14,41 @@ from outbox_core.errors import EventNotFoundError
 from outbox_core.events.matching import BY_RULES
 from outbox_core.events.model import Event, Undecodable, contiguous_length
 from outbox_core.events.subscriptions import Subscription, differences
-from outbox_core.operations.explain.context import ExplainContext
-from outbox_core.operations.explain.history import describe_effect, moment, ran
+from outbox_core.operations.explain.history import describe_effect, describe_run, moment
 from outbox_core.operations.explain.model import (
-    Drained,
+    AbsentEffect,
+    DrainBatch,
+    DrainStatus,
     EventExplanation,
-    EventTold,
-    LeftRow,
-    RuleVerdict,
-    Stands,
-    Verdict,
-    judged,
+    EventSummary,
+    MatchOutcome,
+    SubscriptionMatch,
+    describe_match,
     nearness,
     skip_text,
 )
-from outbox_core.operations.listing import event_id_of, rows_of
+from outbox_core.operations.listing import effects_of, event_id_of, seqs_by_event_id
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
-    from outbox_core.common.limits import Limits
-    from outbox_core.effects.pauses import Pause
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import JournalEntry
-    from outbox_core.operations.explain.model import RowStory
-    from outbox_core.store import TenantStore
+    from outbox_core.operations.explain.context import ExplainContext
+    from outbox_core.operations.explain.model import EffectSummary
 
 
 _MAX_LISTED = 3
 _WORST_FIRST = (State.FAILED, State.PAUSED, State.BLOCKED, State.PENDING, State.CLAIMED, State.DONE)
 
 
-def explain_event(
-    store: TenantStore, limits: Limits, pauses: Sequence[Pause], event: str | int, *, data: bool = False
-) -> EventExplanation:
-    """Explain an event, given its id or sequence number. Read-only.
+def explain_event(context: ExplainContext, event: str | int, *, data: bool) -> EventExplanation:
+    """Explain an event, given its id or sequence number.
 
     Uses the journal and the subscriptions as they were at drain time. `data` includes the event's payload. Raises
     EventNotFoundError if the event is not in the log.
     """
-    context = ExplainContext(store, limits, pauses)
+    store = context.store
     seq = event if isinstance(event, int) else store.log.find([event]).get(event)
     if seq is None:
         pruned = f"; events up to sequence {context.cursor.floor} were pruned" if context.cursor.floor else ""
@@ -67,32 +62,29 @@ def explain_event(
     return explain_number(context, seq, data=data)
 
 
-def explain_number(known: ExplainContext, seq: int, *, data: bool) -> EventExplanation:
+def explain_number(context: ExplainContext, seq: int, *, data: bool) -> EventExplanation:
     """Explain an allocated sequence number."""
-    found = known.store.log.read_after(seq - 1, 1)
+    found = context.store.log.read_after(seq - 1, 1)
     if not found or found[0].seq != seq:
-        return _EventExplainer(known, seq, None, data=data).explain((), {})
-    return explain_entries(known, found, data=data)[0]
+        return _EventExplainer(context, seq, None, data=data).explain((), {})
+    return explain_entries(context, found, data=data)[0]
 
 
-def explain_entries(known: ExplainContext, entries: Sequence[LogEntry], *, data: bool) -> Sequence[EventExplanation]:
+def explain_entries(context: ExplainContext, entries: Sequence[LogEntry], *, data: bool) -> Sequence[EventExplanation]:
     """Explain log entries, reading their effects and runs in bulk."""
-    store = known.store
-    rows = rows_of(store, entries)
+    store = context.store
+    documents = effects_of(store, entries)
+    event_ids = list(seqs_by_event_id(store.tenant_id, entries))
+    stored_runs = store.effects.runs_of(event_ids) if event_ids else {}
     runs: dict[str, dict[str, Mapping[str, Any]]] = {}
-    for effect_id, run in _runs_of(store, entries).items():
+    for effect_id, run in stored_runs.items():
         runs.setdefault(split_key(effect_id)[1], {})[effect_id] = run
     return [
-        _EventExplainer(known, entry.seq, entry, data=data).explain(
-            rows.get(entry.seq, ()), runs.get(event_id_of(store.tenant_id, entry), {})
+        _EventExplainer(context, entry.seq, entry, data=data).explain(
+            documents.get(entry.seq, ()), runs.get(event_id_of(store.tenant_id, entry), {})
         )
         for entry in entries
     ]
-
-
-def _runs_of(store: TenantStore, entries: Sequence[LogEntry]) -> Mapping[str, Mapping[str, Any]]:
-    event_ids = [event_id for entry in entries if (event_id := event_id_of(store.tenant_id, entry))]
-    return store.effects.runs_of(event_ids) if event_ids else {}
 
 
 @dataclass(slots=True)
@@ -104,78 +96,85 @@ class _EventExplainer:
     entry: LogEntry | None
     data: bool
 
-    def explain(self, rows: Sequence[Mapping[str, Any]], runs: Mapping[str, Mapping[str, Any]]) -> EventExplanation:
+    def explain(
+        self, documents: Sequence[Mapping[str, Any]], runs: Mapping[str, Mapping[str, Any]]
+    ) -> EventExplanation:
         """Return the explanation, given the event's stored effects and runs."""
-        context, entry = self.context, self.entry
-        effects = [describe_effect({**row, "run": runs.get(row["_id"])}, context.now, self._waits(row)) for row in rows]
+        context = self.context
+        entry = self.entry
+        effects = [
+            describe_effect({**document, "run": runs.get(document["_id"])}, context.now, self._waits(document))
+            for document in documents
+        ]
         explanation = EventExplanation(
             tenant_id=context.store.tenant_id,
             seq=self.seq,
             event_id="" if entry is None else event_id_of(context.store.tenant_id, entry),
             verdict="",
-            stands=Stands.DRAINED if self.seq <= context.cursor.seq else Stands.WAITING,
+            stands=DrainStatus.DRAINED if self.seq <= context.cursor.seq else DrainStatus.WAITING,
             text="",
             event=self._describe_event(),
             rows=tuple(effects),
         )
         if entry is None:
-            explanation = replace(explanation, stands=Stands.MISSING)
-        present = {story.effect_id for story in effects}
+            explanation = replace(explanation, stands=DrainStatus.MISSING)
+        present = {effect.effect_id for effect in effects}
         finished = [
             _expired_effect(effect_id, run) for effect_id, run in sorted(runs.items()) if effect_id not in present
         ]
         if self.seq > context.cursor.seq:
-            text, rules = self._why_waiting(), self._current_verdicts()
-            verdict = of_waiting(text, rules, effects, finished)
-            return replace(explanation, verdict=verdict, text=text, rules=rules, left=tuple(finished))
+            text = self._why_waiting()
+            matches = self._current_verdicts()
+            verdict = _waiting_summary(text, matches, effects, finished)
+            return replace(explanation, verdict=verdict, text=text, rules=matches, left=tuple(finished))
         if self.seq <= context.cursor.floor:
             text = f"{'its drain record' if entry else 'the event'} was pruned: it is older than OUTBOX_EVENT_RETENTION"
-            verdict = of_drained(None, (), effects, finished, "") if effects or finished else text
-            return replace(explanation, stands=Stands.DRAINED, verdict=verdict, text=text, left=tuple(finished))
+            verdict = _drained_summary(None, (), effects, finished, "") if effects or finished else text
+            return replace(explanation, stands=DrainStatus.DRAINED, verdict=verdict, text=text, left=tuple(finished))
         entries = context.entries_of(self.seq)
         drained = self._drained(entries)
-        rules = self._rules(entries, drained)
-        left = [*finished, *self._absent(entries, rules, present | {item.effect_id for item in finished})]
-        notes = {item.sub_id: item.text for item in left if item.kind == LAUNCH}
-        rules = tuple(replace(rule, row=notes.get(rule.sub_id, "")) for rule in rules)
-        explanation = replace(explanation, drained=drained, rules=rules, left=tuple(left))
+        matches = self._drained_verdicts(entries, drained)
+        absent = [*finished, *self._absent(entries, matches, present | {item.effect_id for item in finished})]
+        notes = {item.sub_id: item.text for item in absent if item.kind == LAUNCH}
+        matches = tuple(replace(match, row=notes.get(match.sub_id, "")) for match in matches)
+        explanation = replace(explanation, drained=drained, rules=matches, left=tuple(absent))
         if entry is None:
             text = "the cursor has passed this sequence number, but the log has no entry for it; run `outbox audit`"
             return replace(explanation, verdict=text, text=text)
-        verdict = of_drained(drained, rules, effects, left, self._skip_reason(drained))
-        if context.unreadable and not effects and not left:
+        verdict = _drained_summary(drained, matches, effects, absent, self._skip_reason(drained))
+        if context.unreadable and not effects and not absent:
             verdict += f"; an unreadable subscription matches nothing: {context.unreadable[0]}"
         return replace(explanation, verdict=verdict + self._below_cursor(), text=self._how_drained(drained))
 
-    def _describe_event(self) -> EventTold:
+    def _describe_event(self) -> EventSummary:
         if not isinstance(self.entry, Event):
-            return EventTold(attributes=None)
-        return EventTold(
+            return EventSummary(attributes=None)
+        return EventSummary(
             attributes=self.entry.attributes,
             recorded_at=self.entry.recorded_at,
             occurred_at=self.entry.occurred_at,
             data=self.entry.data if self.data else None,
         )
 
-    def _drained(self, entries: Sequence[JournalEntry]) -> Drained | None:
+    def _drained(self, entries: Sequence[JournalEntry]) -> DrainBatch | None:
         if not entries:
             return None
         last = entries[-1]
-        return Drained(
+        return DrainBatch(
             entry_id=last.entry_id,
             at=last.drained_at,
-            rules_known=any(self.context.rules_of(entry) is not None for entry in entries),
+            rules_known=any(self.context.subscriptions_of(entry) is not None for entry in entries),
             skip=dict(last.skips).get(self.seq, ""),
             times=len(entries),
         )
 
-    def _skip_reason(self, drained: Drained | None) -> str:
+    def _skip_reason(self, drained: DrainBatch | None) -> str:
         if drained is None or not drained.skip:
             return ""
         error = f" ({self.entry.error})" if isinstance(self.entry, Undecodable) else ""
         return skip_text(drained.skip) + error
 
-    def _how_drained(self, drained: Drained | None) -> str:
+    def _how_drained(self, drained: DrainBatch | None) -> str:
         if drained is None:
             explanation = "the cursor has passed this event, but no journal entry covers it; run `outbox audit`"
             return explanation + self._below_cursor()
@@ -199,7 +198,8 @@ class _EventExplainer:
 
     def _why_waiting(self) -> str:
         """Return the first reason why a sequence number above the cursor is not drained yet."""
-        context, cursor = self.context, self.context.cursor
+        context = self.context
+        cursor = context.cursor
         if paused := context.tenant_paused():
             return f"waiting for a drain: {paused}"
         if self._card_is_gone():
@@ -227,69 +227,94 @@ class _EventExplainer:
         attributes = self.entry.attributes if isinstance(self.entry, Event) else None
         if attributes is None or not attributes.concerns_card or attributes.tells_of_deletion:
             return False
-        return not self.context.stands(attributes.subject)
+        return not self.context.card_exists(attributes.subject)
 
     # Subscriptions.
 
-    def _current_verdicts(self) -> tuple[RuleVerdict, ...]:
+    def _current_verdicts(self) -> tuple[SubscriptionMatch, ...]:
         """Match an undrained event against the current subscriptions."""
         if not isinstance(self.entry, Event) or self._card_is_gone():
             return ()
         attributes = self.entry.attributes
-        enabled = [rule for rule in self.context.rules.values() if rule.enabled]
-        return tuple(judged(rule, attributes, self.seq, then=False) for rule in enabled)
+        enabled = [subscription for subscription in self.context.subscriptions.values() if subscription.enabled]
+        return tuple(describe_match(subscription, attributes, self.seq, drained=False) for subscription in enabled)
 
-    def _rules(self, entries: Sequence[JournalEntry], drained: Drained | None) -> tuple[RuleVerdict, ...]:
+    def _drained_verdicts(
+        self, entries: Sequence[JournalEntry], drained: DrainBatch | None
+    ) -> tuple[SubscriptionMatch, ...]:
         """Match the subscriptions that were enabled at drain time, and explain why the others were not evaluated."""
         if not isinstance(self.entry, Event) or (drained is not None and drained.skip not in BY_RULES):
             return ()
         then = self._subscriptions_at_drain(entries)
-        now = self.context.rules
-        evaluated = {key: rule for key, rule in now.items() if rule.enabled} if then is None else then
-        verdicts = [judged(rule, self.entry.attributes, self.seq, then=True) for rule in evaluated.values()]
+        now = self.context.subscriptions
+        evaluated = (
+            {key: subscription for key, subscription in now.items() if subscription.enabled} if then is None else then
+        )
+        verdicts = [
+            describe_match(subscription, self.entry.attributes, self.seq, drained=True)
+            for subscription in evaluated.values()
+        ]
         if then is not None:
             verdicts = [
                 replace(item, since=_changes_since(then[item.sub_id], now.get(item.sub_id))) for item in verdicts
             ]
-        verdicts += [self._not_evaluated(rule, drained) for key, rule in now.items() if key not in evaluated]
+        verdicts += [
+            self._not_evaluated(subscription, drained) for key, subscription in now.items() if key not in evaluated
+        ]
         return tuple(verdicts)
 
     def _subscriptions_at_drain(self, entries: Sequence[JournalEntry]) -> Mapping[str, Subscription] | None:
         """Return the subscriptions evaluated, each in the version that matched in any batch, or else the latest."""
-        sets = [rules for entry in entries if (rules := self.context.rules_of(entry)) is not None]
+        sets = [
+            subscriptions for subscriptions in map(self.context.subscriptions_of, entries) if subscriptions is not None
+        ]
         evaluated: dict[str, Subscription] = {}
-        for rules in sets:
-            for sub_id, rule in rules.items():
+        for subscriptions in sets:
+            for sub_id, subscription in subscriptions.items():
                 before = evaluated.get(sub_id)
                 if before is None or not self._matches(before):
-                    evaluated[sub_id] = rule
+                    evaluated[sub_id] = subscription
         return evaluated if sets else None
 
-    def _matches(self, rule: Subscription) -> bool:
+    def _matches(self, subscription: Subscription) -> bool:
         attributes = self.entry.attributes if isinstance(self.entry, Event) else None
-        return attributes is not None and judged(rule, attributes, self.seq, then=True).verdict is Verdict.MATCHED
+        return (
+            attributes is not None
+            and describe_match(subscription, attributes, self.seq, drained=True).verdict is MatchOutcome.MATCHED
+        )
 
-    def _not_evaluated(self, rule: Subscription, drained: Drained | None) -> RuleVerdict:
+    def _not_evaluated(self, subscription: Subscription, drained: DrainBatch | None) -> SubscriptionMatch:
         """Explain why a current subscription was not evaluated at drain time."""
         at = None if drained is None else drained.at
-        later = rule.created_at is not None and at is not None and rule.created_at >= at
-        verdict = Verdict.LATER if later else Verdict.DISABLED
-        when = f"was created at {moment(rule.created_at)}, after the event was drained"
-        text = when if later else "was disabled or unreadable when the event was drained"
-        return RuleVerdict(sub_id=rule.sub_id, bot_id=rule.bot_id, verdict=verdict, text=text, version=rule.version)
+        if subscription.created_at is not None and at is not None and subscription.created_at >= at:
+            verdict = MatchOutcome.LATER
+            text = f"was created at {moment(subscription.created_at)}, after the event was drained"
+        else:
+            verdict = MatchOutcome.DISABLED
+            text = "was disabled or unreadable when the event was drained"
+        return SubscriptionMatch(
+            sub_id=subscription.sub_id,
+            bot_id=subscription.bot_id,
+            verdict=verdict,
+            text=text,
+            version=subscription.version,
+        )
 
     def _absent(
-        self, entries: Sequence[JournalEntry], rules: Sequence[RuleVerdict], present: Container[str]
-    ) -> Iterator[LeftRow]:
+        self, entries: Sequence[JournalEntry], matches: Sequence[SubscriptionMatch], present: Container[str]
+    ) -> Iterator[AbsentEffect]:
         """Yield the expected effects that have neither a document nor a run record."""
         event = self.entry
         if not isinstance(event, Event):
             return
-        tenant, attributes = self.context.store.tenant_id, event.attributes
-        left = f"effect may have expired: done effects are kept for {DONE_TTL.days} days"
-        old = self.context.now - event.recorded_at >= DONE_TTL
-        text = left if old else "effect is missing; run `outbox audit`"
-        expected = [(LAUNCH, item.sub_id, launch_key(tenant, event.event_id, item.sub_id)) for item in _matched(rules)]
+        tenant = self.context.store.tenant_id
+        attributes = event.attributes
+        text = "effect is missing; run `outbox audit`"
+        if self.context.now - event.recorded_at >= DONE_TTL:
+            text = f"effect may have expired: done effects are kept for {DONE_TTL.days} days"
+        expected = [
+            (LAUNCH, item.sub_id, launch_key(tenant, event.event_id, item.sub_id)) for item in _matched(matches)
+        ]
         bound = any(
             attributes.snapshot.board in entry.boards and dict(entry.skips).get(self.seq, "") in BY_RULES
             for entry in entries
@@ -298,48 +323,54 @@ class _EventExplainer:
             expected.append((PROJECTION, "", projection_key(tenant, event.event_id)))
         for kind, sub_id, effect_id in expected:
             if effect_id not in present:
-                yield LeftRow(effect_id=effect_id, kind=kind, sub_id=sub_id, text=text)
+                yield AbsentEffect(effect_id=effect_id, kind=kind, sub_id=sub_id, text=text)
 
     # Effects.
 
-    def _waits(self, row: Mapping[str, Any]) -> list[str]:
+    def _waits(self, document: Mapping[str, Any]) -> list[str]:
         """Return the reasons for an effect's delay that its document does not record."""
         context = self.context
-        if row.get("state") not in (State.PENDING, State.PAUSED, State.BLOCKED):
+        if document.get("state") not in (State.PENDING, State.PAUSED, State.BLOCKED):
             return []
-        waits = [flow] if (flow := context.flow_wait(row)) else []
-        if tenant := context.tenant_paused():
-            waits.append(tenant)
-        sub_id, bot_id = str(row.get("sub_id") or ""), str(row.get("bot_id") or "")
-        rule = context.rule(sub_id)
-        if paused := context.paused(sub_id, rule.bot_id if isinstance(rule, Subscription) else bot_id):
-            waits.append(paused)
-        if row.get("kind") == LAUNCH and row.get("state") == State.PENDING:
-            if isinstance(rule, str):
-                waits.append(f"its subscription is unreadable, so every attempt fails until it is fixed: {rule}")
-            elif rule is None and not paused:
+        sub_id = str(document.get("sub_id") or "")
+        subscription = context.subscription(sub_id)
+        bot_id = subscription.bot_id if isinstance(subscription, Subscription) else str(document.get("bot_id") or "")
+        paused = context.paused(sub_id, bot_id)
+        waits = [wait for wait in (context.flow_wait(document), context.tenant_paused(), paused) if wait]
+        if document.get("kind") == LAUNCH and document.get("state") == State.PENDING:
+            if isinstance(subscription, str):
+                waits.append(
+                    f"its subscription is unreadable, so every attempt fails until it is fixed: {subscription}"
+                )
+            elif subscription is None and not paused:
                 waits.append("it will be dropped because its subscription was removed")
-            elif rule is not None and not rule.enabled:
+            elif subscription is not None and not subscription.enabled:
                 waits.append("it will be dropped because its subscription is disabled")
-            elif rule is not None and rule.delay and not row.get("claims") and _is_later(row, context):
-                waits.append(f"its subscription has a delay of {duration_text(rule.delay)}")
+            elif (
+                subscription is not None
+                and subscription.delay
+                and not document.get("claims")
+                and _is_later(document, context)
+            ):
+                waits.append(f"its subscription has a delay of {duration_text(subscription.delay)}")
         return waits
 
 
-def _is_later(row: Mapping[str, Any], context: ExplainContext) -> bool:
-    return isinstance(due := row.get("not_before"), datetime) and due > context.now
+def _is_later(document: Mapping[str, Any], context: ExplainContext) -> bool:
+    due = document.get("not_before")
+    return isinstance(due, datetime) and due > context.now
 
 
-def _matched(rules: Iterable[RuleVerdict]) -> list[RuleVerdict]:
-    return [rule for rule in rules if rule.verdict is Verdict.MATCHED]
+def _matched(matches: Iterable[SubscriptionMatch]) -> list[SubscriptionMatch]:
+    return [match for match in matches if match.verdict is MatchOutcome.MATCHED]
 
 
-def _expired_effect(effect_id: str, run: Mapping[str, Any]) -> LeftRow:
+def _expired_effect(effect_id: str, run: Mapping[str, Any]) -> AbsentEffect:
     """Describe an expired effect from its run record."""
-    summary = ran(run)
+    summary = describe_run(run)
     text = "its bot finished" if summary.error is None else f"its last run failed: {summary.error}"
     sub_id = split_key(effect_id)[-1]
-    return LeftRow(effect_id=effect_id, kind=LAUNCH, sub_id=sub_id, text=f"effect expired; {text}", run=summary)
+    return AbsentEffect(effect_id=effect_id, kind=LAUNCH, sub_id=sub_id, text=f"effect expired; {text}", run=summary)
 
 
 def _changes_since(then: Subscription, now: Subscription | None) -> tuple[str, ...]:
@@ -352,49 +383,48 @@ def _changes_since(then: Subscription, now: Subscription | None) -> tuple[str, .
     return tuple(changes)
 
 
-def of_waiting(
-    why: str, rules: Sequence[RuleVerdict], rows: Sequence[RowStory] = (), left: Sequence[LeftRow] = ()
+def _waiting_summary(
+    why: str, matches: Sequence[SubscriptionMatch], effects: Sequence[EffectSummary], absent: Sequence[AbsentEffect]
 ) -> str:
     """Summarize an undrained event. It may already have effects if a drain crashed after creating them."""
-    if fired := _fired(rows, left):
+    if fired := _fired(effects, absent):
         return f"{fired}; the cursor has not reached it yet: {why}"
-    matching = [rule.sub_id for rule in rules if rule.verdict is Verdict.MATCHED]
+    matching = [match.sub_id for match in _matched(matches)]
     if not matching:
         return f"has not fired: {why}"
     return f"has not fired: {why}; currently matches {_join_names(matching)}"
 
 
-def of_drained(
-    drained: Drained | None,
-    rules: Sequence[RuleVerdict],
-    rows: Sequence[RowStory],
-    left: Sequence[LeftRow],
-    skip_said: str,
+def _drained_summary(
+    drained: DrainBatch | None,
+    matches: Sequence[SubscriptionMatch],
+    effects: Sequence[EffectSummary],
+    absent: Sequence[AbsentEffect],
+    skip_reason: str,
 ) -> str:
     """Summarize a drained event."""
-    if fired := _fired(rows, left):
-        return fired + _near_miss(rules)
-    dead = [row for row in rows if row.kind == DEAD_EVENT]
-    if dead:
-        return f"did not fire: {skip_said or dead[0].text}" + (f"; {dead[0].text}" if skip_said else "")
-    if skip_said:
-        return f"did not fire: {skip_said}"
+    if fired := _fired(effects, absent):
+        return fired + _near_miss(matches)
+    dead = [effect.text for effect in effects if effect.kind == DEAD_EVENT]
+    reasons = [text for text in (skip_reason, *dead[:1]) if text]
+    if reasons:
+        return f"did not fire: {'; '.join(reasons)}"
     if drained is None:
         return "did not fire, as far as is known: no journal entry covers the event; run `outbox audit`"
-    return _unmatched(rules)
+    return _unmatched(matches)
 
 
-def _fired(rows: Sequence[RowStory], left: Sequence[LeftRow]) -> str:
+def _fired(effects: Sequence[EffectSummary], absent: Sequence[AbsentEffect]) -> str:
     """Summarize the event's effects, excluding dead-event records. Return "" if there are none."""
-    effects = _worst_first([row for row in rows if row.kind != DEAD_EVENT])
-    parts = [_effect_text(row) for row in effects] + [_absent_text(absent) for absent in left]
+    launched = _worst_first([effect for effect in effects if effect.kind != DEAD_EVENT])
+    parts = [*map(_effect_text, launched), *map(_absent_text, absent)]
     more = f"; and {len(parts) - _MAX_LISTED} more" if len(parts) > _MAX_LISTED else ""
     return f"fired: {'; '.join(parts[:_MAX_LISTED])}{more}" if parts else ""
 
 
-def _near_miss(rules: Sequence[RuleVerdict]) -> str:
+def _near_miss(matches: Sequence[SubscriptionMatch]) -> str:
     """Describe the closest subscription that did not match, which may be the one the operator is looking for."""
-    others = [rule for rule in rules if rule.verdict in {Verdict.TERM, Verdict.HORIZON}]
+    others = [match for match in matches if match.verdict in {MatchOutcome.TERM, MatchOutcome.HORIZON}]
     if not others:
         return ""
     nearest = max(others, key=nearness)
@@ -403,32 +433,32 @@ def _near_miss(rules: Sequence[RuleVerdict]) -> str:
     return f"; {len(others)} subscriptions did not match; the closest, {nearest.sub_id}, {nearest.text}"
 
 
-def _unmatched(rules: Sequence[RuleVerdict]) -> str:
-    if not rules:
+def _unmatched(matches: Sequence[SubscriptionMatch]) -> str:
+    if not matches:
         return "did not fire: there were no subscriptions"
-    nearest = max(rules, key=nearness)
-    if len(rules) == 1:
+    nearest = max(matches, key=nearness)
+    if len(matches) == 1:
         return f"did not fire: subscription {nearest.sub_id} {nearest.text}"
-    return f"did not fire: none of {len(rules)} subscriptions matched; the closest, {nearest.sub_id}, {nearest.text}"
+    return f"did not fire: none of {len(matches)} subscriptions matched; the closest, {nearest.sub_id}, {nearest.text}"
 
 
-def _effect_text(row: RowStory) -> str:
-    if row.kind == PROJECTION:
-        return f"the board's projection: {row.text}"
-    return f"subscription {row.sub_id}, bot {row.bot_id}: {row.text}"
+def _effect_text(effect: EffectSummary) -> str:
+    if effect.kind == PROJECTION:
+        return f"the board's projection: {effect.text}"
+    return f"subscription {effect.sub_id}, bot {effect.bot_id}: {effect.text}"
 
 
-def _absent_text(left: LeftRow) -> str:
-    return (
-        f"the board's projection: {left.text}"
-        if left.kind == PROJECTION
-        else f"subscription {left.sub_id}: {left.text}"
-    )
+def _absent_text(absent: AbsentEffect) -> str:
+    if absent.kind == PROJECTION:
+        return f"the board's projection: {absent.text}"
+    return f"subscription {absent.sub_id}: {absent.text}"
 
 
-def _worst_first(rows: Sequence[RowStory]) -> list[RowStory]:
+def _worst_first(effects: Sequence[EffectSummary]) -> list[EffectSummary]:
     order = {state.value: rank for rank, state in enumerate(_WORST_FIRST)}
-    return sorted(rows, key=lambda row: (order.get(row.state, -1), row.outcome == "delivered", row.effect_id))
+    return sorted(
+        effects, key=lambda effect: (order.get(effect.state, -1), effect.outcome == "delivered", effect.effect_id)
+    )
 
 
 def _join_names(names: Sequence[str]) -> str:

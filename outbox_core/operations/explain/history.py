@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DEAD_EVENT, PROJECTION, TASK
 from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.operations.explain.model import Asked, Ran, RowStory, Try
+from outbox_core.operations.explain.model import AttemptSummary, EffectSummary, OperatorAction, RunSummary
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-OUTCOMES = {
+_OUTCOMES = {
     "delivered": "its bot finished",
     "promoted": "its bot was assigned to the card",
     "subscription_not_found": "dropped: its subscription was removed before it ran",
@@ -40,6 +40,7 @@ _OPERATORS = {
     "cancel": "cancelled",
     "run_now": "made due",
 }
+_DEFERRALS = {"RetryLater": "deferred by RetryLater", "Unknown": "had no handler for it"}
 _ENDS = {
     "reclaim": "lease expired; the effect was reclaimed",
     "retry": "failed; retry scheduled",
@@ -54,37 +55,38 @@ _ENDS = {
 }
 
 
-def describe_effect(row: Mapping[str, Any], now: datetime, waits: Iterable[str] = ()) -> RowStory:
+def describe_effect(document: Mapping[str, Any], now: datetime, waits: Iterable[str] = ()) -> EffectSummary:
     """Describe a stored effect, including its run record if the document has a `run` key.
 
     `now` is server time. `waits` lists external reasons why an unsettled effect is waiting.
     """
-    history = [entry for entry in _list(row.get("history")) if isinstance(entry, Mapping)]
-    run = row.get("run")
-    return RowStory(
-        effect_id=str(row.get("_id")),
-        kind=_text(row, "kind"),
-        sub_id=_text(row, "sub_id"),
-        bot_id=_text(row, "bot_id"),
-        state=_text(row, "state"),
-        outcome=_text(row, "outcome") if row.get("state") == State.DONE else "",
-        attempts=_count(row, "attempts"),
-        claims=_count(row, "claims"),
-        text=_status_text(row, now, list(waits)),
-        created_at=_time(row, "created_at"),
-        due_at=_time(row, "not_before") if row.get("state") in UNFINISHED else None,
-        tries=tuple(_attempts(row, history, now)),
+    stored = document.get("history")
+    history = [entry for entry in stored if isinstance(entry, Mapping)] if isinstance(stored, list) else []
+    run = document.get("run")
+    return EffectSummary(
+        effect_id=str(document.get("_id")),
+        kind=_text(document, "kind"),
+        sub_id=_text(document, "sub_id"),
+        bot_id=_text(document, "bot_id"),
+        state=_text(document, "state"),
+        outcome=_text(document, "outcome") if document.get("state") == State.DONE else "",
+        attempts=_count(document, "attempts"),
+        claims=_count(document, "claims"),
+        text=_status_text(document, now, list(waits)),
+        created_at=_time(document, "created_at"),
+        due_at=_time(document, "not_before") if document.get("state") in UNFINISHED else None,
+        tries=tuple(_attempts(document, history, now)),
         asked=tuple(_operator_action(entry) for entry in history if _is_operator_action(entry)),
-        run=ran(run) if isinstance(run, Mapping) else None,
-        traceback=_text(row, "traceback"),
+        run=describe_run(run) if isinstance(run, Mapping) else None,
+        traceback=_text(document, "traceback"),
     )
 
 
-def ran(run: Mapping[str, Any]) -> Ran:
+def describe_run(run: Mapping[str, Any]) -> RunSummary:
     """Describe a run record. Argument values are omitted because they include subscription variables."""
     arguments = run.get("args")
     error = run.get("error")
-    return Ran(
+    return RunSummary(
         bot_id=_text(run, "bot_id"),
         worker=_text(run, "claimed_by"),
         started_at=_time(run, "started_at"),
@@ -102,35 +104,39 @@ def moment(value: datetime | None) -> str:
 
 
 def _status_text(  # noqa: PLR0911 - one return per state
-    row: Mapping[str, Any], now: datetime, waits: Sequence[str]
+    document: Mapping[str, Any], now: datetime, waits: Sequence[str]
 ) -> str:
     """Return one line with an effect's state and what it is waiting for."""
-    error, error_class = _text(row, "last_error"), _text(row, "error_class")
-    due, worker = _time(row, "not_before"), _text(row, "claimed_by")
-    match row.get("state"):
+    error = _text(document, "last_error")
+    due = _time(document, "not_before")
+    worker = _text(document, "claimed_by")
+    match document.get("state"):
         case State.DONE:
-            outcome = OUTCOMES.get(_text(row, "outcome"), f"done: {_text(row, 'outcome') or 'no outcome is stored'}")
-            if row.get("outcome") == "delivered":
-                outcome = _FINISHED.get(_text(row, "kind"), outcome)
-            return f"{outcome}, at {moment(_time(row, 'done_at'))}"
+            outcome = _OUTCOMES.get(
+                _text(document, "outcome"), f"done: {_text(document, 'outcome') or 'no outcome is stored'}"
+            )
+            if document.get("outcome") == "delivered":
+                outcome = _FINISHED.get(_text(document, "kind"), outcome)
+            return f"{outcome}, at {moment(_time(document, 'done_at'))}"
         case State.FAILED:
-            what = "a dead event" if row.get("kind") == DEAD_EVENT else "a dead letter"
-            return f"{what} since {moment(_time(row, 'updated_at'))}: {error or 'no error is stored'}"
+            what = "a dead event" if document.get("kind") == DEAD_EVENT else "a dead letter"
+            return f"{what} since {moment(_time(document, 'updated_at'))}: {error or 'no error is stored'}"
         case State.CLAIMED if due is not None and due > now:
-            return f"claimed by {worker} at {moment(_time(row, 'claimed_at'))}; lease expires at {moment(due)}"
+            return f"claimed by {worker} at {moment(_time(document, 'claimed_at'))}; lease expires at {moment(due)}"
         case State.CLAIMED:
             return f"the lease of worker {worker} expired at {moment(due)}; waiting to be reclaimed"
         case State.PAUSED:
             return "paused" + _because(waits or ["no pause is active, so the next sweep will resume it"])
         case State.BLOCKED:
-            return f"waiting for ordering key {_text(row, 'ordering_key').partition('|')[2]!r}" + _because(waits)
+            return f"waiting for ordering key {_text(document, 'ordering_key').partition('|')[2]!r}" + _because(waits)
         case State.PENDING:
             if due is None:
                 return "it has no due time; the next sweep will dead-letter it"
-            why = _retry_reason(error, error_class)
+            why = _retry_reason(error, _text(document, "error_class"))
             if due > now:
                 return f"waiting until {moment(due)}{why}" + _because(waits)
-            of_queue = f" of queue {queue}" if (queue := broker_queue(_text(row, "queue"))) else ""
+            queue = broker_queue(_text(document, "queue"))
+            of_queue = f" of queue {queue}" if queue else ""
             return f"due since {moment(due)}{why}" + _because(waits or [f"waiting for a worker{of_queue}"])
         case unknown:
             return f"unknown state: {unknown!r:.80}"
@@ -147,42 +153,48 @@ def _because(waits: Sequence[str]) -> str:
     return "".join(f"; {why}" for why in waits)
 
 
-def _attempts(row: Mapping[str, Any], history: Sequence[Mapping[str, Any]], now: datetime) -> list[Try]:
+def _attempts(document: Mapping[str, Any], history: Sequence[Mapping[str, Any]], now: datetime) -> list[AttemptSummary]:
     """Return the claims in the effect's history, followed by the latest claim."""
     attempts = [_attempt(entry) for entry in history if not _is_operator_action(entry) and entry.get("claim_id")]
-    last = _text(row, "claim_id")
-    if not last or any(attempt.claim_id == last for attempt in attempts):
-        return attempts
-    attempts.extend(_last_attempt(row, last, now))
+    last = _text(document, "claim_id")
+    if last and all(attempt.claim_id != last for attempt in attempts):
+        attempts += _last_attempt(document, last, now)
     return attempts
 
 
-def _last_attempt(row: Mapping[str, Any], claim_id: str, now: datetime) -> list[Try]:
+def _last_attempt(document: Mapping[str, Any], claim_id: str, now: datetime) -> list[AttemptSummary]:
     """Describe the latest claim, which has no history entry."""
-    error, error_class = _text(row, "last_error"), _text(row, "error_class")
-    due, ended_at = _time(row, "not_before"), _time(row, "updated_at")
-    match row.get("state"):
+    error = ""
+    error_class = _text(document, "error_class")
+    due = _time(document, "not_before")
+    ended_at = _time(document, "updated_at")
+    match document.get("state"):
         case State.CLAIMED:
-            ended, ended_at, error = "in hand", None, ""
+            ended = "in hand"
+            ended_at = None
             text = "holds the lease" if due is not None and due > now else "lease expired without an outcome"
-        case State.DONE if row.get("outcome") in {"discarded", "rematched", "cancelled"}:
+        case State.DONE if document.get("outcome") in {"discarded", "rematched", "cancelled"}:
             return []
         case State.DONE:
-            ended = "done" if row.get("outcome") in {"delivered", "promoted", "enqueued"} else "drop"
-            ended_at, text, error = _time(row, "done_at"), _ENDS[ended], ""
+            ended = "done" if document.get("outcome") in {"delivered", "promoted", "enqueued"} else "drop"
+            ended_at = _time(document, "done_at")
+            text = _ENDS[ended]
         case State.FAILED:
-            ended, text = "fail", _ENDS["fail"]
+            ended = "fail"
+            text = _ENDS[ended]
+            error = _text(document, "last_error")
         case _:
             # A release writes no history entry, so infer its cause from the due time and error.
-            reasons = {"RetryLater": "deferred by RetryLater", "Unknown": "had no handler for it"}
-            deferred = error_class in reasons and due != row.get("due_at")
-            ended, text = "given back", reasons[error_class] if deferred else "released without running"
-            error = error if deferred else ""
+            ended = "given back"
+            text = "released without running"
+            if error_class in _DEFERRALS and due != document.get("due_at"):
+                text = _DEFERRALS[error_class]
+                error = _text(document, "last_error")
     return [
-        Try(
-            worker=_text(row, "claimed_by"),
+        AttemptSummary(
+            worker=_text(document, "claimed_by"),
             claim_id=claim_id,
-            claimed_at=_time(row, "claimed_at"),
+            claimed_at=_time(document, "claimed_at"),
             ended_at=ended_at,
             ended=ended,
             text=text,
@@ -192,9 +204,9 @@ def _last_attempt(row: Mapping[str, Any], claim_id: str, now: datetime) -> list[
     ]
 
 
-def _attempt(entry: Mapping[str, Any]) -> Try:
+def _attempt(entry: Mapping[str, Any]) -> AttemptSummary:
     edge = _text(entry, "edge")
-    return Try(
+    return AttemptSummary(
         worker=_text(entry, "claimed_by"),
         claim_id=_text(entry, "claim_id"),
         claimed_at=_time(entry, "claimed_at"),
@@ -211,19 +223,15 @@ def _is_operator_action(entry: Mapping[str, Any]) -> bool:
     return entry.get("edge") in _OPERATORS or bool(entry.get("by"))
 
 
-def _operator_action(entry: Mapping[str, Any]) -> Asked:
+def _operator_action(entry: Mapping[str, Any]) -> OperatorAction:
     edge = _text(entry, "edge")
-    return Asked(
+    return OperatorAction(
         what=_OPERATORS.get(edge, "made again"),
         at=_time(entry, "at"),
         by=_text(entry, "by"),
         why=_text(entry, "why"),
         operation=_text(entry, "operation"),
     )
-
-
-def _list(value: object) -> list[Any]:
-    return value if isinstance(value, list) else []
 
 
 def _text(document: Mapping[str, Any], name: str) -> str:
@@ -233,7 +241,8 @@ def _text(document: Mapping[str, Any], name: str) -> str:
 
 def _count(document: Mapping[str, Any], name: str) -> int:
     value = document.get(name)
-    return int(value) if isinstance(value, int | float) and value == value and abs(value) < 2**53 else 0  # noqa: PLR0124 - NaN check
+    # The comparison is also false for NaN.
+    return int(value) if isinstance(value, int | float) and abs(value) < 2**53 else 0
 
 
 def _time(document: Mapping[str, Any], name: str) -> datetime | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from outbox_core.events.subscriptions import Term, mismatch
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
 
 
-class Stands(StrEnum):
+class DrainStatus(StrEnum):
     """The drain status of a sequence number."""
 
     DRAINED = "drained"
@@ -33,7 +33,7 @@ class Stands(StrEnum):
     """Allocated, but no event is stored."""
 
 
-class Verdict(StrEnum):
+class MatchOutcome(StrEnum):
     """The result of matching one subscription against one event."""
 
     MATCHED = "matched"
@@ -51,7 +51,7 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RuleVerdict:
+class SubscriptionMatch:
     """The match result for one subscription.
 
     `version` is the version evaluated, or "" if unknown. `since` lists later changes to the subscription. `row`
@@ -60,7 +60,7 @@ class RuleVerdict:
 
     sub_id: str
     bot_id: str
-    verdict: Verdict
+    verdict: MatchOutcome
     text: str
     term: str = ""
     version: str = ""
@@ -69,7 +69,7 @@ class RuleVerdict:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Drained:
+class DrainBatch:
     """The batch that drained the event. `rules_known` is true if its subscriptions were stored and evaluated.
 
     `skip` is the recorded reason why the event launches nothing, regardless of subscriptions. `times` counts the
@@ -84,7 +84,7 @@ class Drained:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Try:
+class AttemptSummary:
     """One claim of an effect. `ended` is an edge name, or `in hand` while it is still claimed.
 
     `claimed_at` is None for older claims, whose start is not stored.
@@ -101,7 +101,7 @@ class Try:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Asked:
+class OperatorAction:
     """An operator's action on an effect."""
 
     what: str
@@ -112,7 +112,7 @@ class Asked:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Ran:
+class RunSummary:
     """A run record: argument names, timing and result."""
 
     bot_id: str
@@ -126,7 +126,7 @@ class Ran:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RowStory:
+class EffectSummary:
     """An effect's status and its last 20 attempts, oldest first."""
 
     effect_id: str
@@ -140,25 +140,25 @@ class RowStory:
     text: str
     created_at: datetime | None
     due_at: datetime | None = None
-    tries: tuple[Try, ...] = ()
-    asked: tuple[Asked, ...] = ()
-    run: Ran | None = None
+    tries: tuple[AttemptSummary, ...] = ()
+    asked: tuple[OperatorAction, ...] = ()
+    run: RunSummary | None = None
     traceback: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LeftRow:
+class AbsentEffect:
     """A missing effect, known only from its run record or its batch."""
 
     effect_id: str
     kind: str
     sub_id: str
     text: str
-    run: Ran | None = None
+    run: RunSummary | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EventTold:
+class EventSummary:
     """A stored event. Unreadable fields are None, and `data` is included only on request."""
 
     attributes: Attributes | None
@@ -175,13 +175,13 @@ class EventExplanation:
     seq: int
     event_id: str
     verdict: str
-    stands: Stands
+    stands: DrainStatus
     text: str
-    event: EventTold
-    drained: Drained | None = None
-    rules: tuple[RuleVerdict, ...] = ()
-    rows: tuple[RowStory, ...] = ()
-    left: tuple[LeftRow, ...] = ()
+    event: EventSummary
+    drained: DrainBatch | None = None
+    rules: tuple[SubscriptionMatch, ...] = ()
+    rows: tuple[EffectSummary, ...] = ()
+    left: tuple[AbsentEffect, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -200,7 +200,7 @@ class CardExplanation:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Reason:
+class MismatchReason:
     """Why a group of events launched nothing, with the newest as an example."""
 
     name: str
@@ -225,7 +225,7 @@ class SubscriptionExplanation:
     first_seq: int
     last_seq: int
     matched: int
-    reasons: tuple[Reason, ...]
+    reasons: tuple[MismatchReason, ...]
     rows: Mapping[str, int]
 
     @property
@@ -245,15 +245,19 @@ class EffectExplanation:
     tenant_id: str
     effect_id: str
     verdict: str
-    row: RowStory | None
-    run: Ran | None
-    rule: RuleVerdict | None
+    row: EffectSummary | None
+    run: RunSummary | None
+    rule: SubscriptionMatch | None
     event: EventExplanation | None
     card: Card | None
-    asked: tuple[Asked, ...] = ()
+    asked: tuple[OperatorAction, ...] = ()
 
 
-SKIPS = {
+Explanation: TypeAlias = EventExplanation | CardExplanation | SubscriptionExplanation | EffectExplanation
+
+_MAX_VALUES = 8
+_NEARNESS = {term: index for index, term in enumerate(Term)}
+_SKIPS = {
     "void": "there is no event: the sequence number was allocated but never used",
     "undecodable": "its stored document cannot be read; it is a dead letter",
     "poison": "no drain could match it; it is a dead letter",
@@ -261,35 +265,44 @@ SKIPS = {
     "observational": "it reports on a run, so it launches nothing",
     "machine_caused": "it reports an automatic change, so it launches nothing",
 }
-"""Descriptions of the recorded skip reasons."""
 
 
 def skip_text(reason: str) -> str:
     """Describe a recorded skip reason."""
-    return SKIPS.get(reason, f"it was skipped: {reason}")
+    return _SKIPS.get(reason, f"it was skipped: {reason}")
 
 
-def judged(rule: Subscription, attributes: Attributes, seq: int, *, then: bool) -> RuleVerdict:
+def describe_match(subscription: Subscription, attributes: Attributes, seq: int, *, drained: bool) -> SubscriptionMatch:
     """Match an enabled subscription against an event, reporting the first term that fails."""
-    term = mismatch(rule, attributes)
+    term = mismatch(subscription, attributes)
+    term_name = ""
     # As in the drain, reasons that apply to every subscription take precedence.
-    if term not in {Term.OBSERVATIONAL, Term.MACHINE} and rule.horizon.covers(seq):
-        verdict, text = Verdict.HORIZON, "was created or enabled after the event was appended"
+    if term not in {Term.OBSERVATIONAL, Term.MACHINE} and subscription.horizon.covers(seq):
+        verdict = MatchOutcome.HORIZON
+        text = "was created or enabled after the event was appended"
     elif term is not None:
-        verdict, text = Verdict.TERM, term_text(rule, attributes, term)
+        verdict = MatchOutcome.TERM
+        text = _term_text(subscription, attributes, term)
+        term_name = term.value
     else:
-        verdict, text = Verdict.MATCHED, "matched" if then else "matches"
-    term_name = "" if term is None or verdict is Verdict.HORIZON else term.value
-    return RuleVerdict(
-        sub_id=rule.sub_id, bot_id=rule.bot_id, verdict=verdict, text=text, term=term_name, version=rule.version
+        verdict = MatchOutcome.MATCHED
+        text = "matched" if drained else "matches"
+    return SubscriptionMatch(
+        sub_id=subscription.sub_id,
+        bot_id=subscription.bot_id,
+        verdict=verdict,
+        text=text,
+        term=term_name,
+        version=subscription.version,
     )
 
 
-def term_text(rule: Subscription, attributes: Attributes, term: Term) -> str:
+def _term_text(subscription: Subscription, attributes: Attributes, term: Term) -> str:
     """Describe what a term requires and what the event had."""
-    snapshot, match = attributes.snapshot, rule.match
+    snapshot = attributes.snapshot
+    match = subscription.match
     comparisons: Mapping[Term, tuple[Sequence[str], Sequence[str] | str]] = {
-        Term.REPO: ([rule.repo], snapshot.repo),
+        Term.REPO: ([subscription.repo], snapshot.repo),
         Term.SOURCE: (match.sources, attributes.source),
         Term.TYPE: (match.types, attributes.type),
         Term.ACTION: (match.actions, attributes.action),
@@ -303,35 +316,17 @@ def term_text(rule: Subscription, attributes: Attributes, term: Term) -> str:
     if term is Term.MACHINE:
         return f"launches nothing for an automatic change ({attributes.reason})"
     expected, actual = comparisons[term]
-    return (
-        f"needs {term.value} {listed(expected)}, the event had {actual!r}"
-        if isinstance(actual, str)
-        else (f"needs {term.value} {listed(expected)}, the event had {listed(actual)}")
-    )
+    had = repr(actual) if isinstance(actual, str) else _abbreviated(actual)
+    return f"needs {term.value} {_abbreviated(expected)}, the event had {had}"
 
 
-HIDDEN = "***"
+def _abbreviated(values: Sequence[str]) -> str:
+    more = f", and {len(values) - _MAX_VALUES} more" if len(values) > _MAX_VALUES else ""
+    return "[" + ", ".join(values[:_MAX_VALUES]) + more + "]"
 
 
-def names_alone(values: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Replace every value with HIDDEN, because bot arguments may be secrets."""
-    return dict.fromkeys(values, HIDDEN)
-
-
-_SHOWN = 8
-
-
-def listed(values: Sequence[str]) -> str:
-    """Format values as an abbreviated list."""
-    more = f", and {len(values) - _SHOWN} more" if len(values) > _SHOWN else ""
-    return "[" + ", ".join(values[:_SHOWN]) + more + "]"
-
-
-_NEARNESS = {term: index for index, term in enumerate(Term)}
-
-
-def nearness(verdict: RuleVerdict) -> int:
+def nearness(verdict: SubscriptionMatch) -> int:
     """Rank how close a subscription came to matching. Failing on a later term ranks higher."""
-    if verdict.verdict is Verdict.HORIZON:
+    if verdict.verdict is MatchOutcome.HORIZON:
         return len(_NEARNESS)
     return _NEARNESS[Term(verdict.term)] if verdict.term else -1

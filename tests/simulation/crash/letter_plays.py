@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import join_key
 from outbox_core.effects.dead_letters import Settling
 from outbox_core.errors import DefinitiveError
-from outbox_core.operations.dead_letters.api import DeadLetters, dead_filter
+from outbox_core.operations.dead_letters import DeadLetters, dead_filter
 from tests.oracle import Rest
 from tests.simulation.crash.lifecycle_plays import LETTERS
 from tests.simulation.crash.plays import THING, Play, drained, logged, nothing, rules, says

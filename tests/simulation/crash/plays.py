@@ -33,7 +33,7 @@ from outbox_core.events.bots import Bot
 from outbox_core.events.drain import drain_group, drain_tenant
 from outbox_core.events.subscribing import add_subscription, enable_subscription
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.operations.audit.tenant import repair_tenant
+from outbox_core.operations.audit import repair_tenant
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.ingest import ingest_delivery
 from outbox_core.worker import slice as slices

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.dead_letters import DeadFilter, OperatorRequest, Settling
 from outbox_core.errors import DefinitiveError
-from outbox_core.operations.dead_letters.resolve import RateLimiter, settle_dead_letters
+from outbox_core.operations.dead_letters import settle_dead_letters
+from outbox_core.operations.replay import RateLimiter
 from outbox_core.worker.slice import run_slice
 from tests.oracle import DELIVERED, Rest, Rule
 from tests.simulation.interleave.cast import LEASE, cast
@@ -46,7 +47,7 @@ def _settles(name: str, settling: Settling, until: datetime) -> Play:
 
     def play(store: TenantStore, runtime: Runtime) -> None:
         # A letter a page.
-        settle_dead_letters(store, runtime, settling, said, DeadFilter(until=until), pace=RateLimiter(runtime, 1))
+        settle_dead_letters(store, runtime, settling, said, DeadFilter(until=until), limiter=RateLimiter(runtime, 1))
 
     return play
 

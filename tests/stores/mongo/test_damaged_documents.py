@@ -16,7 +16,7 @@ from outbox_core.boards.api import Boards
 from outbox_core.errors import InvariantError, TransientError
 from outbox_core.events.drain import drain_tenant
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.operations.dead_letters.api import whole_letter
+from outbox_core.operations.dead_letters import whole_letter
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.worker.slice import run_slice
 from outbox_core.worker.ticks import repair_undrained

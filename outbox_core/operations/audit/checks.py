@@ -1,31 +1,40 @@
-"""Compare a page of the log with the journal to derive the expected effects and find inconsistencies."""
+"""Derive the expected effects from the log and the journal, and compare them with the stored ones."""
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import join_key
-from outbox_core.effects.model import DEAD_EVENT, NewEffect
+from outbox_core.common.ids import join_key, split_key
+from outbox_core.common.limits import DONE_TTL
+from outbox_core.effects.dead_letters import SETTLED_BY_OPERATORS
+from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION, NewEffect, key_of
 from outbox_core.effects.outcomes import bounded
 from outbox_core.events.matching import BY_RULES, SubscriptionIndex, effects_for_event
 from outbox_core.events.model import Event, Tombstone, Undecodable, missing_between
 from outbox_core.events.planning import CARD_GONE, POISON, UNDECODABLE, VOID
-from outbox_core.events.subscriptions import name_of_set
+from outbox_core.events.subscriptions import Subscription, mismatch, name_of_set
 from outbox_core.operations.audit.report import UNPROVEN, Fault, Finding
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.effects.store import CreatedEffect
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import JournalEntry
     from outbox_core.store import TenantStore
 
-MATCHED, UNMATCHED = "matched", "unmatched"
-_CACHE_SIZE = 16
+
+_MARGIN = timedelta(hours=1)
+"""Allowance for server clock adjustments when deciding whether an effect may have expired."""
+
+_AT_ONCE = 1_000
+_CACHED_SUBSCRIPTIONS = 1_000
+_CACHED_INDEXES = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,21 +51,21 @@ class Page:
 class Expected:
     """The effects expected for one log entry, each with its earliest drain time (None if unknown).
 
-    `judged` means that the subscriptions at drain time are known, so any other effect is unexpected. `parked` means
-    that the event was dead-lettered, so a replay may have created effects from later subscriptions.
+    `complete` means that the subscriptions at drain time are known, so any other effect is unexpected. If the event
+    was `dead_lettered`, a replay may have created effects from later subscriptions.
     """
 
     entry: LogEntry
-    rows: dict[str, tuple[NewEffect, datetime | None]] = field(default_factory=dict)
-    judged: bool = True
-    parked: bool = False
+    effects: dict[str, tuple[NewEffect, datetime | None]] = field(default_factory=dict)
+    complete: bool = True
+    dead_lettered: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class _BatchResult:
     """The effects (None if unknown) and report category of a log entry according to one journal entry."""
 
-    rows: tuple[NewEffect, ...] | None
+    effects: tuple[NewEffect, ...] | None
     name: str = ""
     fault: Fault | None = None
     text: str = ""
@@ -69,11 +78,11 @@ class LogAuditor:
         self.numbers: Counter[str] = Counter()
         self._store = store
         self._first_seq = first_seq
-        self._rules: OrderedDict[str, SubscriptionIndex | None] = OrderedDict()
+        self._indexes: OrderedDict[str, SubscriptionIndex | None] = OrderedDict()
         self._reported_missing: set[str] = set()
         self._expected_counts: dict[str, int | None] = {}
 
-    def judge(self, page: Page) -> tuple[Sequence[Expected], Sequence[Finding]]:
+    def check(self, page: Page) -> tuple[Sequence[Expected], Sequence[Finding]]:
         """Return the page's expected effects and findings, using at most two reads per subscription set."""
         valid = [entry for entry in page.journal if _is_valid(entry)]
         overlapping = [entry for entry in valid if entry.last_seq >= page.first_seq]
@@ -132,7 +141,8 @@ class LogAuditor:
         if elsewhere:
             by_id |= self._store.progress.entries(elsewhere)
         for entry in begun:
-            before, previous = entry.first_seq - 1, by_id.get(entry.follows)
+            before = entry.first_seq - 1
+            previous = by_id.get(entry.follows)
             if (not before and not entry.follows) or (previous is not None and previous.last_seq >= before):
                 continue
             if any(_drained_later(other, entry) and other.first_seq <= before <= other.last_seq for other in valid):
@@ -142,10 +152,8 @@ class LogAuditor:
             if not entry.follows:
                 yield self._altered(entry, "it has no predecessor but does not start at sequence 1")
             elif previous is None:
-                seq, text = (
-                    max(before, 1),
-                    f"journal entry {entry.follows}, which precedes {entry.entry_id}, is missing",
-                )
+                seq = max(before, 1)
+                text = f"journal entry {entry.follows}, which precedes {entry.entry_id}, is missing"
                 yield self._finding(Fault.JOURNAL_MISSING, seq, seq, text, entry_id=entry.follows)
             else:
                 yield self._altered(entry, f"there is a gap after its predecessor, which ends at {previous.last_seq}")
@@ -153,20 +161,20 @@ class LogAuditor:
     def _check_entry(
         self, entry: LogEntry, covering: Sequence[JournalEntry], skips: Mapping[str, Mapping[int, str]]
     ) -> tuple[Expected, list[Finding]]:
-        expected = Expected(entry=entry, judged=bool(covering))
+        expected = Expected(entry=entry, complete=bool(covering))
         found: dict[Fault, Finding] = {}
         name = ""
         for journaled in covering:
             reason = skips[journaled.entry_id].get(entry.seq, "")
             result = self._batch_result(entry, journaled, reason)
-            self._add(journaled.entry_id, result.rows)
-            expected.judged = expected.judged and result.rows is not None
-            expected.parked = expected.parked or reason in {UNDECODABLE, POISON}
-            for row in result.rows or ():
-                _, since = expected.rows.get(row.effect_id, (row, journaled.drained_at))
+            self._count_expected(journaled.entry_id, result.effects)
+            expected.complete = expected.complete and result.effects is not None
+            expected.dead_lettered = expected.dead_lettered or reason in {UNDECODABLE, POISON}
+            for effect in result.effects or ():
+                _, since = expected.effects.get(effect.effect_id, (effect, journaled.drained_at))
                 drained_at = journaled.drained_at
                 oldest = None if since is None or drained_at is None else min(since, drained_at)
-                expected.rows[row.effect_id] = (row, oldest)
+                expected.effects[effect.effect_id] = (effect, oldest)
             if result.fault is not None:
                 entry_id = "" if result.fault is Fault.EVENT_ALTERED else journaled.entry_id
                 seqs = (entry.seq, entry.seq)
@@ -193,9 +201,8 @@ class LogAuditor:
                 text = f"the event was readable when drained but no longer is: {entry.error}"
                 return _BatchResult(None, "", Fault.EVENT_ALTERED, text)
             case Event() if reason == VOID:
-                return _BatchResult(
-                    None, "", Fault.EVENT_ALTERED, "the entry was a tombstone when drained but is now an event"
-                )
+                text = "the entry was a tombstone when drained but is now an event"
+                return _BatchResult(None, "", Fault.EVENT_ALTERED, text)
             case Event() if reason == CARD_GONE:
                 return _BatchResult((), reason)
             case Event() if reason in BY_RULES:
@@ -212,19 +219,24 @@ class LogAuditor:
             self._reported_missing.add(journaled.rules)
             text = f"the batch's subscription snapshot {journaled.rules} is missing or altered"
             return _BatchResult(None, UNPROVEN, None if reported else Fault.RULES_MISSING, text)
-        rows, skip = effects_for_event(event, index.candidates(event.attributes), frozenset(journaled.boards), {})
+        effects, skip = effects_for_event(event, index.candidates(event.attributes), frozenset(journaled.boards), {})
         if skip != reason:
             text = f"the journal records {reason or 'no'} skip for sequence {event.seq}; expected {skip or 'none'}"
             return _BatchResult(None, "", Fault.JOURNAL_ALTERED, text)
-        return _BatchResult(rows, skip or (MATCHED if rows else UNMATCHED))
+        return _BatchResult(effects, skip or ("matched" if effects else "unmatched"))
 
     def _dead(self, entry: Event | Undecodable, reason: str) -> NewEffect:
         """Build a dead event's record. The journal does not store the original error."""
         if isinstance(entry, Event):
-            event_id, document_id = entry.event_id, join_key(self._store.tenant_id, entry.event_id)
-            error, error_class = f"dead-lettered by the drain as {reason}; original error not kept", "NotKept"
+            event_id = entry.event_id
+            document_id = join_key(self._store.tenant_id, entry.event_id)
+            error = f"dead-lettered by the drain as {reason}; original error not kept"
+            error_class = "NotKept"
         else:
-            event_id, document_id, error, error_class = "", entry.document_id, entry.error, "UndecodableEvent"
+            event_id = ""
+            document_id = entry.document_id
+            error = entry.error
+            error_class = "UndecodableEvent"
         return NewEffect(
             tenant_id=self._store.tenant_id,
             seq=entry.seq,
@@ -238,18 +250,18 @@ class LogAuditor:
 
     def _index_of(self, name: str) -> SubscriptionIndex | None:
         """Return the index of a stored subscription set, or None if the set is incomplete or altered."""
-        if name not in self._rules:
-            rules = self._store.subscriptions.remembered(name)
-            intact = rules is not None and name_of_set(rules) == name
-            if len(self._rules) >= _CACHE_SIZE:
-                self._rules.popitem(last=False)
-            self._rules[name] = SubscriptionIndex(rules) if rules is not None and intact else None
-        self._rules.move_to_end(name)
-        return self._rules[name]
+        if name not in self._indexes:
+            subscriptions = self._store.subscriptions.remembered(name)
+            intact = subscriptions is not None and name_of_set(subscriptions) == name
+            if len(self._indexes) >= _CACHED_INDEXES:
+                self._indexes.popitem(last=False)
+            self._indexes[name] = SubscriptionIndex(subscriptions) if subscriptions is not None and intact else None
+        self._indexes.move_to_end(name)
+        return self._indexes[name]
 
-    def _add(self, entry_id: str, rows: tuple[NewEffect, ...] | None) -> None:
+    def _count_expected(self, entry_id: str, effects: tuple[NewEffect, ...] | None) -> None:
         so_far = self._expected_counts.get(entry_id, 0)
-        self._expected_counts[entry_id] = None if so_far is None or rows is None else so_far + len(rows)
+        self._expected_counts[entry_id] = None if so_far is None or effects is None else so_far + len(effects)
 
     def _miscounted(self, page: Page, overlapping: Sequence[JournalEntry]) -> Iterator[Finding]:
         """Check each journal entry's effect count once its last sequence number has been audited."""
@@ -288,8 +300,7 @@ def _is_valid(entry: JournalEntry) -> bool:
 
 
 def _drained_later(entry: JournalEntry, than: JournalEntry) -> bool:
-    both = entry.drained_at, than.drained_at
-    return both[0] is not None and both[1] is not None and both[0] > both[1]
+    return entry.drained_at is not None and than.drained_at is not None and entry.drained_at > than.drained_at
 
 
 def _drained_again(entry: JournalEntry, by: JournalEntry) -> bool:
@@ -304,3 +315,173 @@ def _covering(entries: Sequence[LogEntry], overlapping: Sequence[JournalEntry]) 
         for seq in seqs[bisect_left(seqs, entry.first_seq) : bisect_right(seqs, entry.last_seq)]:
             covering[seq].append(entry)
     return covering
+
+
+class EffectAuditor:
+    """Checks effects for one audit. `counts` holds the number of effects that passed, by reason."""
+
+    def __init__(self, store: TenantStore, floor: int) -> None:
+        self._pruned = range(1, floor + 1)  # An effect can outlast its event, whose id may then be reused.
+        self.counts: Counter[str] = Counter()
+        self._store = store
+        self._versions: dict[str, Sequence[Subscription]] = {}
+
+    def check(self, expected: Sequence[Expected], now: datetime) -> Iterator[Finding]:
+        """Yield findings for these entries' effects, using one or two reads per thousand effects."""
+        chunk: list[Expected] = []
+        count = 0
+        for item in expected:
+            chunk.append(item)
+            count += max(1, len(item.effects))
+            if count >= _AT_ONCE:
+                yield from self._check_chunk(chunk, now)
+                chunk = []
+                count = 0
+        yield from self._check_chunk(chunk, now)
+
+    def check_task(self, stored: CreatedEffect) -> Iterator[Finding]:
+        """Check a task against its key. No other record of it exists, so a deleted task cannot be detected."""
+        tenant_id = self._store.tenant_id
+        if key_of(stored.kind, tenant_id, stored.event_id, stored.sub_id) == stored.effect_id:
+            self.counts["standing"] += 1
+            return
+        text = "its key does not match its kind and task id"
+        yield Finding(
+            fault=Fault.ROW_ALTERED, tenant_id=tenant_id, first_seq=0, last_seq=0, text=text, effect_id=stored.effect_id
+        )
+
+    def _check_chunk(self, chunk: Sequence[Expected], now: datetime) -> Iterator[Finding]:
+        events = {item.entry.event_id: item for item in chunk if isinstance(item.entry, Event)}
+        dead = [
+            effect.document_id for item in chunk for effect, _ in item.effects.values() if effect.kind == DEAD_EVENT
+        ]
+        if not events and not dead:
+            return
+        by_id = {stored.effect_id: stored for stored in self._store.effects.made(events, dead)}
+        absent: list[tuple[Expected, NewEffect, datetime | None]] = []
+        for item in chunk:
+            for effect_id, (effect, since) in item.effects.items():
+                stored = by_id.pop(effect_id, None)
+                if stored is None:
+                    absent.append((item, effect, since))
+                    continue
+                altered = _altered_field(stored, effect)
+                if altered is None or (stored.seq or 0) in self._pruned:
+                    self.counts["standing"] += 1
+                else:
+                    yield self._finding(
+                        Fault.ROW_ALTERED, stored, item, f"the effect's {altered} changed after creation"
+                    )
+        for stored in by_id.values():
+            parts = split_key(stored.effect_id)
+            owner = events.get(join_key(*parts[1:-1])) or events.get(parts[1])
+            if owner is not None and (stored.seq or 0) not in self._pruned:
+                yield from self._check_unexpected(stored, owner)
+        yield from self._check_absent(absent, now)
+
+    def _check_absent(
+        self, absent: Sequence[tuple[Expected, NewEffect, datetime | None]], now: datetime
+    ) -> Iterator[Finding]:
+        launches = [effect.effect_id for _item, effect, _since in absent if effect.kind == LAUNCH]
+        finished = self._store.effects.finished_runs(launches) if launches else frozenset()
+        recent: list[tuple[NewEffect, datetime]] = []
+        for item, effect, since in absent:
+            earliest = _earliest_creation(item, since)
+            if effect.effect_id in finished:
+                self.counts["ran"] += 1
+            elif earliest is None or now - earliest >= DONE_TTL - _MARGIN:
+                self.counts["left"] += 1
+            else:
+                recent.append((effect, earliest))
+        effect_ids = [effect.effect_id for effect, _earliest in recent]
+        settled = self._store.audit.subjects(SETTLED_BY_OPERATORS, effect_ids) if effect_ids else frozenset()
+        for effect, earliest in recent:
+            if effect.effect_id in settled:
+                self.counts["settled"] += 1
+                continue
+            what = f"launch of {effect.bot_id} by {effect.sub_id}" if effect.kind == LAUNCH else effect.kind
+            yield Finding(
+                fault=Fault.ROW_MISSING,
+                tenant_id=effect.tenant_id,
+                first_seq=effect.seq,
+                last_seq=effect.seq,
+                text=f"the {what} is missing (expected since {earliest:%Y-%m-%d %H:%M:%SZ})",
+                effect_id=effect.effect_id,
+                event_id=effect.event_id,
+                owed=effect,
+            )
+
+    def _check_unexpected(self, stored: CreatedEffect, item: Expected) -> Iterator[Finding]:
+        """Check an effect whose event is in the log, but which no journal entry requires."""
+        event = item.entry
+        tenant_id = self._store.tenant_id
+        if not isinstance(event, Event):
+            return
+        if key_of(stored.kind, tenant_id, stored.event_id, stored.sub_id) != stored.effect_id:
+            yield self._finding(
+                Fault.ROW_ALTERED, stored, item, "its key does not match its kind, event and subscription"
+            )
+        elif stored.seq != event.seq or stored.attributes != event.attributes:
+            what = "sequence number" if stored.seq != event.seq else "event attributes"
+            yield self._finding(Fault.ROW_ALTERED, stored, item, f"the effect's {what} changed after creation")
+        elif (item.complete or item.dead_lettered) and not self._could_have_matched(stored, event):
+            text = "neither the subscriptions at drain time nor any stored version account for this effect"
+            yield self._finding(Fault.ROW_UNOWED, stored, item, text)
+        elif item.dead_lettered:
+            self.counts["rematched"] += 1
+        elif item.complete:
+            self.counts["raced"] += 1
+
+    def _could_have_matched(self, stored: CreatedEffect, event: Event) -> bool:
+        """Return whether an uncommitted batch could have created the effect.
+
+        This happens if a drain crashes or loses a race, and subscriptions or bindings change before the next drain.
+        """
+        if stored.kind == PROJECTION:
+            return event.attributes.tells_of_move
+        return any(
+            not subscription.horizon.covers(event.seq) and mismatch(subscription, event.attributes) is None
+            for subscription in self._versions_of(stored.sub_id)
+        )
+
+    def _versions_of(self, sub_id: str) -> Sequence[Subscription]:
+        """Return all known versions of a subscription. A drain stores them before it creates effects."""
+        if sub_id not in self._versions:
+            if len(self._versions) >= _CACHED_SUBSCRIPTIONS:
+                self._versions.clear()
+            current = self._store.subscriptions.get([sub_id]).get(sub_id)
+            kept = self._store.subscriptions.versions(sub_id)
+            self._versions[sub_id] = [*kept, *([current] if isinstance(current, Subscription) else [])]
+        return self._versions[sub_id]
+
+    def _finding(self, fault: Fault, stored: CreatedEffect, item: Expected, text: str) -> Finding:
+        return Finding(
+            fault=fault,
+            tenant_id=self._store.tenant_id,
+            first_seq=item.entry.seq,
+            last_seq=item.entry.seq,
+            text=text,
+            effect_id=stored.effect_id,
+            event_id=stored.event_id,
+        )
+
+
+def _earliest_creation(item: Expected, since: datetime | None) -> datetime | None:
+    """Return the earliest time at which an effect could have been created, or None if unknown.
+
+    After a crashed drain or a cursor rewind, an effect can predate its journal entry, but never its event.
+    """
+    return min(since, item.entry.recorded_at) if since is not None and isinstance(item.entry, Event) else since
+
+
+def _altered_field(stored: CreatedEffect, effect: NewEffect) -> str | None:
+    """Return the first altered field, or None. For dead events, compare only the sequence number and kind."""
+    fields: dict[str, tuple[object, object]] = {
+        "sequence number": (stored.seq, effect.seq),
+        "kind": (stored.kind or LAUNCH, effect.kind),
+    }
+    if effect.kind != DEAD_EVENT:
+        fields["event id"] = (stored.event_id, effect.event_id)
+        fields["subscription"] = (stored.sub_id, effect.sub_id)
+        fields["event attributes"] = (stored.attributes, effect.attributes)
+    return next((name for name, (actual, expected) in fields.items() if actual != expected), None)

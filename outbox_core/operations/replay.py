@@ -1,24 +1,22 @@
-"""Replay or discard a tenant's dead letters in rate-limited pages, each once even with concurrent operators."""
+"""Replay or discard a page of dead letters, each once even with concurrent operators."""
 
 from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from outbox_core.common.ids import dead_event_key, join_key
 from outbox_core.common.waiting import retry_transient
-from outbox_core.effects.dead_letters import DeadFilter, LetterKind, SettleReport, Settling
+from outbox_core.effects.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.states import State
 from outbox_core.errors import DefinitiveError, RowsRefusedError
 from outbox_core.events.model import Event, Tombstone, Undecodable
 from outbox_core.events.planning import match_event, read_match_context
-from outbox_core.operations.dead_letters.queries import list_dead_letters
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Sequence
 
     from outbox_core.effects.dead_letters import DeadLetter, OperatorRequest
     from outbox_core.lifecycle.store import LifecycleStore
@@ -28,9 +26,6 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 _log = logging.getLogger("outbox.dead")
-
-TOGETHER = 100
-"""Dead letters per page and per transaction."""
 
 _MAX_SLEEP_S = 0.5
 
@@ -55,53 +50,7 @@ class RateLimiter:
         return False
 
 
-def settle_dead_letters(
-    store: LifecycleStore,
-    runtime: Runtime,
-    settling: Settling,
-    said: OperatorRequest,
-    letters: DeadFilter | Sequence[DeadLetter],
-    *,
-    pace: RateLimiter,
-    tell: Callable[[SettleReport], object] | None = None,
-) -> SettleReport:
-    """Settle the given dead letters, or those matching a filter, and report the results.
-
-    A filter must set `until`, so that one command never replays a dead letter that fails again. One that failed again
-    after its page was listed is also skipped. Each page of effects commits with its audit records in one transaction,
-    and only one of several concurrent operators settles each dead letter.
-
-    `tell` is called after each page. A shutdown or crash leaves complete pages; repeat the call to continue. Raises
-    TransientError if the store is unavailable for GAP_GRACE. Completed work remains committed and audited.
-    """
-    settler, report = _PageSettler(store, runtime, settling, said), SettleReport()
-    for page in _pages(store, runtime, letters, min(TOGETHER, pace.rate)):
-        if not pace.wait(len(page)):
-            return report + SettleReport(ended=False)
-        report += settler.settle(page)
-        if tell is not None:
-            tell(report)
-    return report
-
-
-def _pages(
-    store: LifecycleStore, runtime: Runtime, letters: DeadFilter | Sequence[DeadLetter], size: int
-) -> Iterator[Sequence[DeadLetter]]:
-    if not isinstance(letters, DeadFilter):
-        for start in range(0, len(letters), size):
-            yield letters[start : start + size]
-        return
-    criteria, after = letters, None
-    while True:
-        page = _with_retries(runtime, partial(list_dead_letters, store, criteria, after=after, limit=size))
-        if page.letters:
-            yield page.letters
-        if page.next is None:
-            return
-        after = page.next
-
-
-class _PageSettler:
+class PageSettler:
     """Settles pages of dead letters under one operation id."""
 
     def __init__(self, store: LifecycleStore, runtime: Runtime, settling: Settling, request: OperatorRequest) -> None:
@@ -113,12 +62,12 @@ class _PageSettler:
     def settle(self, page: Sequence[DeadLetter]) -> SettleReport:
         """Settle a page and dispatch the work that became due."""
         replays = self._settling is Settling.REPLAY
-        rows = [
+        effects = [
             letter
             for letter in page
             if letter.kind is LetterKind.EFFECT or (letter.kind is LetterKind.EVENT and not replays)
         ]
-        report = self._effects(rows)
+        report = self._effects(effects)
         due = report.settled if replays else 0
         for letter in page:
             if letter.kind is LetterKind.EVENT and replays:
@@ -139,7 +88,7 @@ class _PageSettler:
         if not letters:
             return SettleReport()
         try:
-            settled = _with_retries(self._runtime, lambda: self._commit(letters))
+            settled = with_retries(self._runtime, lambda: self._commit(letters))
         except DefinitiveError as error:
             if len(letters) == 1:
                 return _failed(letters[0], error)
@@ -155,7 +104,8 @@ class _PageSettler:
         return SettleReport(settled=count, taken=len(letters) - count)
 
     def _commit(self, letters: Sequence[DeadLetter]) -> frozenset[str]:
-        effects, upto = self._store.effects, max(letter.parked_at for letter in letters)
+        effects = self._store.effects
+        upto = max(letter.parked_at for letter in letters)
         settle = effects.replay if self._settling is Settling.REPLAY else effects.discard
         with self._store.transactions.begin() as transaction:
             settled = settle(transaction, [letter.key for letter in letters], self._request, upto=upto)
@@ -172,11 +122,12 @@ class _PageSettler:
         return SettleReport(settled=int(result.settled), taken=int(not result.settled), rows=result.rows)
 
     def _delivery(self, letter: DeadLetter) -> SettleReport:
-        consumers, request = self._store.consumers, self._request
+        consumers = self._store.consumers
+        request = self._request
         settle = consumers.ask_replay if self._settling is Settling.REPLAY else consumers.resolve
         try:
             args = (letter.consumer_id, letter.event_id, request.by, request.why, request.operation)
-            settled = _with_retries(self._runtime, lambda: settle(*args, upto=letter.parked_at))
+            settled = with_retries(self._runtime, lambda: settle(*args, upto=letter.parked_at))
         except DefinitiveError as error:
             return _failed(letter, error)
         return SettleReport(settled=int(settled), taken=int(not settled))
@@ -186,7 +137,8 @@ def _failed(letter: DeadLetter, error: Exception) -> SettleReport:
     return SettleReport(failed=1, failures={letter.letter_id: " ".join(str(error).split())})
 
 
-def _with_retries(runtime: Runtime, call: Callable[[], _T]) -> _T:
+def with_retries(runtime: Runtime, call: Callable[[], _T]) -> _T:
+    """Call again after each TransientError, for at most GAP_GRACE."""
     return retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), call)
 
 
@@ -202,8 +154,8 @@ class Rematched:
     why: str = ""
 
 
-def rematch_event(store: TenantStore, runtime: Runtime, letter: DeadLetter, said: OperatorRequest) -> Rematched:
-    """Match a dead event again, create its effects, and settle its dead letter with an audit record (O01).
+def rematch_event(store: TenantStore, runtime: Runtime, letter: DeadLetter, request: OperatorRequest) -> Rematched:
+    """Match a dead event again, create its effects, and settle its dead letter with an audit record.
 
     As in a drain, its card must still exist and subscription horizons apply. Existing effects are unchanged, and a
     finished launch is not repeated. If matching fails again, the dead letter is unchanged. Effects may be created even
@@ -211,9 +163,8 @@ def rematch_event(store: TenantStore, runtime: Runtime, letter: DeadLetter, said
 
     Raises TransientError if the store is unavailable for GAP_GRACE.
     """
-    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
     created: set[str] = set()
-    result = retry_transient(runtime.clock, deadline, lambda: _rematch(store, runtime, letter, said, created))
+    result = with_retries(runtime, lambda: _rematch(store, runtime, letter, request, created))
     return replace(result, rows=len(created))
 
 
@@ -249,9 +200,9 @@ def _rematch(
     return Rematched(settled=settled)
 
 
-def _settle(store: TenantStore, letter: DeadLetter, request: OperatorRequest, rows: int) -> bool:
+def _settle(store: TenantStore, letter: DeadLetter, request: OperatorRequest, effect_count: int) -> bool:
     with store.transactions.begin() as transaction:
-        settled = store.effects.rematched(transaction, letter.letter_id, request, rows)
+        settled = store.effects.rematched(transaction, letter.letter_id, request, effect_count)
         transaction.commit()
     return settled
 

@@ -1,1 +1,0 @@
-"""List, replay and discard dead letters."""
