@@ -157,7 +157,6 @@ class RetryLater(Exception):  # noqa: N818 - a request, not an error
         if not isinstance(delay, timedelta):
             delay = timedelta(seconds=delay)
         if delay.total_seconds() < 0:
-            msg = "RetryLater: delay must not be negative"
-            raise ValueError(msg)
+            raise ValueError("RetryLater: delay must not be negative")
         super().__init__(reason or f"asked to be retried in {delay.total_seconds():g}s")
         self.delay = delay

@@ -8,138 +8,75 @@ import os
 import socket
 import sys
 from datetime import timedelta
+from inspect import Parameter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from outbox_core.boards.projectors import Projector
-from outbox_core.common.durations import as_duration
-from outbox_core.common.limits import duration_text
+from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.common.user_code import is_async, require_synchronous
 from outbox_core.effects.flow import NO_FLOW, Flow, RetryPolicy
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.bots import Bot
-from outbox_core.lifecycle.consumers import Start, require_consumer_id
 from outbox_core.lifecycle.observers import Observer
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-    from outbox_core.common.durations import Duration
-    from outbox_core.common.limits import Limits
+    from outbox_core.common.limits import Duration, Limits
     from outbox_core.events.model import Event
     from outbox_core.lifecycle.observers import Reconciliation
 
 _Function = TypeVar("_Function", bound="Callable[..., Any]")
+_Handler = TypeVar("_Handler", bound=Bot | Projector | Observer)
+
+_POSITIONAL = {Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL}
 
 
-class BotRegistry:
-    """Bots by id. `registry` is the process-wide instance."""
+class Registry(Generic[_Handler]):
+    """Handlers of one kind, by bot id, binding kind or consumer id."""
 
     def __init__(self) -> None:
-        self._bots: dict[str, Bot] = {}
+        self._handlers: dict[str, _Handler] = {}
 
-    def __iter__(self) -> Iterator[Bot]:
-        return iter(self._bots.values())
+    def __iter__(self) -> Iterator[_Handler]:
+        return iter(self._handlers.values())
 
-    def add(self, added: Bot) -> None:
-        """Register a bot, replacing it if its module was reloaded.
+    def add(self, handler: _Handler) -> None:
+        """Register a handler, replacing it if its module was reloaded.
 
         Raises ConfigurationError if another function has the id.
         """
-        registered = self._bots.get(added.bot_id)
-        if registered is not None and _qualified_name(registered) != _qualified_name(added):
-            raise ConfigurationError(
-                f"two bots are called {added.bot_id!r}: {_qualified_name(registered)} and {_qualified_name(added)}"
-            )
-        self._bots[added.bot_id] = added
+        wording = _wording(handler)
+        old_name = _qualified_name(self._handlers.get(wording.id, handler))
+        new_name = _qualified_name(handler)
+        if old_name != new_name:
+            raise ConfigurationError(f"{wording.conflict} {wording.id!r}: {old_name} and {new_name}")
+        self._handlers[wording.id] = handler
 
-    def get(self, bot_id: str) -> Bot | None:
-        """Return the bot, or None if it is not registered."""
-        return self._bots.get(bot_id)
-
-    def check(self, limits: Limits) -> None:
-        """Raise ConfigurationError if a bot's time limit exceeds the deployment's maximum."""
-        for handler in self:
-            _require_allowed(f"bot {handler.bot_id!r}", handler, limits)
-
-    def longest_limit(self, limits: Limits) -> timedelta:
-        """Return the longest time limit of any bot or projector. Projectors use EFFECT_TIME_LIMIT."""
-        return max(limits.effect_time_limit, *(handler.limit(limits) for handler in self), timedelta(0))
-
-
-class ProjectorRegistry:
-    """Projectors by binding kind. `projectors` is the process-wide instance."""
-
-    def __init__(self) -> None:
-        self._projectors: dict[str, Projector] = {}
-
-    def __iter__(self) -> Iterator[Projector]:
-        return iter(self._projectors.values())
-
-    def add(self, added: Projector) -> None:
-        """Register a projector, replacing it if its module was reloaded.
-
-        Raises ConfigurationError if another function has the kind.
-        """
-        registered = self._projectors.get(added.kind)
-        if registered is not None and _qualified_name(registered) != _qualified_name(added):
-            raise ConfigurationError(
-                f"two projectors are of kind {added.kind!r}: {_qualified_name(registered)} and {_qualified_name(added)}"
-            )
-        self._projectors[added.kind] = added
-
-    def get(self, kind: str) -> Projector | None:
-        """Return the projector, or None if it is not registered."""
-        return self._projectors.get(kind)
-
-
-class ObserverRegistry:
-    """Observers by consumer id. `observers` is the process-wide instance."""
-
-    def __init__(self) -> None:
-        self._observers: dict[str, Observer] = {}
-
-    def __iter__(self) -> Iterator[Observer]:
-        return iter(self._observers.values())
-
-    def add(self, added: Observer) -> None:
-        """Register an observer, replacing it if its module was reloaded.
-
-        Raises ConfigurationError if another function has the id.
-        """
-        registered = self._observers.get(added.consumer_id)
-        if registered is not None and _qualified_name(registered) != _qualified_name(added):
-            raise ConfigurationError(
-                f"two observers are registered for consumer {added.consumer_id!r}: "
-                f"{_qualified_name(registered)} and {_qualified_name(added)}"
-            )
-        self._observers[added.consumer_id] = added
-
-    def get(self, consumer_id: str) -> Observer | None:
-        """Return the observer, or None if it is not registered."""
-        return self._observers.get(consumer_id)
+    def get(self, handler_id: str) -> _Handler | None:
+        """Return the handler, or None if it is not registered."""
+        return self._handlers.get(handler_id)
 
     def ids(self) -> Sequence[str]:
-        """Return the ids of all consumers that this process has an observer for."""
-        return tuple(self._observers)
+        """Return the ids in the order of registration."""
+        return tuple(self._handlers)
 
     def check(self, limits: Limits) -> None:
-        """Raise ConfigurationError if an observer's time limit exceeds the deployment's maximum."""
-        for handler in self._observers.values():
-            _require_allowed(f"observer {handler.consumer_id!r}", handler, limits)
+        """Raise ConfigurationError if a handler's time limit exceeds the deployment's maximum."""
+        for handler in self:
+            if not isinstance(handler, Projector):
+                _require_allowed(handler, limits)
 
-    def longest_limit(self, limits: Limits) -> timedelta:
+    def longest_limit(self: Registry[Observer], limits: Limits) -> timedelta:
         """Return the longest time limit of any observer. Reconciliation uses MAX_TIME_LIMIT."""
-        registered = self._observers.values()
-        time_limits = (
-            handler.limit(limits) if handler.reconcile is None else limits.max_time_limit for handler in registered
-        )
+        time_limits = (one.limit(limits) if one.reconcile is None else limits.max_time_limit for one in self)
         return max(time_limits, default=timedelta(0))
 
 
-registry = BotRegistry()
-projectors = ProjectorRegistry()
-observers = ObserverRegistry()
+registry = Registry[Bot]()
+projectors = Registry[Projector]()
+observers = Registry[Observer]()
 
 
 def bot(  # noqa: PLR0913 - one keyword per option
@@ -231,6 +168,7 @@ def observer(
     observers may receive one event twice, or a whole batch if `idempotent` is set. Raises ConfigurationError if the id
     is taken or looks unstable across restarts, or if the function is unsuitable.
     """
+    from outbox_core.lifecycle.consumers import Start, require_consumer_id  # noqa: PLC0415 - senders do not need it
 
     def register(function: _Function) -> _Function:
         if start not in set(Start):
@@ -276,7 +214,8 @@ def load_bots(modules: Iterable[str]) -> None:
                 f"OUTBOX_BOTS: there is no module {module} on the import path (run from its folder, or set PYTHONPATH)"
             ) from error
         except Exception as error:
-            raise ConfigurationError(f"OUTBOX_BOTS: {module} does not import: {_error_summary(error)}") from error
+            summary = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
+            raise ConfigurationError(f"OUTBOX_BOTS: {module} does not import: {summary}") from error
 
 
 def require_arguments(handler: Bot, fixed: Mapping[str, Any], args_var: str = "") -> None:
@@ -299,52 +238,66 @@ def _require_name(name: object, decorator: str) -> None:
 
 
 def _time_limit(label: str, value: Duration | None) -> timedelta | None:
+    if value is None:
+        return None
     try:
-        limit = value if value is None or isinstance(value, timedelta) else as_duration(value, "time_limit")
+        limit = value if isinstance(value, timedelta) else as_duration(value, "time_limit")
     except InvalidInputError as error:
         raise ConfigurationError(f"{label}: {error}") from None
-    if limit is not None and limit <= timedelta(0):
+    if limit <= timedelta(0):
         raise ConfigurationError(f"{label}: time_limit must be above 0")
     return limit
 
 
+class _Wording(NamedTuple):
+    """A handler's id, and the words that error messages use for its kind."""
+
+    id: str
+    noun: str
+    argument: str
+    conflict: str
+
+    @property
+    def label(self) -> str:
+        return f"{self.noun} {self.id!r}"
+
+
+def _wording(handler: Bot | Projector | Observer) -> _Wording:
+    match handler:
+        case Bot():
+            return _Wording(handler.bot_id, "bot", "the run", "two bots are called")
+        case Projector():
+            return _Wording(handler.kind, "projector", "the move", "two projectors are of kind")
+        case Observer():
+            conflict = "two observers are registered for consumer"
+            return _Wording(handler.consumer_id, "observer", "the observation", conflict)
+
+
 def _require_callable(handler: Bot | Projector | Observer) -> None:
     function = handler.function
-    if isinstance(handler, Bot):
-        name, argument = f"bot {handler.bot_id!r}", "the run"
-    elif isinstance(handler, Projector):
-        name, argument = f"projector {handler.kind!r}", "the move"
-    else:
-        name, argument = f"observer {handler.consumer_id!r}", "the observation"
+    wording = _wording(handler)
     if not callable(function):
-        raise ConfigurationError(f"{name} is not callable")
-    if not (isinstance(handler, Bot) and not handler.transactional and is_async(function)):
-        require_synchronous(function, f"{name}: {_qualified_name(handler)}", ConfigurationError)
+        raise ConfigurationError(f"{wording.label} is not callable")
+    name = f"{wording.label}: {_qualified_name(handler)}"
+    may_be_async = isinstance(handler, Bot) and not handler.transactional
+    if not (may_be_async and is_async(function)):
+        require_synchronous(function, name, ConfigurationError)
     if isinstance(handler, Observer) and handler.reconcile is not None:
-        require_synchronous(handler.reconcile, f"{name}: reconcile", ConfigurationError)
-    parameters = inspect.signature(function).parameters.values()
-    if not any(
-        parameter.kind in {parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD, parameter.VAR_POSITIONAL}
-        for parameter in parameters
-    ):
-        raise ConfigurationError(f"{name}: {_qualified_name(handler)} must take {argument} as its first argument")
+        require_synchronous(handler.reconcile, f"{wording.label}: reconcile", ConfigurationError)
+    if not any(parameter.kind in _POSITIONAL for parameter in inspect.signature(function).parameters.values()):
+        raise ConfigurationError(f"{name} must take {wording.argument} as its first argument")
 
 
-def _require_allowed(label: str, handler: Bot | Observer, limits: Limits) -> None:
-    name, maximum = (
-        ("TRANSACTIONAL_TIME_LIMIT", limits.transactional_time_limit)
-        if handler.transactional
-        else ("MAX_TIME_LIMIT", limits.max_time_limit)
-    )
+def _require_allowed(handler: Bot | Observer, limits: Limits) -> None:
+    setting = "TRANSACTIONAL_TIME_LIMIT" if handler.transactional else "MAX_TIME_LIMIT"
+    maximum = limits.transactional_time_limit if handler.transactional else limits.max_time_limit
     if handler.time_limit is not None and handler.time_limit > maximum:
-        limit_text, maximum_text = duration_text(handler.time_limit), duration_text(maximum)
-        raise ConfigurationError(f"{label}: time_limit {limit_text} is above {name} ({maximum_text})")
+        raise ConfigurationError(
+            f"{_wording(handler).label}: time_limit {duration_text(handler.time_limit)} "
+            f"is above {setting} ({duration_text(maximum)})"
+        )
 
 
 def _qualified_name(handler: Bot | Projector | Observer) -> str:
     function = handler.function
     return f"{function.__module__}.{getattr(function, '__qualname__', type(function).__qualname__)}"
-
-
-def _error_summary(error: Exception) -> str:
-    return f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"

@@ -18,7 +18,7 @@ from outbox_core.effects.hints import unblock
 from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.events.bots import Bot
 from outbox_core.events.schedules import fire_schedules
-from outbox_core.handlers import BotRegistry, ProjectorRegistry, observers, projectors, registry
+from outbox_core.handlers import Registry, observers, projectors, registry
 from outbox_core.outbox import Outbox
 from outbox_core.runtime import Runtime
 from outbox_core.settings import Settings
@@ -261,7 +261,7 @@ class Turns:
             self._free.notify_all()
 
 
-def choose_bots(given: BotsGiven | None) -> BotRegistry:
+def choose_bots(given: BotsGiven | None) -> Registry[Bot]:
     """Build a registry from a mapping by id or a list of `@bot` functions. None selects all registered bots.
 
     A registered function keeps its options. Raises ConfigurationError for an invalid bot.
@@ -270,7 +270,7 @@ def choose_bots(given: BotsGiven | None) -> BotRegistry:
         return registry
     if not isinstance(given, Iterable):
         raise ConfigurationError(f"bots: takes a list of bots, or a dict of functions by id, not {given!r}")
-    chosen = BotRegistry()
+    chosen = Registry[Bot]()
     if isinstance(given, Mapping):
         for bot_id, handler in given.items():
             registered = _registered(handler)
@@ -287,7 +287,7 @@ def choose_bots(given: BotsGiven | None) -> BotRegistry:
     return chosen
 
 
-def choose_projectors(given: ProjectorsGiven | None) -> ProjectorRegistry:
+def choose_projectors(given: ProjectorsGiven | None) -> Registry[Projector]:
     """Build a registry from a mapping by kind or a list of `@projector` functions. None selects all registered ones.
 
     Raises ConfigurationError for an invalid projector.
@@ -298,7 +298,7 @@ def choose_projectors(given: ProjectorsGiven | None) -> ProjectorRegistry:
         raise ConfigurationError(
             f"projectors: takes a list of projectors, or a dict of functions by kind, not {given!r}"
         )
-    chosen = ProjectorRegistry()
+    chosen = Registry[Projector]()
     if isinstance(given, Mapping):
         for kind, function in given.items():
             chosen.add(Projector(kind=kind, function=_callable(kind, function)))

@@ -21,9 +21,9 @@ from urllib.parse import unquote, unquote_plus, urlsplit
 from pydantic import BeforeValidator, Field, InstanceOf, SecretStr, ValidationError
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 
-from outbox_core.common.durations import parse_duration as parse_duration  # noqa: PLC0414 - public since release 0.1.0
 from outbox_core.common.ids import is_id
 from outbox_core.common.limits import Limits
+from outbox_core.common.limits import parse_duration as parse_duration  # noqa: PLC0414 - public since release 0.1.0
 from outbox_core.common.redaction import safe_repr
 from outbox_core.errors import ConfigurationError
 

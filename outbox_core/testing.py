@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Self
 
-from outbox_core.common.durations import Duration, as_duration
+from outbox_core.common.limits import Duration, as_duration
 from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.model import Event

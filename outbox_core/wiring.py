@@ -24,8 +24,8 @@ from outbox_core.stores.mongo.finding import MongoWorkFinder
 from outbox_core.stores.mongo.interrupt import may_interrupt
 from outbox_core.stores.mongo.retention import EventRetention
 from outbox_core.stores.mongo.store import MongoStore
+from outbox_core.telemetry.context import Spans
 from outbox_core.telemetry.meters import StoredMeters
-from outbox_core.telemetry.spans import NoSpans
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.stores.postgres.store import PostgresStore
     from outbox_core.tasks.running import Tasks
-    from outbox_core.telemetry.spans import Spans
 
 
 _T = TypeVar("_T")
@@ -171,9 +170,9 @@ class Wiring(OutboxBase):
     def flush_spans(self) -> None:
         """Export this process's pending spans if OUTBOX_TRACES is `env`. Waits at most two seconds."""
         if self._settings.traces == "env":
-            from outbox_core.telemetry import otel_provider  # noqa: PLC0415 - as in _spans
+            from outbox_core.telemetry import otel  # noqa: PLC0415 - as in _spans
 
-            otel_provider.flush_spans()
+            otel.flush_spans()
 
     def ensure_schema(self) -> Sequence[str]:
         """Apply pending schema steps and return them. Idempotent.
@@ -276,11 +275,11 @@ def _postgres(settings: Settings) -> PostgresStore | None:
 def _spans(traces: str) -> Spans:
     """Return the tracer that OUTBOX_TRACES selects. Raises ConfigurationError if it needs a missing package."""
     if traces == "off":
-        return NoSpans()
+        return Spans()
     try:
-        from outbox_core.telemetry import otel_provider  # noqa: PLC0415 - an optional dependency
+        from outbox_core.telemetry import otel  # noqa: PLC0415 - an optional dependency
     except ModuleNotFoundError as error:
         raise ConfigurationError(
             f"OUTBOX_TRACES is {traces}, and {error.name} is not installed: pip install 'effect-outbox[otel]'"
         ) from None
-    return otel_provider.application_spans() if traces == "app" else otel_provider.environment_spans()
+    return otel.OtelSpans() if traces == "app" else otel.environment_spans()

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.common.durations import parse_duration
+from outbox_core.common.limits import parse_duration
 from outbox_core.common.terminal import printable
 from outbox_core.common.terminal import say as say  # noqa: PLC0414 - a released path
 from outbox_core.errors import InvalidInputError

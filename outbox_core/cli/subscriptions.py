@@ -15,8 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, StrictBool, StrictStr, Valida
 
 from outbox_core.cli.opening import load_handlers, opened, warn_if_unknown_tenant
 from outbox_core.cli.output import echo, json_option, print_json, print_table, tenant_option
-from outbox_core.common.durations import as_duration
-from outbox_core.common.limits import duration_text
+from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.subscribing import (
     add_subscription,

@@ -76,8 +76,9 @@ def is_text(word: str) -> bool:
 def require_id(text: object, what: str) -> str:
     """Return `text` if it is a valid id; otherwise raise InvalidInputError naming `what`."""
     if not isinstance(text, str) or not is_id(text):
-        msg = f"{what}: {str(text)[:80]!r} is not an id; use up to {MAX_ID_CHARS} of A-Z a-z 0-9 . _ -"
-        raise InvalidInputError(msg)
+        raise InvalidInputError(
+            f"{what}: {str(text)[:80]!r} is not an id; use up to {MAX_ID_CHARS} of A-Z a-z 0-9 . _ -"
+        )
     return text
 
 

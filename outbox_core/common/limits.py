@@ -1,11 +1,18 @@
-"""Fixed and configurable limits, and the constraints between them."""
+"""Fixed and configurable limits, the constraints between them, and the notation of their durations."""
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from typing import TYPE_CHECKING
 
-from outbox_core.errors import ConfigurationError
+from outbox_core.common.redaction import safe_repr
+from outbox_core.errors import ConfigurationError, InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 FAILOVER = timedelta(seconds=12)
 """How long a replica set may take to elect a new primary (its election time-out and the catch-up)."""
@@ -40,11 +47,11 @@ MAX_ERROR_CHARS = 2_000
 MAX_ERROR_CLASS_CHARS = 100
 MAX_HISTORY = 20
 MAX_HISTORY_ERROR_CHARS = 500
-MAX_RULE_ATTRIBUTES_BYTES = 8 * 1024
+MAX_ATTRIBUTES_BYTES = 8 * 1024
 MAX_JSON_DEPTH = 64
 MAX_RESULT_BYTES = 64 * 1024
 MAX_VARS_BYTES = 64 * 1024
-MAX_RULE_BYTES = 1024 * 1024
+MAX_SUBSCRIPTION_BYTES = 1024 * 1024
 """Maximum size of a subscription. A drain reads all subscriptions of its tenant."""
 
 TRANSACTIONAL_MARGIN = timedelta(seconds=15)
@@ -72,6 +79,26 @@ FILL_TIME = timedelta(milliseconds=500)
 
 
 _UNITS = (("d", timedelta(days=1)), ("h", timedelta(hours=1)), ("m", timedelta(minutes=1)), ("s", timedelta(seconds=1)))
+
+_UNIT_SECONDS = {
+    name: seconds
+    for names, seconds in {
+        "ms": 0.001,
+        "s sec secs second seconds": 1,
+        "m min mins minute minutes": 60,
+        "h hr hrs hour hours": 3_600,
+        "d day days": 86_400,
+        "w week weeks": 604_800,
+    }.items()
+    for name in names.split()
+}
+_NUMBER = re.compile(r"\d{1,9}(?:\.\d{1,9})?", re.ASCII)
+_DURATION_PART = re.compile(rf"({_NUMBER.pattern})\s*({'|'.join(_UNIT_SECONDS)})(?![a-z])\s*", re.ASCII)
+_DURATION = re.compile(rf"(?:{_DURATION_PART.pattern}){{1,6}}", re.ASCII)
+_MAX_DURATION = timedelta(days=3_650)
+
+Duration = timedelta | float | str
+"""A timedelta, a number of seconds, or text such as "10m"."""
 
 
 def duration_text(duration: timedelta) -> str:
@@ -133,100 +160,50 @@ class Limits:
             needed = max(FAILOVER + self.op_timeout, 3 * self.slice_time)
             if needed >= DEFAULT_LEASE:
                 object.__setattr__(self, "effect_lease", needed + FAILOVER)
-        broken = [text for text, holds in self._relations() if not holds]
-        if broken:
-            raise ConfigurationError("limits: " + "; ".join(broken))
+        problems = list(self._problems())
+        if problems:
+            raise ConfigurationError("limits: " + "; ".join(problems))
 
-    def _relations(self) -> list[tuple[str, bool]]:
-        zero = timedelta(0)
-        durations = {name: v for name in self.__slots__ if isinstance(v := getattr(self, name), timedelta)}
-        counts = {name: v for name in self.__slots__ if isinstance(v := getattr(self, name), int)}
-        del counts["tenant_slots"]
-        shown = {name: duration_text(value) for name, value in durations.items()}
-        return [
-            *((f"{name.upper()} must be above 0", value > zero) for name, value in durations.items()),
-            *((f"{name.upper()} must be at least 1", value >= 1) for name, value in counts.items()),
-            ("TENANT_SLOTS must be at least 1, or 0 for no limit", self.tenant_slots >= 0),
-            (
-                f"OP_TIMEOUT ({shown['op_timeout']}) must be shorter than GAP_GRACE ({shown['gap_grace']})",
-                self.op_timeout < self.gap_grace,
+    def _problems(self) -> Iterator[str]:
+        values = {name: getattr(self, name) for name in self.__slots__}
+        for name, value in values.items():
+            if isinstance(value, timedelta) and value <= timedelta(0):
+                yield f"{name.upper()} must be above 0"
+        for name, value in values.items():
+            if isinstance(value, int) and value < 1 and name != "tenant_slots":
+                yield f"{name.upper()} must be at least 1"
+        if self.tenant_slots < 0:
+            yield "TENANT_SLOTS must be at least 1, or 0 for no limit"
+        for message, holds in self._constraints().items():
+            if not holds:
+                yield message.format_map({name: _setting_text(name, value) for name, value in values.items()})
+
+    def _constraints(self) -> dict[str, bool]:
+        """Return whether each constraint holds, by its message. `{name}` stands for a setting and its value."""
+        return {
+            "{op_timeout} must be shorter than {gap_grace}": self.op_timeout < self.gap_grace,
+            "{effect_lease} must exceed " + duration_text(FAILOVER) + " plus {op_timeout}": (
+                self.effect_lease > FAILOVER + self.op_timeout
             ),
-            (
-                (
-                    f"EFFECT_LEASE ({shown['effect_lease']}) must exceed {duration_text(FAILOVER)} "
-                    f"plus OP_TIMEOUT ({shown['op_timeout']})"
-                ),
-                self.effect_lease > FAILOVER + self.op_timeout,
+            "{slice_time} must be shorter than a third of {effect_lease}": self.slice_time < self.effect_lease / 3,
+            "{slice_time} must be shorter than {slot_hold}": self.slice_time < self.slot_hold,
+            "{tick_expiry} must be longer than DRAIN_TICK and SWEEP_TICK": (
+                self.tick_expiry > max(self.drain_tick, self.sweep_tick)
             ),
-            (
-                (
-                    f"SLICE_TIME ({shown['slice_time']}) must be shorter than a third of "
-                    f"EFFECT_LEASE ({shown['effect_lease']})"
-                ),
-                self.slice_time < self.effect_lease / 3,
+            f"{{claim_batch}} must be at most {MAX_CLAIM_BATCH}": self.claim_batch <= MAX_CLAIM_BATCH,
+            f"{{event_batch}} must be at most {MAX_EVENT_BATCH}": self.event_batch <= MAX_EVENT_BATCH,
+            f"{{command_rows}} must be at most {MAX_COMMAND_ROWS}": self.command_rows <= MAX_COMMAND_ROWS,
+            f"{{max_event_bytes}} must be at most {EVENT_BYTES_CEILING}": self.max_event_bytes <= EVENT_BYTES_CEILING,
+            "{transactional_time_limit} must be at most 45s: MongoDB aborts transactions after 60s": (
+                self.transactional_time_limit <= timedelta(seconds=45)
             ),
-            (
-                f"SLICE_TIME ({shown['slice_time']}) must be shorter than SLOT_HOLD ({shown['slot_hold']})",
-                self.slice_time < self.slot_hold,
-            ),
-            (
-                f"TICK_EXPIRY ({shown['tick_expiry']}) must be longer than DRAIN_TICK and SWEEP_TICK",
-                self.tick_expiry > max(self.drain_tick, self.sweep_tick),
-            ),
-            (
-                f"CLAIM_BATCH ({self.claim_batch}) must be at most {MAX_CLAIM_BATCH}",
-                self.claim_batch <= MAX_CLAIM_BATCH,
-            ),
-            (
-                f"EVENT_BATCH ({self.event_batch}) must be at most {MAX_EVENT_BATCH}",
-                self.event_batch <= MAX_EVENT_BATCH,
-            ),
-            (
-                f"COMMAND_ROWS ({self.command_rows}) must be at most {MAX_COMMAND_ROWS}",
-                self.command_rows <= MAX_COMMAND_ROWS,
-            ),
-            (
-                f"MAX_EVENT_BYTES ({self.max_event_bytes}) must be at most {EVENT_BYTES_CEILING}",
-                self.max_event_bytes <= EVENT_BYTES_CEILING,
-            ),
-            (
-                (
-                    f"TRANSACTIONAL_TIME_LIMIT ({shown['transactional_time_limit']}) must be at most 45s: "
-                    "MongoDB aborts transactions after 60s"
-                ),
-                self.transactional_time_limit <= timedelta(seconds=45),
-            ),
-            (
-                (
-                    f"EFFECT_TIME_LIMIT ({shown['effect_time_limit']}) must be at most "
-                    f"MAX_TIME_LIMIT ({shown['max_time_limit']})"
-                ),
-                self.effect_time_limit <= self.max_time_limit,
-            ),
-            (
-                f"KILL_GRACE ({shown['kill_grace']}) must be longer than OP_TIMEOUT ({shown['op_timeout']})",
-                self.kill_grace > self.op_timeout,
-            ),
-            (
-                f"BACKOFF_BASE ({shown['backoff_base']}) must be at most BACKOFF_CAP ({shown['backoff_cap']})",
-                self.backoff_base <= self.backoff_cap,
-            ),
-            (
-                f"MAX_TIME_LIMIT ({shown['max_time_limit']}) must be at most 1h",
-                self.max_time_limit <= timedelta(hours=1),
-            ),
-            (
-                f"CONSUMER_LEASE ({shown['consumer_lease']}) must be longer than OP_TIMEOUT ({shown['op_timeout']})",
-                self.consumer_lease > self.op_timeout,
-            ),
-            (
-                (
-                    f"CONSUMER_POLL ({shown['consumer_poll']}) must be at most "
-                    f"CONSUMER_IDLE_CAP ({shown['consumer_idle_cap']})"
-                ),
-                self.consumer_poll <= self.consumer_idle_cap,
-            ),
-        ]
+            "{effect_time_limit} must be at most {max_time_limit}": self.effect_time_limit <= self.max_time_limit,
+            "{kill_grace} must be longer than {op_timeout}": self.kill_grace > self.op_timeout,
+            "{backoff_base} must be at most {backoff_cap}": self.backoff_base <= self.backoff_cap,
+            "{max_time_limit} must be at most 1h": self.max_time_limit <= timedelta(hours=1),
+            "{consumer_lease} must be longer than {op_timeout}": self.consumer_lease > self.op_timeout,
+            "{consumer_poll} must be at most {consumer_idle_cap}": self.consumer_poll <= self.consumer_idle_cap,
+        }
 
     def queue_hold(self, others: int) -> timedelta:
         """Unused; kept for programs written for earlier releases."""
@@ -234,7 +211,7 @@ class Limits:
 
     @property
     def longest_hold(self) -> timedelta:
-        """The longest time for which a dispatched consumer poll is not dispatched again."""
+        """Unused; kept for programs written for earlier releases."""
         return max(self.slot_hold, self.tick_expiry)
 
     def idle_delay(self, idle_polls: int) -> timedelta:
@@ -255,3 +232,33 @@ class Limits:
     def renew_interval(self) -> timedelta:
         """How often an effect's lease is renewed."""
         return self.effect_lease / 3
+
+
+def _setting_text(name: str, value: object) -> str:
+    shown = duration_text(value) if isinstance(value, timedelta) else value
+    return f"{name.upper()} ({shown})"
+
+
+def parse_duration(text: str) -> timedelta:
+    """Parse "500ms", "5min", "1h30m", "2 days", "1w" or a number of seconds. Raises ValueError otherwise."""
+    normalized = text.strip() + ("s" if _NUMBER.fullmatch(text.strip()) else "")
+    if _DURATION.fullmatch(normalized) is None:
+        raise ValueError(f"{safe_repr(text)} is not a duration; use for example 500ms, 30s, 10m, 2h or 1d")
+    seconds = sum(float(number) * _UNIT_SECONDS[unit] for number, unit in _DURATION_PART.findall(normalized))
+    if seconds > _MAX_DURATION.total_seconds():
+        raise ValueError(f"{safe_repr(text)} is longer than ten years; use for example 30s")
+    duration = timedelta(seconds=seconds)
+    if timedelta(0) < duration < timedelta(milliseconds=1):
+        raise ValueError(f"{safe_repr(text)} is shorter than a millisecond; use for example 500ms")
+    return duration
+
+
+def as_duration(value: object, name: str) -> timedelta:
+    """Convert a `Duration` to whole milliseconds. Raises InvalidInputError naming the option."""
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    with suppress(ValueError):
+        parsed = parse_duration(f"{seconds:.3f}" if isinstance(seconds, float) else str(seconds))
+        return timedelta(milliseconds=round(parsed / timedelta(milliseconds=1)))
+    raise InvalidInputError(
+        f'{name}: {value!r:.80} is not a duration of up to ten years; use for example "30s" or "2h"'
+    )

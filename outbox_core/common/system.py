@@ -1,4 +1,4 @@
-"""The clock, randomness and time limits of a process. Tests and local mode replace them."""
+"""Time and randomness in a process: the clock, time limits, retries until a deadline, and heartbeats."""
 
 from __future__ import annotations
 
@@ -9,10 +9,13 @@ import signal
 import threading
 import time
 import weakref
+from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from contextvars import copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias, TypeVar
 
-from outbox_core.errors import BotOverstayedError
+from outbox_core.errors import AccessDeniedError, BotOverstayedError, TransientError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,6 +36,15 @@ _MIN_DELAY_S = 1e-6
 
 
 _writer = secrets.token_hex(16)
+
+
+_T = TypeVar("_T")
+
+_INITIAL_BACKOFF_S = 0.02
+_MAX_BACKOFF_S = 1.0
+
+MAX_WAIT_S = 0.5
+"""The clock is read at least this often, because it also advances while the machine is suspended."""
 
 
 class Clock(Protocol):
@@ -59,22 +71,15 @@ SoftLimit: TypeAlias = "tuple[timedelta, type[Exception]]"
 """A duration, and the exception that is raised once when it has passed."""
 
 
-class Interrupt(Protocol):
-    """Enforce time limits on user code."""
+class Interrupt:
+    """Time limits on user code. This base class never interrupts: the lease expires, and late writes are fenced out."""
 
-    def limit(self, duration: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
+    def limit(self, duration: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:  # noqa: ARG002 - for subclasses
         """Return a context manager that raises BotOverstayedError in code that runs longer than `duration`.
 
         The error is raised only inside the block, and repeatedly until it exits. Code that the process cannot interrupt
         keeps running.
         """
-
-
-class NoInterrupt:
-    """Never interrupt. The lease expires and the fence rejects late writes."""
-
-    def limit(self, duration: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:  # noqa: ARG002 - the port's name
-        """Return a no-op context manager."""
         return nullcontext()
 
 
@@ -94,35 +99,41 @@ os.register_at_fork(after_in_child=_reset_writer_id)
 def call_after_fork(method: Callable[[], object]) -> None:
     """Call a bound method in each forked child, without keeping its instance alive."""
     reference = weakref.WeakMethod(method)
-    os.register_at_fork(after_in_child=lambda: (alive := reference()) and alive())
+
+    def call() -> None:
+        alive = reference()
+        if alive is not None:
+            alive()
+
+    os.register_at_fork(after_in_child=call)
 
 
 class SystemClock:
-    """Implements ports.runtime.Clock."""
+    """The operating system's clock."""
 
     def monotonic(self) -> float:
-        """See the port."""
+        """Return monotonic seconds, including time suspended."""
         return time.clock_gettime(_CLOCK_ID)
 
     def sleep(self, seconds: float) -> None:
-        """See the port."""
+        """Block this thread."""
         time.sleep(seconds)
 
 
 class SystemEntropy:
-    """Implements ports.runtime.Entropy; fork-safe, because tokens come from the operating system."""
+    """Randomness that is safe across a fork, because tokens come from the operating system."""
 
     def token(self) -> str:
-        """See the port: 128 random bits in hexadecimal."""
+        """Return 128 random bits in hexadecimal."""
         return secrets.token_hex(16)
 
     def jitter(self) -> float:
-        """See the port."""
+        """Return a number from 0.8 to 1.2."""
         return random.uniform(0.8, 1.2)  # noqa: S311 - retry jitter only; reseeded after a fork
 
 
-class SignalInterrupt:
-    """Implements ports.runtime.Interrupt with the real-time timer (SIGALRM).
+class SignalInterrupt(Interrupt):
+    """Enforces time limits with the real-time timer (SIGALRM).
 
     Works only in the main thread, where prefork workers run tasks. Does nothing in other threads or without
     `setitimer`. It interrupts sleeps, socket waits and Python code, but not C code that never checks for signals. The
@@ -133,7 +144,7 @@ class SignalInterrupt:
         self._may_interrupt = may_interrupt
 
     def limit(self, duration: timedelta | None, soft: SoftLimit | None = None) -> _AlarmBlock:
-        """See the port."""
+        """Return a context manager that sets the timer for its block."""
         return _AlarmBlock(duration, soft, self._may_interrupt)
 
 
@@ -179,8 +190,10 @@ class _AlarmBlock:
         if not self._may_interrupt(frame):
             signal.setitimer(signal.ITIMER_REAL, _DEFER_S, _REPEAT_S)
             return
-        soft, self._soft, hard = self._soft, None, self._duration
+        soft = self._soft
+        hard = self._duration
         if soft is not None:
+            self._soft = None
             remaining = max(self._started_at + hard.total_seconds() - time.monotonic(), _DEFER_S) if hard else 0
             signal.setitimer(signal.ITIMER_REAL, remaining, _REPEAT_S)
             raise soft[1]
@@ -189,3 +202,46 @@ class _AlarmBlock:
 
 
 _OWN_CODE = frozenset({_AlarmBlock.__enter__.__code__, _AlarmBlock.__exit__.__code__})
+
+
+def retry_transient(clock: Clock, deadline: float, call: Callable[[], _T], *, retry_denied: bool = False) -> _T:
+    """Retry `call` on TransientError with exponential backoff, and raise the last error at `deadline`.
+
+    `deadline` is in monotonic time, and `call` must be safe to repeat. AccessDeniedError is raised immediately unless
+    `retry_denied` is set, which is for writes whose loss would repeat finished work.
+    """
+    backoff = _INITIAL_BACKOFF_S
+    while True:
+        try:
+            return call()
+        except TransientError as error:
+            denied = isinstance(error, AccessDeniedError) and not retry_denied
+            if clock.monotonic() + backoff >= deadline or denied:
+                raise
+        clock.sleep(backoff)
+        backoff = min(2 * backoff, _MAX_BACKOFF_S)
+
+
+class Heartbeat(ABC):
+    """A context manager that runs `_beat` in a thread until its block ends."""
+
+    def __init__(self, thread_name: str) -> None:
+        self._stop = threading.Event()
+        # The copied context gives the thread's log records the same tenant and claim.
+        self._thread = threading.Thread(target=partial(copy_context().run, self._beat), name=thread_name, daemon=True)
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self._stop.set()
+        self._thread.join()
+
+    def _stopped_within(self, seconds: float) -> bool:
+        """Wait for at most `seconds`, and return whether the block has ended."""
+        return self._stop.wait(min(max(0.0, seconds), MAX_WAIT_S))
+
+    @abstractmethod
+    def _beat(self) -> None:
+        """Renew until `_stopped_within` returns True."""

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.durations import as_duration
 from outbox_core.common.ids import as_id, fitting_id, join_key
+from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import require_synchronous
 from outbox_core.errors import InvalidInputError
 

@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, dead_event_key, fitting_id, is_id, launch_key, projection_key, task_key
-from outbox_core.common.limits import MAX_RULE_ATTRIBUTES_BYTES
+from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json
 from outbox_core.effects import states as lifecycle
 from outbox_core.effects.pauses import ALL_TENANTS
@@ -108,8 +108,8 @@ class Attributes:
         strings = (self.source, self.type, self.action, self.subject, self.reason, self.run_id)
         more = (snapshot.state, snapshot.from_state, snapshot.repo, snapshot.author, snapshot.board, *snapshot.labels)
         text = "\0".join((*strings, *more))
-        if 6 * len(text) + 3 * len(snapshot.labels) + 233 > MAX_RULE_ATTRIBUTES_BYTES or not _is_unicode(text):
-            require_json(self.document(), what, MAX_RULE_ATTRIBUTES_BYTES)
+        if 6 * len(text) + 3 * len(snapshot.labels) + 233 > MAX_ATTRIBUTES_BYTES or not _is_unicode(text):
+            require_json(self.document(), what, MAX_ATTRIBUTES_BYTES)
 
     @property
     def observational(self) -> bool:

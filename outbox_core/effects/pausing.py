@@ -10,7 +10,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.common.ids import is_id
-from outbox_core.common.waiting import retry_transient
+from outbox_core.common.system import retry_transient
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import PauseKind, holds
 from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError

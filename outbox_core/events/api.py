@@ -11,8 +11,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from outbox_core.base import OutboxBase
-from outbox_core.common.durations import Duration, as_duration
 from outbox_core.common.ids import Id, as_id, require_id
+from outbox_core.common.limits import Duration, as_duration
 from outbox_core.common.payload import to_json
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import append_events, append_in_session, check_event, new_event

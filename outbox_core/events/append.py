@@ -9,9 +9,9 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import Id, as_id
-from outbox_core.common.limits import MAX_RULE_ATTRIBUTES_BYTES
+from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json, to_json
-from outbox_core.common.waiting import retry_transient
+from outbox_core.common.system import retry_transient
 from outbox_core.effects.hints import hint_when
 from outbox_core.effects.model import APP, Attributes, Snapshot
 from outbox_core.errors import EventConflictError, InvalidInputError, OutboxError, TransientError
@@ -190,7 +190,7 @@ def check_event(event: NewEvent, limits: Limits) -> None:
     label = f"event {event.event_id}"
     event.attributes.require_storable(f"{label}: the set of attributes that subscriptions match")
     if event.trace:
-        require_json(dict(event.trace), f"{label}: trace", MAX_RULE_ATTRIBUTES_BYTES)
+        require_json(dict(event.trace), f"{label}: trace", MAX_ATTRIBUTES_BYTES)
     if event.data:
         require_json(dict(event.data), f"{label}: data", limits.max_event_bytes)
     if not all(isinstance(value, str) for value in event.trace.values()):

@@ -180,7 +180,7 @@ def _materialize(
     advanced = store.progress.commit(cursor, seq=reached_seq, marks=marks, poison=poison, entry=entry)
     hint_effects(store, runtime, [effect for effect in batch.rows if effect.effect_id in new_ids], cursor.now)
     if new_ids:
-        runtime.meters.count(Count.ROWS_MADE, len(new_ids))
+        runtime.meters.count(Count.EFFECTS_CREATED, len(new_ids))
     if not advanced:
         return DrainReport(Step.AGAIN, cursor.seq, len(new_ids))
     runtime.meters.count(Count.EVENTS_DRAINED, reached_seq - cursor.seq)
@@ -304,7 +304,7 @@ def _apply(store: Store, runtime: Runtime, group: TenantGroup, plans: Mapping[st
         refused = {effect.tenant_id for effect in effects if effect.effect_id in error.reasons}
         plans = {tenant_id: plan for tenant_id, plan in plans.items() if tenant_id not in refused}
     if new_ids:
-        runtime.meters.count(Count.ROWS_MADE, len(new_ids))
+        runtime.meters.count(Count.EFFECTS_CREATED, len(new_ids))
     for tenant_id, plan in plans.items():
         created = [effect for effect in plan.batch.rows if effect.effect_id in new_ids]
         hint_effects(store.tenant(tenant_id), runtime, created, now)

@@ -259,7 +259,7 @@ def read_match_context(
 
 
 def _raise_alarm(store: TenantStore, runtime: Runtime, error: str) -> None:
-    runtime.meters.alarm(Alarm.UNREADABLE_RULE, store.tenant_id, error)
+    runtime.meters.alarm(Alarm.UNREADABLE_SUBSCRIPTION, store.tenant_id, error)
     message = f"tenant {store.tenant_id}: a subscription cannot be read, so it matches nothing: {error}"
     if runtime.log_throttle.is_time(message, runtime.clock.monotonic()):
         _log.error(message)

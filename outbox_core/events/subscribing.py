@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.limits import MAX_RULE_BYTES, MAX_VARS_BYTES
+from outbox_core.common.limits import MAX_SUBSCRIPTION_BYTES, MAX_VARS_BYTES
 from outbox_core.common.payload import require_json
 from outbox_core.effects.pausing import release_paused
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError, TransientError
@@ -75,7 +75,7 @@ def require_storable(subscription: Subscription) -> None:
     require_json(dict(subscription.vars), "vars", MAX_VARS_BYTES)
     strings = {name: getattr(subscription, name) for name in ("repo", "mode", "args_var", "origin", "created_by")}
     document = {**strings, "match": asdict(subscription.match), "consume_labels": subscription.consume_labels}
-    require_json(document, f"subscription {subscription.sub_id}", MAX_RULE_BYTES)
+    require_json(document, f"subscription {subscription.sub_id}", MAX_SUBSCRIPTION_BYTES)
     for name, value in subscription.vars.items():
         if any(SECRET_PREFIX in text for text in _strings_in(value)):
             raise InvalidInputError(

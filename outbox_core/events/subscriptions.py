@@ -13,9 +13,8 @@ from datetime import timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.durations import as_duration
 from outbox_core.common.ids import require_id
-from outbox_core.common.limits import duration_text
+from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.effects.model import BOARD
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.model import Horizon

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
+from outbox_core.common.system import retry_transient
 from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
-from outbox_core.common.waiting import retry_transient
 from outbox_core.effects.outcomes import settlement
 from outbox_core.effects.running import acting_for, assigned, current_transaction
 from outbox_core.errors import ClaimLostError, ContentionError, EventConflictError, InvalidInputError

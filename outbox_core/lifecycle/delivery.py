@@ -308,7 +308,7 @@ class ConsumerPoll:
         ):
             self.ended(Poll.LOST)
             return False
-        self.runtime.meters.alarm(Alarm.CONSUMER_PARKED, self.named, kind)
+        self.runtime.meters.alarm(Alarm.CONSUMER_DEAD_LETTER, self.named, kind)
         log_failure(
             _log, error, "%s: event %s dead-lettered after %d attempts: %s", self.named, entry.event_id, attempts, kind
         )

@@ -7,7 +7,7 @@ import threading
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from outbox_core.common.waiting import Heartbeat
+from outbox_core.common.system import Heartbeat
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.user_code import require_callbacks, require_finished, require_synchronous, reraise_shutdown
 from outbox_core.lifecycle.observers import forbid_in_observer
+from outbox_core.runtime import LifecycleListeners
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -19,8 +20,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger("outbox.lifecycle")
 
 
-class ProcessListeners:
-    """Implements ports.runtime.LifecycleListeners for one process; thread-safe."""
+class ProcessListeners(LifecycleListeners):
+    """The lifecycle callbacks of one process. Thread-safe."""
 
     def __init__(
         self,

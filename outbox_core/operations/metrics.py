@@ -149,7 +149,7 @@ GAUGES = (
 COUNTERS: dict[Count, tuple[str, str, str]] = {
     Count.FENCED_OUT: ("outbox_fenced_out", "Writes rejected because the worker had lost its claim.", ""),
     Count.HOLES_FILLED: ("outbox_holes_filled", "Sequence gaps closed with a tombstone after OUTBOX_GAP_GRACE.", ""),
-    Count.ROWS_MADE: ("outbox_rows_made", "Effects created by matching events against subscriptions.", ""),
+    Count.EFFECTS_CREATED: ("outbox_rows_made", "Effects created by matching events against subscriptions.", ""),
     Count.EVENTS_DRAINED: ("outbox_events_drained", "Events processed by subscription matching, including gaps.", ""),
     Count.SETTLED: ("outbox_settled", "Effect outcomes recorded, by state transition.", "edge"),
     Count.RUNS: ("outbox_runs", "Finished runs, by bot.", "bot"),

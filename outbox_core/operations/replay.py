@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from outbox_core.common.ids import dead_event_key, join_key
-from outbox_core.common.waiting import retry_transient
+from outbox_core.common.system import retry_transient
 from outbox_core.effects.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.states import State

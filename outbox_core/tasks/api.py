@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from outbox_core.base import OutboxBase
 from outbox_core.common.ids import Id, as_id, is_event_id, task_key
 from outbox_core.common.limits import MAX_COMMAND_ROWS
-from outbox_core.common.waiting import retry_transient
+from outbox_core.common.system import retry_transient
 from outbox_core.effects.hints import hint_queue, hint_tasks, hint_when
 from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.running import assigned, current_transaction

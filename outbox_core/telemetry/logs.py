@@ -16,7 +16,8 @@ from outbox_core.telemetry.context import log_context
 if TYPE_CHECKING:
     from structlog.typing import EventDict
 
-PLAIN, CONSOLE, JSON = "plain", "console", "json"
+PLAIN = "plain"
+JSON = "json"
 
 
 class RedactingFormatter(logging.Formatter):

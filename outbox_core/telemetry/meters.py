@@ -8,7 +8,7 @@ import threading
 from collections import defaultdict, deque
 from datetime import timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from outbox_core.effects.outcomes import bounded
 from outbox_core.effects.states import DONE
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 
 FLUSH_S = 10.0
-MOST_LABELS = 100
+MAX_LABELS = 100
 """Maximum distinct labels per counter. Further labels are counted under `REST`."""
 
-MOST_ALARMS = 100
-MOST_SUBJECT_CHARS = 300
+MAX_ALARMS = 100
+MAX_SUBJECT_CHARS = 300
 _ALARM_INTERVAL = timedelta(minutes=1)
 _log = logging.getLogger("outbox.meters")
 
@@ -42,7 +42,7 @@ class Count(StrEnum):
     HOLES_FILLED = "holes_filled"
     """Sequence numbers tombstoned after the grace period."""
 
-    ROWS_MADE = "rows_made"
+    EFFECTS_CREATED = "rows_made"
     """Effects created by drains."""
 
     EVENTS_DRAINED = "events_drained"
@@ -67,7 +67,7 @@ class Alarm(StrEnum):
     DEAD_EVENT = "dead_event"
     """An event was dead-lettered."""
 
-    UNREADABLE_RULE = "unreadable_rule"
+    UNREADABLE_SUBSCRIPTION = "unreadable_rule"
     """A stored subscription does not decode, so it matches nothing."""
 
     COUNTER_BELOW_CURSOR = "counter_below_cursor"
@@ -76,7 +76,7 @@ class Alarm(StrEnum):
     CONSUMER_STOPPED = "consumer_stopped"
     """A consumer waits for an operator."""
 
-    CONSUMER_PARKED = "consumer_parked"
+    CONSUMER_DEAD_LETTER = "consumer_parked"
     """A delivery was dead-lettered."""
 
     UNKNOWN_LIFECYCLE_EVENT = "unknown_lifecycle_event"
@@ -84,12 +84,13 @@ class Alarm(StrEnum):
 
     UNCONSUMED_QUEUE = "unconsumed_queue"
     """A named queue has due effects and no worker."""
+
     UNREADABLE_SCHEDULE = "unreadable_schedule"
     """A stored schedule is invalid, so it appends no events."""
 
 
-class Meters(Protocol):
-    """Record counters and alarms. Calls are buffered and never access the store."""
+class Meters:
+    """Counters and alarms. Calls never access the store. This base class discards them."""
 
     def count(self, what: Count, by: float = 1, label: str = "") -> None:
         """Increment a counter. `label` must have low cardinality."""
@@ -101,30 +102,17 @@ class Meters(Protocol):
         """Count a settlement that was written."""
 
 
-class NoMeters:
-    """Discard counters and alarms."""
-
-    def count(self, what: Count, by: float = 1, label: str = "") -> None:
-        """Do nothing."""
-
-    def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
-        """Do nothing."""
-
-    def settled(self, effect: Effect, settlement: Settlement) -> None:
-        """Do nothing."""
-
-
-class StoredMeters:
-    """Implements ports.telemetry.Meters. Create one per process: its thread does not survive a fork.
+class StoredMeters(Meters):
+    """Buffers counters and alarms for the store. Create one per process: its thread does not survive a fork.
 
     Recording never waits for the store or raises. Counters never overcount, but a kill loses up to FLUSH_S of counts,
     and a write whose response is lost is not retried. Unsent counts and failed alarm writes are retried at the next
     flush.
     """
 
-    def __init__(self, figures: MetricsStore, clock: Clock, *, every_s: float | None = FLUSH_S) -> None:
+    def __init__(self, store: MetricsStore, clock: Clock, *, every_s: float | None = FLUSH_S) -> None:
         """Flush every `every_s` seconds, or only on request if it is None."""
-        self._store = figures
+        self._store = store
         self._clock = clock
         self._every_s = every_s
         self._lock = threading.Lock()
@@ -139,18 +127,18 @@ class StoredMeters:
         self._thread: threading.Thread | None = None
 
     def count(self, what: Count, by: float = 1, label: str = "") -> None:
-        """See the port."""
+        """Add to a counter's buffer."""
         with self._lock:
             labels = self._labels[what.value]
             if label not in labels:
-                if len(labels) >= MOST_LABELS:
+                if len(labels) >= MAX_LABELS:
                     label = REST
                 labels.add(label)
             self._counts[what.value, label] += by
             self._ensure_thread()
 
     def settled(self, effect: Effect, settlement: Settlement) -> None:
-        """See the port."""
+        """Count the settlement by edge, and in the recent activity."""
         edge = settlement.edge
         self.count(Count.SETTLED, 1, edge.name)
         with self._lock:
@@ -161,12 +149,13 @@ class StoredMeters:
                 self._failures.append(Failure(effect.effect_id, effect.bot_id or effect.kind, settlement.error[:200]))
 
     def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
-        """See the port; each condition is stored at most once a minute."""
-        subject, text = bounded(subject)[:MOST_SUBJECT_CHARS], bounded(text)
+        """Buffer an alarm. Each condition is stored at most once a minute."""
+        subject = bounded(subject)[:MAX_SUBJECT_CHARS]
+        text = bounded(text)
         if not self._alarm_throttle.is_time(f"{alarm.value}|{subject}", self._clock.monotonic()):
             return
         with self._lock:
-            if len(self._alarms) < MOST_ALARMS:
+            if len(self._alarms) < MAX_ALARMS:
                 self._alarms[alarm.value, subject] = Raised(alarm=alarm.value, subject=subject, text=text)
             self._ensure_thread()
 
@@ -182,7 +171,8 @@ class StoredMeters:
 
     def _flush_alarms(self) -> None:
         with self._lock:
-            alarms, self._alarms = self._alarms, {}
+            alarms = self._alarms
+            self._alarms = {}
         try:
             if alarms:
                 self._store.raised(alarms.values())
@@ -193,7 +183,8 @@ class StoredMeters:
 
     def _flush_counts(self) -> None:
         with self._lock:
-            counts, self._counts = self._counts, defaultdict(float)
+            counts = self._counts
+            self._counts = defaultdict(float)
         try:
             if counts:
                 self._store.add(counts)
@@ -205,7 +196,9 @@ class StoredMeters:
 
     def _flush_activity(self) -> None:
         with self._lock:
-            done, failed, failures = self._done, self._failed, list(self._failures)
+            done = self._done
+            failed = self._failed
+            failures = list(self._failures)
             self._done = self._failed = 0
             self._failures.clear()
         if done or failed:

@@ -1,12 +1,17 @@
-"""OpenTelemetry spans (the `otel` extra). Each event keeps its own trace across batches (O05)."""
+"""OpenTelemetry spans (the `otel` extra), from the application's provider or one that OTEL_* variables configure."""
 
 from __future__ import annotations
 
+import atexit
 import logging
+import os
+import threading
 import time
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from importlib import metadata
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from opentelemetry import context as contexts
 from opentelemetry import trace
@@ -14,15 +19,18 @@ from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from outbox_core.effects.outcomes import bounded
-from outbox_core.errors import RetryLater
-from outbox_core.telemetry.context import LogThrottle
+from outbox_core.errors import ConfigurationError, RetryLater
+from outbox_core.telemetry.context import LogThrottle, Spans
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
     from contextvars import Token
 
     from opentelemetry.context import Context
-    from opentelemetry.trace import SpanContext, Tracer, TracerProvider
+    from opentelemetry.sdk.trace import TracerProvider as SdkProvider
+    from opentelemetry.sdk.trace.export import SpanExporter
+    from opentelemetry.trace import SpanContext, TracerProvider
 
     from outbox_core.effects.model import Effect
     from outbox_core.events.model import Event, NewEvent
@@ -38,16 +46,23 @@ MAX_LINKS = 128
 MAX_CARRIER_CHARS = 512
 """A longer `traceparent` or `tracestate` is ignored."""
 
-_PARENT, _STATE = "traceparent", "tracestate"
+_PARENT = "traceparent"
+_STATE = "tracestate"
 _SYSTEM = "effect_outbox"
 
 _propagator = TraceContextTextMapPropagator()
 _log = logging.getLogger("outbox.traces")
 _warning_throttle = LogThrottle()
 
+FLUSH_S = 2.0
+"""Maximum wait for span export at exit. An exporter's own timeout may be too long for shutdown."""
 
-class OtelSpans:
-    """Implements ports.telemetry.Spans, looking up the tracer provider for each span.
+_EXPORTERS = "opentelemetry_traces_exporter"
+_OURS = "_made_by_outbox"
+
+
+class OtelSpans(Spans):
+    """Creates spans, by default with the application's provider, even if that is set later.
 
     Exceptions from the provider, processors and exporters are suppressed, and work continues without the span.
     """
@@ -57,30 +72,26 @@ class OtelSpans:
 
     @contextmanager
     def append(self, tenant_id: str, events: Sequence[NewEvent]) -> Iterator[Mapping[str, str]]:
-        """See the port. The span is linked to the events that have their own trace context."""
-        attributes = _attributes("send", "append", tenant_id, len(events), events[0].event_id if events else "")
-        links = _links(event.trace for event in events)
-        with self._span("outbox append", SpanKind.PRODUCER, attributes, links=links) as span:
+        """Open a producer span, linked to the events that have their own trace context."""
+        with self._batch_span("send", "append", SpanKind.PRODUCER, tenant_id, events) as span:
             yield _carrier_of(span)
 
     @contextmanager
     def enqueue(self, tenant_id: str, task_id: str) -> Iterator[Mapping[str, str]]:
-        """See the port."""
+        """Open a producer span for a task call."""
         attributes = _attributes("send", "enqueue", tenant_id, 1, task_id)
         with self._span("outbox enqueue", SpanKind.PRODUCER, attributes, links=()) as span:
             yield _carrier_of(span)
 
     @contextmanager
     def drain(self, tenant_id: str, events: Sequence[Event]) -> Iterator[None]:
-        """See the port."""
-        attributes = _attributes("receive", "drain", tenant_id, len(events), events[0].event_id if events else "")
-        links = _links(event.trace for event in events)
-        with self._span("outbox drain", SpanKind.CONSUMER, attributes, links=links):
+        """Open a consumer span, linked to each event's context."""
+        with self._batch_span("receive", "drain", SpanKind.CONSUMER, tenant_id, events):
             yield
 
     @contextmanager
     def drained(self, event: Event) -> Iterator[Mapping[str, str]]:
-        """See the port."""
+        """Open a span in the event's trace, linked to the batch's span."""
         parent = _context_of(event.trace)
         if parent is None:
             yield event.trace
@@ -93,7 +104,7 @@ class OtelSpans:
 
     @contextmanager
     def run(self, effect: Effect, bot_id: str) -> Iterator[None]:
-        """See the port. The current span, such as a Celery task's, becomes a link rather than the parent."""
+        """Open a consumer span. The current span, such as a Celery task's, becomes a link rather than the parent."""
         attributes = {
             **_attributes("process", "run", effect.tenant_id, 1, effect.event_id),
             "outbox.effect_id": effect.effect_id,
@@ -104,6 +115,12 @@ class OtelSpans:
         links = _current_link()
         with self._span(f"outbox run {bot_id}", SpanKind.CONSUMER, attributes, parent=parent, links=links):
             yield
+
+    def _batch_span(
+        self, operation: str, name: str, kind: SpanKind, tenant_id: str, events: Sequence[NewEvent | Event]
+    ) -> AbstractContextManager[Span | None]:
+        attributes = _attributes(operation, name, tenant_id, len(events), events[0].event_id if events else "")
+        return self._span(f"outbox {name}", kind, attributes, links=_links(event.trace for event in events))
 
     @contextmanager
     def _span(
@@ -116,7 +133,12 @@ class OtelSpans:
         links: Sequence[Link],
     ) -> Iterator[Span | None]:
         """Activate a span and record the block's exception on it. Yield None if it cannot be started."""
-        started = suppress_errors(partial(self._start, name, kind, attributes, parent, links))
+
+        def start() -> tuple[Span, Token[Context]]:
+            span = self._provider().get_tracer(NAME).start_span(name, parent, kind, attributes, links)
+            return span, contexts.attach(trace.set_span_in_context(span))
+
+        started = _suppress_errors(start)
         if started is None:
             yield None
             return
@@ -126,27 +148,11 @@ class OtelSpans:
         except BaseException as error:
             # RetryLater is not a failure.
             if not isinstance(error, RetryLater):
-                suppress_errors(partial(_record_error, span, error))
+                _suppress_errors(partial(_record_error, span, error))
             raise
         finally:
             contexts.detach(token)
-            suppress_errors(partial(_end, span))
-
-    def _start(
-        self,
-        name: str,
-        kind: SpanKind,
-        attributes: Mapping[str, str | int],
-        parent: Context | None,
-        links: Sequence[Link],
-    ) -> tuple[Span, Token[Context]]:
-        tracer: Tracer = self._provider().get_tracer(NAME)
-        span = tracer.start_span(name, parent, kind, attributes, links)
-        return span, contexts.attach(trace.set_span_in_context(span))
-
-
-def _end(span: Span) -> None:
-    span.end()
+            _suppress_errors(lambda: span.end())  # noqa: PLW0108 - even the attribute lookup may raise
 
 
 def _record_error(span: Span, error: BaseException) -> None:
@@ -170,13 +176,14 @@ def _attributes(operation: str, name: str, tenant_id: str, count: int, event_id:
 
 def _context_of(carrier: Mapping[str, str]) -> Context | None:
     """Extract a carrier's context, or return None if it is not in W3C format."""
-    parent, state = carrier.get(_PARENT), carrier.get(_STATE)
+    parent = carrier.get(_PARENT)
+    state = carrier.get(_STATE)
     if not isinstance(parent, str) or len(parent) > MAX_CARRIER_CHARS:
         return None
     headers = {_PARENT: parent}
     if isinstance(state, str) and len(state) <= MAX_CARRIER_CHARS:
         headers[_STATE] = state
-    context = suppress_errors(lambda: _propagator.extract(headers, contexts.Context()))
+    context = _suppress_errors(lambda: _propagator.extract(headers, contexts.Context()))
     return context if context and _span_context(context) is not None else None
 
 
@@ -190,7 +197,7 @@ def _carrier_of(span: Span | None) -> dict[str, str]:
     """Return the carrier of `span`, or of the current span. Empty if there is neither."""
     carrier: dict[str, str] = {}
     context = None if span is None else trace.set_span_in_context(span)
-    suppress_errors(lambda: _propagator.inject(carrier, context))
+    _suppress_errors(lambda: _propagator.inject(carrier, context))
     if len(carrier.get(_STATE, "")) > MAX_CARRIER_CHARS:
         del carrier[_STATE]
     return carrier
@@ -200,7 +207,8 @@ def _links(carriers: Iterator[Mapping[str, str]]) -> list[Link]:
     """Return one link per distinct context, up to MAX_LINKS."""
     found: dict[tuple[int, int], Link] = {}
     for carrier in carriers:
-        span_context = _span_context(context) if carrier and (context := _context_of(carrier)) else None
+        context = _context_of(carrier)
+        span_context = _span_context(context) if context else None
         if span_context is not None:
             found.setdefault((span_context.trace_id, span_context.span_id), Link(span_context))
         if len(found) >= MAX_LINKS:
@@ -213,7 +221,7 @@ def _current_link() -> list[Link]:
     return [] if current is None else [Link(current)]
 
 
-def suppress_errors(call: Callable[[], _T]) -> _T | None:
+def _suppress_errors(call: Callable[[], _T]) -> _T | None:
     """Call third-party tracing code. If it raises, return None and warn at most hourly per exception type."""
     try:
         return call()
@@ -222,3 +230,133 @@ def suppress_errors(call: Callable[[], _T]) -> _T | None:
         if _warning_throttle.is_time(kind, time.monotonic()):
             _log.warning("could not record a span: %s; continuing without it", kind)
         return None
+
+
+def environment_spans() -> OtelSpans:
+    """Trace with the application's provider, falling back to one configured by OTEL_* variables.
+
+    Raises ConfigurationError if they name an exporter that is not installed.
+    """
+    _exporters()
+    return OtelSpans(_own.get)
+
+
+def flush_spans() -> None:
+    """Export the spans buffered in the outbox's own provider, waiting at most FLUSH_S."""
+    _own.flush()
+
+
+class _OwnProvider:
+    """This process's own provider, created on first use: its threads and sockets do not survive a fork."""
+
+    def __init__(self) -> None:
+        self.start_over()
+
+    def start_over(self) -> None:
+        """Reset after a fork, including the lock, which another thread may have held."""
+        self._lock = threading.Lock()
+        self._provider: TracerProvider | None = None
+        self._flusher: _Flusher | None = None
+
+    def get(self) -> TracerProvider:
+        """Return the application's provider if it has set one, else this process's own."""
+        current = trace.get_tracer_provider()
+        if not isinstance(current, trace.ProxyTracerProvider) and not hasattr(current, _OURS):
+            return current
+        if self._provider is None:
+            with self._lock:
+                if self._provider is None:
+                    self._provider = self._create()
+        return self._provider
+
+    def _create(self) -> TracerProvider:
+        """Create the provider from the environment, or a no-op provider if that fails, since retrying cannot help."""
+        try:
+            provider = _provider_from_environment()
+            self._flusher = _Flusher(partial(_flush, provider))
+        except Exception as error:  # noqa: BLE001 - exporters may raise anything on invalid settings
+            detail = bounded(f"{type(error).__name__}: {error}")
+            _log.warning("tracing is disabled in this process; check the OTEL_* variables and the exporter: %s", detail)
+            return trace.NoOpTracerProvider()
+        return provider
+
+    def flush(self) -> None:
+        """Flush the provider, if this process has created one."""
+        if self._flusher is not None:
+            self._flusher.flush()
+
+
+class _Flusher:
+    """A flush thread, started in advance because threads cannot be started during interpreter shutdown."""
+
+    def __init__(self, flush: Callable[[], object]) -> None:
+        self._flush = flush
+        self._requests: SimpleQueue[threading.Event] = SimpleQueue()
+        threading.Thread(target=self._serve, name="outbox-traces", daemon=True).start()
+
+    def flush(self) -> None:
+        """Request a flush and wait at most FLUSH_S."""
+        done = threading.Event()
+        self._requests.put(done)
+        done.wait(FLUSH_S)
+
+    def _serve(self) -> None:
+        while True:
+            done = self._requests.get()
+            _suppress_errors(self._flush)
+            done.set()
+
+
+def _flush(own: SdkProvider) -> None:
+    """Also flush the provider inherited across a fork, which libraries' tracers still use."""
+    own.force_flush()
+    current: Any = trace.get_tracer_provider()
+    if current is not own and hasattr(current, _OURS):
+        current.force_flush()
+
+
+_own = _OwnProvider()
+os.register_at_fork(after_in_child=_own.start_over)
+atexit.register(flush_spans)
+
+
+def _provider_from_environment() -> SdkProvider:
+    """Create the provider and install it globally, so that spans from bots and libraries are exported too."""
+    from opentelemetry.sdk.resources import SERVICE_NAME, Resource  # noqa: PLC0415 - an application may lack the SDK
+    from opentelemetry.sdk.trace import TracerProvider as SdkProvider  # noqa: PLC0415 - as above
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415 - as above
+
+    named = "OTEL_SERVICE_NAME" in os.environ or SERVICE_NAME in os.environ.get("OTEL_RESOURCE_ATTRIBUTES", "")
+    resource = Resource.create({} if named else {SERVICE_NAME: "outbox"})
+    provider = SdkProvider(resource=resource, shutdown_on_exit=False)
+    for exporter in _exporters():
+        provider.add_span_processor(BatchSpanProcessor(exporter()))
+    setattr(provider, _OURS, True)
+    if isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
+        trace.set_tracer_provider(provider)
+    return provider
+
+
+def _exporters() -> list[Callable[[], SpanExporter]]:
+    """Load the entry points named by OTEL_TRACES_EXPORTER, such as otlp (the default) or console."""
+    setting = os.environ.get("OTEL_TRACES_EXPORTER") or "otlp"
+    names = [part.strip() for part in setting.split(",")]
+    return [_exporter(_otlp() if name == "otlp" else name) for name in names if name not in {"", "none"}]
+
+
+def _otlp() -> str:
+    protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
+    return "otlp_proto_grpc" if protocol == "grpc" else "otlp_proto_http"
+
+
+def _exporter(name: str) -> Callable[[], SpanExporter]:
+    points: Any = metadata.entry_points(group=_EXPORTERS, name=name)
+    if not points:
+        raise ConfigurationError(
+            f"OTEL_TRACES_EXPORTER: no exporter {name[:40]!r} is installed; use otlp, console or none"
+        )
+    try:
+        found: Callable[[], SpanExporter] = next(iter(points)).load()
+    except ImportError as error:
+        raise ConfigurationError(f"OTEL_TRACES_EXPORTER: {name[:40]!r} cannot be loaded: {error}") from error
+    return found

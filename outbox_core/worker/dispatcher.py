@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from outbox_core.common.waiting import retry_transient
+from outbox_core.common.system import retry_transient
 from outbox_core.effects.held import HeldJobs
 from outbox_core.effects.hints import unblock
 from outbox_core.errors import OutboxError

@@ -6,7 +6,7 @@ import math
 import threading
 from typing import TYPE_CHECKING
 
-from outbox_core.common.waiting import retry_transient
+from outbox_core.common.system import retry_transient
 from outbox_core.effects.outcomes import Crashed
 from outbox_core.effects.settling import frees_permit
 from outbox_core.effects.states import DONE

@@ -6,7 +6,7 @@ import logging
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.common.waiting import MAX_WAIT_S, Heartbeat, retry_transient
+from outbox_core.common.system import MAX_WAIT_S, Heartbeat, retry_transient
 from outbox_core.effects.held import HeldJobs
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import holds_tenant

@@ -61,7 +61,7 @@ def test_each_alert_names_what_is_served() -> None:
 def test_each_alarm_has_an_alert() -> None:
     """Of what is parked, and of a consumer that stopped, the store itself holds the figure that alerts go by."""
     named = set(re.findall(r'outbox_alarms\{alarm="(\w+)"\}', RULES.read_text("utf-8")))
-    by_figure = {Alarm.DEAD_EVENT, Alarm.CONSUMER_PARKED, Alarm.CONSUMER_STOPPED}
+    by_figure = {Alarm.DEAD_EVENT, Alarm.CONSUMER_DEAD_LETTER, Alarm.CONSUMER_STOPPED}
     assert named == set(Alarm) - by_figure
     for name in ('outbox_dead_letters{kind="event"}', 'outbox_dead_letters{kind!="event"}', "outbox_consumers_stopped"):
         assert name in RULES.read_text("utf-8")

@@ -37,12 +37,8 @@ NAMED_EDGES = {
         "the heart of a consumer's lease: a beat that fails must not stop it",
     ),
     "outbox_core/lifecycle/listeners.py": (2, "a listener, and a notice or a sink: foreign code, after the commit"),
-    "outbox_core/telemetry/otel.py": (
-        1,
-        "tracers, processors and exporters: foreign code; the work goes on without them",
-    ),
+    "outbox_core/telemetry/otel.py": (2, "tracers and exporters, when they are created and when they are used"),
     "outbox_core/cli/metrics.py": (1, "a look of the exporter: it is down for the moment, and looks again"),
-    "outbox_core/telemetry/otel_provider.py": (1, "exporters that OTEL_* variables describe: foreign code, told once"),
     "outbox_core/worker/lifecycle_consumer.py": (1, "a thread that hosts a consumer: it goes on polling"),
     "outbox_core/handlers.py": (1, "importing a module of bots: the worker ends with one line that names it"),
     "outbox_core/dev/installer.py": (1, "rattler's errors have no common base class"),

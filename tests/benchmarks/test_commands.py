@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 @pytest.fixture(autouse=True)
 def _own_bots(monkeypatch: pytest.MonkeyPatch) -> None:
     """The benchmark's bot is known to no test after this one."""
-    monkeypatch.setattr(registry, "_bots", dict(registry._bots))
+    monkeypatch.setattr(registry, "_handlers", dict(registry._handlers))
 
 
 @pytest.mark.long

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from outbox_core.common.durations import parse_duration
-from outbox_core.common.limits import EVENT_BYTES_CEILING, Limits, duration_text
+from outbox_core.common.limits import EVENT_BYTES_CEILING, Limits, duration_text, parse_duration
 from outbox_core.errors import ConfigurationError
 
 S, M, H = timedelta(seconds=1), timedelta(minutes=1), timedelta(hours=1)
@@ -69,8 +68,7 @@ def test_every_broken_relation_is_told_at_once() -> None:
 @pytest.mark.promise("E06")
 def test_every_relation_of_the_table_is_tried() -> None:
     """Each broken example breaks one relation, and no relation is left out."""
-    of_one_limit = len(fields(Limits))
-    assert len(Limits()._relations()) - of_one_limit == len({names for _, names in BROKEN})
+    assert len(Limits()._constraints()) == len({names for _, names in BROKEN})
 
 
 def test_the_defaults_hold_and_what_follows_from_them() -> None:

@@ -21,7 +21,7 @@ HOUR = timedelta(hours=1)
 
 @pytest.fixture(autouse=True)
 def _own_registry():
-    with mock.patch.dict(bots.registry._bots, clear=True):
+    with mock.patch.dict(bots.registry._handlers, clear=True):
         yield
 
 

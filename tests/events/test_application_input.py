@@ -65,7 +65,7 @@ def calls(monkeypatch):
     seen = []
     for name in ("old", "new"):
         bot = Bot(bot_id=name, function=lambda _run, to=None, name=name: seen.append((name, to)))
-        monkeypatch.setitem(registry._bots, name, bot)
+        monkeypatch.setitem(registry._handlers, name, bot)
     return seen
 
 

@@ -13,7 +13,7 @@ from outbox_core.boards.projectors import Projector
 from outbox_core.common.limits import Limits
 from outbox_core.errors import ConfigurationError, InvalidInputError, RetryLater
 from outbox_core.events.bots import Bot
-from outbox_core.handlers import BotRegistry, bot, load_bots, projector, projectors, registry
+from outbox_core.handlers import Registry, bot, load_bots, projector, projectors, registry
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 @pytest.fixture(autouse=True)
 def registry_as_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registry, "_bots", dict(registry._bots))
-    monkeypatch.setattr(projectors, "_projectors", dict(projectors._projectors))
+    monkeypatch.setattr(registry, "_handlers", dict(registry._handlers))
+    monkeypatch.setattr(projectors, "_handlers", dict(projectors._handlers))
 
 
 @pytest.fixture
@@ -100,22 +100,14 @@ def test_an_id_that_is_none_and_a_limit_that_is_none_are_refused() -> None:
 
 @pytest.mark.promise("E06")
 def test_a_bots_limit_above_the_deployments_is_refused_by_name() -> None:
-    own = BotRegistry()
+    own = Registry()
     own.add(Bot(bot_id="slow", function=act, transactional=True, time_limit=timedelta(seconds=46)))
     with pytest.raises(ConfigurationError, match=r"'slow'.*TRANSACTIONAL_TIME_LIMIT"):
         own.check(Limits())
-    other = BotRegistry()
+    other = Registry()
     other.add(Bot(bot_id="slower", function=act, time_limit=timedelta(hours=2)))
     with pytest.raises(ConfigurationError, match=r"'slower'.*MAX_TIME_LIMIT"):
         other.check(Limits())
-
-
-def test_the_longest_limit_is_the_largest_of_the_bots_or_the_deployments() -> None:
-    own = BotRegistry()
-    assert own.longest_limit(Limits()) == timedelta(seconds=60)
-    own.add(Bot(bot_id="slow", function=act, time_limit=timedelta(minutes=5)))
-    own.add(Bot(bot_id="quick", function=act, time_limit=timedelta(seconds=1)))
-    assert own.longest_limit(Limits()) == timedelta(minutes=5)
 
 
 @pytest.mark.promise("O06")

@@ -169,7 +169,7 @@ def test_a_stored_traceback_is_bounded_and_redacted(harness):
 
 
 def test_commands_show_the_traceback(named_outbox, monkeypatch):
-    monkeypatch.setitem(registry._bots, "mail", Bot(bot_id="mail", function=raising(DefinitiveError("\x1b[2J"))))
+    monkeypatch.setitem(registry._handlers, "mail", Bot(bot_id="mail", function=raising(DefinitiveError("\x1b[2J"))))
     named_outbox.subscribe("acme", "s", "mail")
     named_outbox.append("acme", type="order", event_id="order:17")
     named_outbox.drain_tenant("acme")

@@ -13,7 +13,7 @@ import pytest
 from outbox_core import LifecycleConsumer, Observation, Observer, Outbox
 from outbox_core.common.limits import Limits
 from outbox_core.errors import ConfigurationError
-from outbox_core.handlers import ObserverRegistry, observer
+from outbox_core.handlers import Registry, observer
 from outbox_core.lifecycle.consumers import Poll, Start
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import dispatch_polls
@@ -54,7 +54,7 @@ def test_minutes_of_ticks_with_44_idle_consumers_send_no_message_and_with_paused
     counting_harness: MongoHarness,
 ) -> None:
     """Each of 44 idle consumers was polled for ever, as fast as a busy one (seen at: Fusion PR 3471)."""
-    harness, known = counting_harness, ObserverRegistry()
+    harness, known = counting_harness, Registry()
     tenants = [harness.store.tenant(f"t{number}") for number in range(4)]
     for number in range(11):
         known.add(observing(Cache(), f"role-{chr(97 + number)}"))
@@ -156,7 +156,7 @@ def test_an_observer_that_may_take_longer_than_the_deployment_allows_is_refused_
     def observe(told: Observation) -> None:
         raise NotImplementedError(told)
 
-    known, limits = ObserverRegistry(), Limits(max_time_limit=timedelta(minutes=10))
+    known, limits = Registry(), Limits(max_time_limit=timedelta(minutes=10))
     known.add(Observer(consumer_id="short", function=observe, start=Start.BEGINNING))
     known.check(limits)
     assert known.longest_limit(limits) == limits.effect_time_limit

@@ -14,7 +14,7 @@ from outbox_core.lifecycle.consumers import Poll
 from outbox_core.lifecycle.heartbeat import ConsumerHeartbeat
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.reconcile import RECONCILING
-from outbox_core.runtime import NoListeners
+from outbox_core.runtime import LifecycleListeners
 from outbox_core.worker.lifecycle_consumer import LifecycleConsumer
 from tests.harness.base import ACME
 from tests.harness.examples import said
@@ -36,7 +36,7 @@ pytestmark = pytest.mark.long_on_mongo
 OVER = timedelta(seconds=16)
 
 
-class Told(NoListeners):
+class Told(LifecycleListeners):
     """Keeps what was told."""
 
     def __init__(self) -> None:

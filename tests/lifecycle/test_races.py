@@ -20,7 +20,7 @@ from outbox_core.effects.hints import NoHints
 from outbox_core.lifecycle.consumers import Poll, Start
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import prune_lifecycle
-from outbox_core.runtime import NoListeners, Runtime
+from outbox_core.runtime import LifecycleListeners, Runtime
 from outbox_core.stores.mongo.client import connect
 from outbox_core.stores.mongo.store import MongoStore
 from tests.harness.base import ACME
@@ -103,7 +103,7 @@ def test_numbers_that_eight_threads_are_given_have_no_holes_and_are_in_the_order
     assert len(mongo_harness.raw("run_audit", tenant_id=ACME, code="task:deleted")) == 48
 
 
-class Notices(NoListeners):
+class Notices(LifecycleListeners):
     """Counts what is told after a commit."""
 
     def __init__(self) -> None:

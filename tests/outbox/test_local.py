@@ -260,7 +260,7 @@ def test_a_function_that_is_registered_keeps_its_declaration() -> None:
         (named,) = choose_bots({"local-registered": act})
         (stand_in,) = choose_bots({"other": act})
     finally:
-        del registry._bots["local-registered"]
+        del registry._handlers["local-registered"]
     assert listed.transactional
     assert named.transactional
     assert (stand_in.bot_id, stand_in.transactional) == ("other", False)
@@ -297,7 +297,7 @@ def test_projectors_are_given_as_a_list_of_registered_functions_as_bots_are() ->
         projector("local-page")(page)
         outbox = Outbox.local(bots=[], projectors=[page])
     finally:
-        projectors._projectors.pop("local-page", None)
+        projectors._handlers.pop("local-page", None)
     boards = outbox.boards("acme")
     boards.create_board("b", ["todo", "done"])
     boards.bind("b", "local-page", "there")

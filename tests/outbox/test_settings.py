@@ -8,8 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.common.durations import parse_duration
-from outbox_core.common.limits import Limits
+from outbox_core.common.limits import Limits, parse_duration
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import Settings, load_settings, parse_count, variable_names
 

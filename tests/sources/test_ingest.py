@@ -20,7 +20,7 @@ from outbox_core.errors import CardNotFoundError, ContentionError, DefinitiveErr
 from outbox_core.events.drain import drain_tenant
 from outbox_core.events.model import Event
 from outbox_core.events.subscriptions import Match, Subscription
-from outbox_core.handlers import BotRegistry
+from outbox_core.handlers import Registry
 from outbox_core.runtime import Runtime
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.files import read_lines
@@ -80,12 +80,12 @@ def place(request: pytest.FixtureRequest) -> Iterator[Place]:
     if request.param == "memory":
         clock = MemoryClock()
         memory = MemoryStore(limits, clock=clock, entropy=entropy)
-        yield Place(memory, Runtime(clock=clock, entropy=entropy, hints=NoHints(), bots=BotRegistry(), limits=limits))
+        yield Place(memory, Runtime(clock=clock, entropy=entropy, hints=NoHints(), bots=Registry(), limits=limits))
         return
     database: Database[dict[str, Any]] = request.getfixturevalue("named_database")
     local = SystemClock()
     store = MongoStore(database, limits, local, entropy)
-    runtime = Runtime(clock=local, entropy=entropy, hints=NoHints(), bots=BotRegistry(), limits=limits)
+    runtime = Runtime(clock=local, entropy=entropy, hints=NoHints(), bots=Registry(), limits=limits)
     yield Place(store, runtime, database)
 
 

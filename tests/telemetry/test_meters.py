@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.errors import TransientError, UnreachableError
-from outbox_core.telemetry.meters import MOST_ALARMS, MOST_LABELS, Alarm, Count, StoredMeters
+from outbox_core.telemetry.meters import MAX_ALARMS, MAX_LABELS, Alarm, Count, StoredMeters
 from outbox_core.telemetry.metrics import REST, Overview, first_of
 from tests.harness.surroundings import MovableClock
 from tests.waiting import wait_until
@@ -114,14 +114,14 @@ def test_an_alarm_that_was_not_stored_is_told_again_and_a_stored_one_once_a_minu
 def test_neither_labels_nor_alarms_grow_without_end() -> None:
     kept = Kept()
     hostile = meters(kept)
-    for number in range(5 * MOST_LABELS):
+    for number in range(5 * MAX_LABELS):
         hostile.count(Count.RUNS, 1, f"bot-{number}")
         hostile.alarm(Alarm.UNKNOWN_KIND, f"bot-{number}" + "x" * 9_000, "y" * 9_000)
     hostile.flush()
     (counts,) = kept.counts
-    assert len(counts) == MOST_LABELS + 1
-    assert counts["runs", REST] == 4 * MOST_LABELS
-    assert len(kept.conditions) == MOST_ALARMS
+    assert len(counts) == MAX_LABELS + 1
+    assert counts["runs", REST] == 4 * MAX_LABELS
+    assert len(kept.conditions) == MAX_ALARMS
     assert max(len(one.subject) + len(one.text) for one in kept.conditions) < 3_000
 
 

@@ -15,7 +15,7 @@ import pytest
 from outbox_core.errors import ConfigurationError
 from outbox_core.outbox import Outbox
 from outbox_core.settings import load_settings
-from outbox_core.telemetry.spans import NoSpans
+from outbox_core.telemetry.context import Spans
 
 ROOT = Path(__file__).parents[2]
 pytestmark = [pytest.mark.long, pytest.mark.promise("O05")]
@@ -228,4 +228,4 @@ def test_spans_are_off_unless_they_are_asked_for(monkeypatch: pytest.MonkeyPatch
             monkeypatch.delenv(given)
     assert load_settings().traces == "off"
     with closing(Outbox.from_settings()) as outbox:
-        assert isinstance(outbox.runtime.spans, NoSpans)
+        assert type(outbox.runtime.spans) is Spans

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from outbox_core.common.durations import as_duration
 from outbox_core.common.ids import join_key, require_own
+from outbox_core.common.limits import as_duration
 from outbox_core.effects.pauses import BOT_MARKS
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.model import Horizon

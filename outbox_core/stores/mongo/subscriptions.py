@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 from bson.raw_bson import RawBSONDocument
 from pydantic import Field
 
-from outbox_core.common.durations import as_duration
 from outbox_core.common.ids import join_key, require_own
+from outbox_core.common.limits import as_duration
 from outbox_core.effects.pauses import BOT_MARKS
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.model import Horizon

@@ -12,7 +12,7 @@ from outbox_core.lifecycle.consumers import Poll, Start
 from outbox_core.lifecycle.observers import Observer
 from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import prune_lifecycle
-from outbox_core.runtime import NoListeners
+from outbox_core.runtime import LifecycleListeners
 from tests.harness.base import ACME
 from tests.harness.examples import said
 from tests.harness.lifecycle import tell_many
@@ -282,7 +282,7 @@ def two_deleters_of_one_card_and_a_poller(stage: Stage) -> Judge:
     told: list[datetime | None] = []
     notices: list[LifecycleEvent] = []
 
-    class Outlets(NoListeners):
+    class Outlets(LifecycleListeners):
         def committed(self, event: LifecycleEvent) -> None:
             notices.append(event)
 

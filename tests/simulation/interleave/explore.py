@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
-from outbox_core.common import waiting as heart
+from outbox_core.common import system
 from outbox_core.errors import TransientError
 from outbox_core.lifecycle import heartbeat as lease_heart
 from outbox_core.lifecycle import poll as observe_lifecycle
@@ -137,7 +137,7 @@ def play(cast: str, strategy: Strategy, *, budget: Budget | None = None) -> Sche
     stage.scheduler = scheduler
     threads = HeartThreads(stage)
     with (
-        patch.object(heart, "threading", threads),
+        patch.object(system, "threading", threads),
         patch.object(lease_heart, "threading", threads),
         patch.object(observe_lifecycle, "threading", threads),
         _silent(),

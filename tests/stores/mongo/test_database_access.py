@@ -61,7 +61,7 @@ def test_a_read_write_user_creates_the_schema(admin, caplog, appended_first):
 @pytest.mark.long
 @pytest.mark.promise("L20")
 def test_denied_access_is_named_and_work_waits_for_it(admin, monkeypatch):
-    monkeypatch.setitem(registry._bots, "bot", Bot(bot_id="bot", function=lambda _: None))
+    monkeypatch.setitem(registry._handlers, "bot", Bot(bot_id="bot", function=lambda _: None))
     with closing(Outbox.from_settings()) as outbox:
         outbox.subscribe("acme", "s", "bot")
         outbox.append("acme", type="order")
