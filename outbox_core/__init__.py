@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core._compat.paths import FormerPathImporter
 
 if TYPE_CHECKING:
+    from outbox_core._compat.methods import TurnReport as TurnReport
     from outbox_core.boards.api import Boards as Boards
     from outbox_core.boards.changes import CardChanged as CardChanged
     from outbox_core.boards.model import Board as Board
@@ -62,7 +63,6 @@ if TYPE_CHECKING:
     from outbox_core.tasks.task import DurableTask as DurableTask
     from outbox_core.telemetry.context import log_context as log_context
     from outbox_core.telemetry.metrics import Overview as Overview
-    from outbox_core.worker.api import TurnReport as TurnReport
     from outbox_core.worker.install import install as install
     from outbox_core.worker.lifecycle_consumer import LifecycleConsumer as LifecycleConsumer
     from outbox_core.worker.slice import SliceReport as SliceReport
@@ -102,7 +102,7 @@ _EXPORTS = {
     "tasks.task": "DurableTask",
     "telemetry.context": "log_context",
     "telemetry.metrics": "Overview",
-    "worker.api": "TurnReport",
+    "_compat.methods": "TurnReport",
     "worker.install": "install",
     "worker.lifecycle_consumer": "LifecycleConsumer",
     "worker.slice": "SliceReport",

@@ -42,10 +42,10 @@ ProjectorsGiven: TypeAlias = Mapping[str, Callable[..., Any]] | Iterable[Callabl
 
 _log = logging.getLogger("outbox.local")
 
-_MOST_TURNS = 10_000
+_MAX_TURNS = 10_000
 """More consecutive drains and slices than this are treated as an endless loop."""
 
-_MOST_ROUNDS = 1_000
+_MAX_ROUNDS = 1_000
 """The same limit for passes over all tenants."""
 
 _ALL_TENANTS = 1_000_000
@@ -93,7 +93,7 @@ class LocalOutbox(Outbox):
 
     def _settle_all(self) -> None:
         maintenance, reached = self.store.maintenance, dict[str, int]()
-        for _ in range(_MOST_ROUNDS):
+        for _ in range(_MAX_ROUNDS):
             progressed = fire_schedules(self.store, self.runtime) > 0
             for tenant in maintenance.tenants_to_unblock():
                 unblock(self.tenant(tenant), self.runtime)
@@ -153,7 +153,7 @@ class LocalOutbox(Outbox):
 
 
 class Turns:
-    """Implements ports.hints.Hints by running the work synchronously, in one thread at a time.
+    """Hints that run the work synchronously, in one thread at a time.
 
     Hints that arrive during a run are queued for the thread that owns it. With `at_once=False`, hints are declined.
     """
@@ -170,31 +170,31 @@ class Turns:
         self._queue: deque[Callable[[], object]] = deque()
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:
-        """See the port."""
+        """Drain the tenant."""
         return self.turn(tenant_id, token)
 
-    def turn(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - the port's names
-        """See the port. The drain sends hints for the effects that it creates."""
+    def turn(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - Hints defines the names
+        """Drain the tenant. The drain sends hints for the effects that it creates."""
         return self._at_once and self._submit(lambda: self._outbox.drain_tenant(tenant_id))
 
     def slice(self, tenant_id: str, token: str | None = None) -> bool:
-        """See the port."""
+        """Run the tenant's due effects in the default queue."""
         return self.tasks(tenant_id, "", token, 0)
 
     def tasks(self, tenant_id: str, queue: str, token: str | None, seconds: float) -> bool:  # noqa: ARG002 - as above
-        """See the port. Delayed work waits for `settle_all`."""
+        """Run the tenant's due effects in a queue. Delayed work waits for `settle_all`."""
         return self._at_once and not seconds and self._submit(lambda: self._outbox.run_slice(tenant_id, queue=queue))
 
     def unblock(self, tenant_id: str) -> bool:
-        """See the port."""
+        """Pass on the tenant's free ordering keys."""
         outbox = self._outbox
         return self._at_once and self._submit(lambda: unblock(outbox.tenant(tenant_id), outbox.runtime))
 
-    def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - the port's names
+    def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - Hints defines the names
         """Decline the hint: a local consumer is polled by its own LifecycleConsumer."""
         return False
 
-    def wake(self, tenant_id: str) -> bool:  # noqa: ARG002 - the port's name
+    def wake(self, tenant_id: str) -> bool:  # noqa: ARG002 - Hints defines the name
         """Decline the hint, as `poll` does."""
         return False
 
@@ -219,7 +219,7 @@ class Turns:
 
     def run_queued(self) -> bool:
         """Run work until the queue is empty, or return False on an endless loop. The caller must own the queue."""
-        for _ in range(_MOST_TURNS):
+        for _ in range(_MAX_TURNS):
             with self._free:
                 if not self._queue:
                     return True
@@ -227,7 +227,7 @@ class Turns:
             with suppress(OutboxError):
                 # Errors are already logged, and settle_all retries.
                 work()
-        _log.error("stopped after %d consecutive turns; check for a bot that triggers itself", _MOST_TURNS)
+        _log.error("stopped after %d consecutive turns; check for a bot that triggers itself", _MAX_TURNS)
         self._queue.clear()
         return False
 

@@ -4,37 +4,35 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Self
 
-from outbox_core.boards.api import Boards
+from outbox_core._compat.methods import FormerMethods
 from outbox_core.common.ids import Id, as_id
 from outbox_core.effects.hints import NoHints
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.events.api import EventMethods
 from outbox_core.events.append import append_events
-from outbox_core.lifecycle.api import Consumers, Rows
 from outbox_core.lifecycle.listeners import ProcessListeners
 from outbox_core.operations.api import OperatorMethods, PauseMethods
 from outbox_core.runtime import RunScope, no_scope
 from outbox_core.settings import Settings, load_settings
-from outbox_core.sources.cloudevents import read_bodies, read_body
-from outbox_core.sources.deliveries import Ignored
-from outbox_core.sources.github import read_delivery
-from outbox_core.sources.ingest import ingest_delivery
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.worker.api import WorkerMethods
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from outbox_core.boards.api import Boards
     from outbox_core.common.limits import Limits
     from outbox_core.effects.hints import Hints
     from outbox_core.events.append import Appended
+    from outbox_core.lifecycle.api import Consumers, Rows
     from outbox_core.lifecycle.consumers import PollReport
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.local import BotsGiven, LocalOutbox, ProjectorsGiven
+    from outbox_core.sources.deliveries import Ignored
     from outbox_core.sources.ingest import Ingested
 
 
-class Outbox(WorkerMethods, TaskMethods, OperatorMethods, PauseMethods, EventMethods):
+class Outbox(TaskMethods, EventMethods, OperatorMethods, PauseMethods, FormerMethods, WorkerMethods):
     """An outbox on one database.
 
     Thread-safe and fork-safe: each process connects on first use. Any method that uses the store may raise
@@ -86,20 +84,26 @@ class Outbox(WorkerMethods, TaskMethods, OperatorMethods, PauseMethods, EventMet
         `bots` is a mapping of ids to functions, or a list of `@bot` functions; `projectors` is the same by kind. Both
         default to everything registered. See `outbox_core.local.LocalOutbox`.
         """
-        from outbox_core.local import LocalOutbox  # noqa: PLC0415 - circular import
+        from outbox_core.local import LocalOutbox
 
         return LocalOutbox(bots=bots, projectors=projectors, limits=limits)
 
     def boards(self, tenant: Id) -> Boards:
         """Return the API for a tenant's boards and cards. Raises InvalidInputError for an invalid id."""
+        from outbox_core.boards.api import Boards
+
         return Boards(self.tenant(tenant), self.runtime)
 
     def consumers(self, tenant: Id) -> Consumers:
         """Return the API for a tenant's consumers. Raises InvalidInputError for an invalid id."""
+        from outbox_core.lifecycle.api import Consumers
+
         return Consumers(self.lifecycle.tenant(as_id(tenant)))
 
     def rows(self, tenant: Id = DEFAULT_TENANT) -> Rows:
         """Return the API that deletes and restores a tenant's rows in the table OUTBOX_POSTGRES_TABLE."""
+        from outbox_core.lifecycle.api import Rows
+
         return Rows(self.postgres.writer, tenant, self.runtime.writer)
 
     def ingest_github(self, tenant: Id, headers: Mapping[str, str], raw: bytes) -> Ingested | Ignored:
@@ -108,6 +112,10 @@ class Outbox(WorkerMethods, TaskMethods, OperatorMethods, PauseMethods, EventMet
         Verifies the signature if OUTBOX_GITHUB_SECRET is set, and deduplicates redeliveries. Raises InvalidInputError,
         with nothing written.
         """
+        from outbox_core.sources.deliveries import Ignored
+        from outbox_core.sources.github import read_delivery
+        from outbox_core.sources.ingest import ingest_delivery
+
         store, secret = self.tenant(tenant), self._settings.github_secret
         delivery = read_delivery(headers, raw, secret=secret.get_secret_value() if secret else None)
         return delivery if isinstance(delivery, Ignored) else ingest_delivery(store, self.runtime, delivery)
@@ -118,10 +126,14 @@ class Outbox(WorkerMethods, TaskMethods, OperatorMethods, PauseMethods, EventMet
         Events are deduplicated by source and id. CloudEvents are unsigned, so the caller must authenticate the sender.
         Raises InvalidInputError, with nothing written.
         """
+        from outbox_core.sources.cloudevents import read_body
+
         store = self.tenant(tenant)
         return append_events(store, self.runtime, [read_body(headers, body, self._settings.limits)])[0]
 
     def ingest_cloudevents(self, tenant: Id, headers: Mapping[str, str], body: bytes) -> Sequence[Appended]:
         """Ingest an HTTP request in any CloudEvents JSON mode, including batch. One invalid event rejects them all."""
+        from outbox_core.sources.cloudevents import read_bodies
+
         store = self.tenant(tenant)
         return append_events(store, self.runtime, read_bodies(headers, body, self._settings.limits))

@@ -6,10 +6,11 @@ Needs no services or test framework. See docs/how-to/testing.md for examples.
 from __future__ import annotations
 
 import itertools
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Self
+from unittest import mock
 
 from outbox_core.common.limits import Duration, as_duration
 from outbox_core.effects.states import LIVE, State
@@ -19,7 +20,7 @@ from outbox_core.local import LocalOutbox
 from outbox_core.stores.memory.clock import MemoryClock
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.common.limits import Limits
     from outbox_core.events.append import Appended
@@ -110,10 +111,8 @@ class OutboxTest:
 
     def __enter__(self) -> Self:
         if (app := self._app) is not None:
-            from outbox_core.tasks.testing import results_in_memory  # noqa: PLC0415 - imports Celery
-
             self._redirections.enter_context(app.outbox.redirected(self.outbox))
-            self._redirections.enter_context(results_in_memory(app))
+            self._redirections.enter_context(_results_in_memory(app))
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -258,17 +257,17 @@ class OutboxTest:
 
 
 class _SequentialEntropy:
-    """Implements ports.runtime.Entropy: ids in order, no jitter."""
+    """Makes a test repeatable."""
 
     def __init__(self) -> None:
         self._numbers = itertools.count(1)
 
     def token(self) -> str:
-        """See the port."""
+        """Return the next id."""
         return f"id-{next(self._numbers):06d}"
 
     def jitter(self) -> float:
-        """See the port."""
+        """Return 1, for no jitter."""
         return 1.0
 
 
@@ -293,3 +292,16 @@ def _snapshot(document: Mapping[str, Any], run: Mapping[str, Any]) -> Ran:
 
 def _format_effects(effects: Iterable[Ran]) -> str:
     return "\n".join(str(effect) for effect in effects) or "there is no effect"
+
+
+@contextmanager
+def _results_in_memory(app: Any) -> Iterator[None]:  # noqa: ANN401 - a Celery app
+    """Give the app an empty in-memory result backend during the block, in every thread."""
+    from celery.app import trace  # noqa: PLC0415 - tests of bots need no Celery
+    from celery.backends.cache import CacheBackend  # noqa: PLC0415 - as above
+
+    trace._install_stack_protection()  # noqa: SLF001 - as in a worker; a task otherwise gets a copy of its request
+    backend = CacheBackend(app, backend="memory")
+    backend.client.cache = {}
+    with mock.patch.object(app, "_backend_cache", backend):
+        yield

@@ -1,4 +1,4 @@
-"""Connect the ports to their adapters, once in each process."""
+"""Open the stores and build the runtime, once in each process."""
 
 from __future__ import annotations
 
@@ -18,12 +18,6 @@ from outbox_core.handlers import observers, projectors, registry
 from outbox_core.lifecycle.listeners import ProcessListeners
 from outbox_core.runtime import RunScope, Runtime, no_scope
 from outbox_core.settings import Settings, secrets_of
-from outbox_core.stores.mongo.async_session import in_thread
-from outbox_core.stores.mongo.client import connect
-from outbox_core.stores.mongo.finding import MongoWorkFinder
-from outbox_core.stores.mongo.interrupt import may_interrupt
-from outbox_core.stores.mongo.retention import EventRetention
-from outbox_core.stores.mongo.store import MongoStore
 from outbox_core.telemetry.context import Spans
 from outbox_core.telemetry.meters import StoredMeters
 
@@ -35,6 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.store import LifecycleDatabase
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
+    from outbox_core.stores.mongo.retention import EventRetention
     from outbox_core.stores.postgres.store import PostgresStore
     from outbox_core.tasks.running import Tasks
 
@@ -139,6 +134,8 @@ class Wiring(OutboxBase):
         return self._process.store is not None
 
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
+        from outbox_core.stores.mongo.async_session import in_thread
+
         return await in_thread(call, session)
 
     def close(self) -> None:
@@ -170,7 +167,7 @@ class Wiring(OutboxBase):
     def flush_spans(self) -> None:
         """Export this process's pending spans if OUTBOX_TRACES is `env`. Waits at most two seconds."""
         if self._settings.traces == "env":
-            from outbox_core.telemetry import otel  # noqa: PLC0415 - as in _spans
+            from outbox_core.telemetry import otel
 
             otel.flush_spans()
 
@@ -216,13 +213,23 @@ class Wiring(OutboxBase):
         return resources
 
     def _open(self) -> ProcessResources:
-        settings, clock, entropy = self._settings, SystemClock(), SystemEntropy()
+        from outbox_core.stores.mongo.client import connect
+        from outbox_core.stores.mongo.finding import MongoWorkFinder
+        from outbox_core.stores.mongo.interrupt import may_interrupt
+        from outbox_core.stores.mongo.retention import EventRetention
+        from outbox_core.stores.mongo.store import MongoStore
+
+        settings = self._settings
+        clock = SystemClock()
+        entropy = SystemEntropy()
         spans = _spans(settings.traces)
-        postgres, store, disconnect = _postgres(settings), None, lambda: None
-        retention = finder = None
+        postgres = _postgres(settings)
+        store = retention = finder = None
+        disconnect: Callable[[], None] = lambda: None  # noqa: E731 - replaced below
         if postgres is None or settings.uses_mongo:
             database = connect(settings.mongo_url.get_secret_value(), settings.mongo_db, settings.limits)
-            store, disconnect = MongoStore(database, settings.limits, clock, entropy), database.client.close
+            store = MongoStore(database, settings.limits, clock, entropy)
+            disconnect = database.client.close
             meters = StoredMeters(store.metrics, clock)
             finder = MongoWorkFinder(database, settings.limits.op_timeout)
             if settings.event_retention:
@@ -262,7 +269,7 @@ def _postgres(settings: Settings) -> PostgresStore | None:
     if settings.postgres_url is None:
         return None
     try:
-        from outbox_core.stores.postgres.store import PostgresStore  # noqa: PLC0415 - an optional dependency
+        from outbox_core.stores.postgres.store import PostgresStore
     except ImportError:
         raise ConfigurationError("OUTBOX_POSTGRES_URL needs psycopg: pip install 'effect-outbox[postgres]'") from None
     url, table = settings.postgres_url.get_secret_value(), settings.postgres_table
@@ -277,7 +284,7 @@ def _spans(traces: str) -> Spans:
     if traces == "off":
         return Spans()
     try:
-        from outbox_core.telemetry import otel  # noqa: PLC0415 - an optional dependency
+        from outbox_core.telemetry import otel
     except ModuleNotFoundError as error:
         raise ConfigurationError(
             f"OUTBOX_TRACES is {traces}, and {error.name} is not installed: pip install 'effect-outbox[otel]'"

@@ -8,7 +8,6 @@ from outbox_core.common.terminal import report_error
 from outbox_core.errors import ConfigurationError
 
 try:
-    from tasks import logs as _logs  # noqa: F401 - connects its signals
     from tasks.app import app, outbox
 except ConfigurationError as error:
     if click.get_current_context(silent=True) is None:

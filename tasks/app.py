@@ -1,9 +1,9 @@
-"""The Celery app, with its queues, beat schedule and settings for surviving broker outages."""
+"""The ready-made Celery app: `install`, with dedicated queues and settings for surviving broker outages."""
 
 from __future__ import annotations
 
 import os
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import billiard.pool
 from billiard.context import get_spawning_popen
@@ -13,12 +13,15 @@ from kombu.entity import Queue
 from beat_schedule import TICKS
 from outbox_core.handlers import registry
 from outbox_core.settings import load_settings
-from outbox_core.worker.beat import MessageTask, register_tasks, ticks
-from outbox_core.worker.installation import Installation, claim_order, queue_names
-from outbox_core.worker.pool import Duties
+from outbox_core.telemetry.logs import apply_format, configure_structlog
+from outbox_core.worker.beat import ticks
+from outbox_core.worker.install import DutyQueues, install
 from tasks import transport
 from tasks.broker import IsolatedSettings, broker_settings
 from tasks.host import Host
+
+if TYPE_CHECKING:
+    import logging
 
 DRAIN = "drain"
 EFFECTS = "effects"
@@ -61,28 +64,21 @@ def _in_spawned_child(conf: dict[str, Any]) -> Celery:
     return app
 
 
-class _Dedicated(Installation):
-    def declare_queues(self, _hostname: object) -> None:
-        """Add the bots' queues before a worker checks `-Q`. Without that option, it consumes them all."""
-        if current_app.main == app.main:
-            super().load_handlers()
-            for name in sorted({bot.flow.queue for bot in registry} - {"", *app.amqp.queues}):
-                app.amqp.queues.select_add(name, routing_key=name)
+def _declare_bot_queues(_hostname: object) -> None:
+    """Add the bots' queues before a worker checks `-Q`. Without that option, it consumes them all."""
+    if current_app.main != app.main:
+        return
+    installation.load_handlers()
+    for name in sorted({bot.flow.queue for bot in registry} - {"", *app.amqp.queues}):
+        app.amqp.queues.select_add(name, routing_key=name)
 
-    def load_handlers(self) -> None:
-        """Also find the application's app."""
-        super().load_handlers()
-        host.attach()
 
-    def duties(self, consumer: Any) -> Duties:  # noqa: ANN401 - Celery's consumer
-        """See the base class."""
-        names = queue_names(consumer)
-        queues, in_order = claim_order(consumer, names, EFFECTS)
-        return Duties(queues, in_order, drains=DRAIN in names, consumers=LIFECYCLE in names)
-
-    def own_queues(self) -> list[str]:
-        """See the base class."""
-        return [EFFECTS, DRAIN, LIFECYCLE, MAINTENANCE]
+@signals.after_setup_logger.connect
+@signals.after_setup_task_logger.connect
+def _apply_log_format(logger: logging.Logger, **_kwargs: object) -> None:
+    """Celery still controls levels, files and stdout redirection. `plain` keeps its format and only redacts secrets."""
+    apply_format(logger, settings.log_format)
+    configure_structlog(settings.log_format)
 
 
 @signals.worker_process_init.connect
@@ -127,8 +123,10 @@ app.conf.update(
     enable_utc=True,
 )
 
+outbox = install(app, settings)
 host = Host(app)
-installation = _Dedicated(app, settings, host.scope)
-installation.connect(signals.celeryd_init, installation.declare_queues)
-outbox = installation.outbox
-registered = register_tasks(app, outbox, MessageTask)
+installation = app.outbox_installation
+installation.dedicated_queues = DutyQueues(effects=EFFECTS, drain=DRAIN, lifecycle=LIFECYCLE, maintenance=MAINTENANCE)
+installation.scope = host.scope
+installation.after_loading = host.attach
+installation.connect(signals.celeryd_init, _declare_bot_queues)

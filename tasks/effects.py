@@ -1,7 +1,7 @@
 """The Celery tasks that drain events and run effects."""
 
-from tasks.app import registered
+from tasks.app import app
 
-drain_tenant = registered["drain_tenant"]
-run_turn = registered["run_turn"]
-run_slice = registered["run_slice"]
+drain_tenant = app.tasks["outbox.drain_tenant"]
+run_turn = app.tasks["outbox.run_turn"]
+run_slice = app.tasks["outbox.run_slice"]

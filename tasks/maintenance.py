@@ -1,7 +1,7 @@
 """The Celery tasks that receive the drain, sweep and repair ticks."""
 
-from tasks.app import registered
+from tasks.app import app
 
-drain_tick = registered["drain_tick"]
-sweep_tick = registered["sweep_tick"]
-repair_undrained = registered["repair_undrained"]
+drain_tick = app.tasks["outbox.drain_tick"]
+sweep_tick = app.tasks["outbox.sweep_tick"]
+repair_undrained = app.tasks["outbox.repair_undrained"]

@@ -204,36 +204,38 @@ class Admission:
             return None
         skipped = self._paused_tenants() if self.across_tenants else []
         while True:
-            rows = self._waiting(first, tenant_id, count, skipped)
-            if not rows:
+            documents = self._waiting(first, tenant_id, count, skipped)
+            if not documents:
                 return None
             if not (self._flow.limited and self._runtime.limits.tenant_slots):
                 break
-            slots = self._tenant_limit(rows[0]["tenant_id"])
+            slots = self._tenant_limit(documents[0]["tenant_id"])
             if free := slots.limiter.available(slots.flow, count):
                 limits.append(slots)
                 count = free
                 break
             if not self.across_tenants:
                 return None
-            skipped.append(rows[0]["tenant_id"])
-        rows = [row for row in rows if suspects or not expired_twice(row)]
-        if any(row.get("runs_alone") for row in rows):
+            skipped.append(documents[0]["tenant_id"])
+        documents = [document for document in documents if suspects or not expired_twice(document)]
+        if any(document.get("runs_alone") for document in documents):
             count = 1
-        return self._claim_permitted(limits, rows, count) if rows else None
+        return self._claim_permitted(limits, documents, count) if documents else None
 
     def _waiting(self, limiter: Limiter, tenant_id: str, count: int, skipped: list[str]) -> Sequence[Mapping[str, Any]]:
         tenant = None if self.across_tenants else tenant_id
         return self.store.limiters.waiting(limiter, self._queue, 2 * count + _SPARE_OFFERS, tenant, skipped)
 
-    def _claim_permitted(self, limits: Sequence[_Limit], rows: Sequence[Mapping[str, Any]], count: int) -> Claim | None:
+    def _claim_permitted(
+        self, limits: Sequence[_Limit], documents: Sequence[Mapping[str, Any]], count: int
+    ) -> Claim | None:
         runtime = self._runtime
         claim_id = runtime.entropy.token()
-        tenant_id = rows[0]["tenant_id"]
+        tenant_id = documents[0]["tenant_id"]
         now = limits[0].limiter.now
         more = True
         for limit in limits:
-            offers = [Permit(row["_id"], claim_id, now + RESERVED_FOR) for row in rows]
+            offers = [Permit(document["_id"], claim_id, now + RESERVED_FOR) for document in documents]
             request = PermitRequest(
                 flow=limit.flow, tenant_id=tenant_id, queue=self._queue, count=count, offers=offers, ended=limit.ended
             )
@@ -241,15 +243,15 @@ class Admission:
             self.wait_s = max(self.wait_s, after.wait_s)
             more = more and bool(after.available(limit.flow, 1))
             permitted = {permit.effect_id for permit in after.permits if permit.claim_id == claim_id}
-            rows = [row for row in rows if row["_id"] in permitted]
-            if not rows:
+            documents = [document for document in documents if document["_id"] in permitted]
+            if not documents:
                 return None
         claim = self.store.tenant(tenant_id).effects.claim_due(
-            len(rows),
+            len(documents),
             worker=runtime.worker,
             lease=runtime.limits.effect_lease,
             queue=self._queue,
-            reserved=Reservation(claim_id, rows, now),
+            reserved=Reservation(claim_id, documents, now),
         )
         return replace(claim, more=more)
 
@@ -263,8 +265,8 @@ class Admission:
 
     def _read(self, key: str, flow: Flow) -> _Limit:
         limiter = self.store.limiters.read(key)
-        rows = {row["_id"]: row for row in self.store.limiters.permitted(limiter)}
-        ended = [permit for permit in limiter.permits if permit.has_ended(rows.get(permit.effect_id), limiter.now)]
+        documents = {document["_id"]: document for document in self.store.limiters.permitted(limiter)}
+        ended = [permit for permit in limiter.permits if permit.has_ended(documents.get(permit.effect_id), limiter.now)]
         return _Limit(key, flow, limiter.current(flow, ended), ended)
 
     def _paused_tenants(self) -> list[str]:

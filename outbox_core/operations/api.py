@@ -12,25 +12,11 @@ from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import DEFAULT_RATE, Settling, operator_request
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
-from outbox_core.effects.pausing import pause_work, resume_work
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.lifecycle.observers import forbid_in_observer
-from outbox_core.operations.audit import audit_tenant, repair_tenant
-from outbox_core.operations.dead_letters import (
-    BothDatabases,
-    DeadLetters,
-    LetterSource,
-    dead_filter,
-    settle_letters,
-    whole_letter,
-)
-from outbox_core.operations.explain import explain
-from outbox_core.operations.listing import Timeline
-from outbox_core.store import OWNED
-from outbox_core.telemetry.metrics import with_consumers
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -44,7 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.operations.audit import AuditProgress
     from outbox_core.operations.audit.report import AuditReport
-    from outbox_core.operations.dead_letters import WholeLetter
+    from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
     from outbox_core.operations.explain.model import Explanation
     from outbox_core.store import Store, TenantStore
     from outbox_core.telemetry.metrics import Activity, Overview
@@ -63,6 +49,8 @@ class OperatorMethods(Wiring):
 
         Raises InvalidInputError if `top` is below 1.
         """
+        from outbox_core.telemetry.metrics import with_consumers
+
         if top < 1:
             raise InvalidInputError(f"top must be at least 1, not {top}")
         first, *others = (database.metrics.read(top) for database in self.databases)
@@ -70,6 +58,8 @@ class OperatorMethods(Wiring):
 
     def tenants(self, *, having: str | None = None, after: str = "") -> Iterator[str]:
         """Yield the tenants with events or tasks in order, or those `having` "subscriptions" or "consumers"."""
+        from outbox_core.store import OWNED
+
         if having not in (None, *OWNED):
             raise InvalidInputError(f"having: {having!r:.40} must be one of {', '.join(OWNED)}")
         read: Callable[[str, int], Sequence[str]]
@@ -104,6 +94,9 @@ class OperatorMethods(Wiring):
 
         `since` and `until` bound that time inclusively. A page can be short; continue with `after=page.next_after`.
         """
+        from outbox_core.operations.dead_letters import dead_filter
+        from outbox_core.operations.listing import Timeline
+
         valid = dead_filter(bot=bot, since=since, until=until)
         if state not in tuple(State):
             raise InvalidInputError(f"state: {state!r:.40} must be one of {', '.join(State)}")
@@ -161,6 +154,8 @@ class OperatorMethods(Wiring):
 
     @property
     def _letters(self) -> LetterSource:
+        from outbox_core.operations.dead_letters import BothDatabases
+
         return BothDatabases(self.store, self.lifecycle) if len(self.databases) > 1 else self.lifecycle
 
     def dead_letters(  # noqa: PLR0913 - the terms of a filter
@@ -181,6 +176,8 @@ class OperatorMethods(Wiring):
         the time of dead-lettering. Iterate over the result, or call its `page`, `count`, `replay` or `discard`. Raises
         InvalidInputError for an invalid filter.
         """
+        from outbox_core.operations.dead_letters import DeadLetters, dead_filter
+
         query = dead_filter(
             kind=kind,
             bot=bot,
@@ -194,6 +191,8 @@ class OperatorMethods(Wiring):
 
     def dead_letter(self, letter_id: str) -> WholeLetter:
         """Return a dead letter in full, even if it was replayed or discarded. Raises LetterNotFoundError."""
+        from outbox_core.operations.dead_letters import whole_letter
+
         return whole_letter(self._letters, letter_id)
 
     def replay_letters(
@@ -205,6 +204,8 @@ class OperatorMethods(Wiring):
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
         """Replay dead letters by id; see `DeadLetters.replay`. Raises LetterNotFoundError before any write."""
+        from outbox_core.operations.dead_letters import settle_letters
+
         settling, request = Settling.REPLAY, {"by": by, "why": why}
         return settle_letters(
             self._letters, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping
@@ -219,6 +220,8 @@ class OperatorMethods(Wiring):
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
         """Discard dead letters by id; see `DeadLetters.discard`. Raises LetterNotFoundError before any write."""
+        from outbox_core.operations.dead_letters import settle_letters
+
         settling, request = Settling.DISCARD, {"by": by, "why": why}
         return settle_letters(
             self._letters, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping
@@ -243,6 +246,8 @@ class OperatorMethods(Wiring):
         to test a subscription against (default 100). `data` includes the event's payload. Raises a DefinitiveError if
         the target does not exist.
         """
+        from outbox_core.operations.explain import explain
+
         return explain(
             self.tenant(tenant),
             self.runtime.limits,
@@ -264,6 +269,8 @@ class OperatorMethods(Wiring):
 
         Read-only. A million events may take minutes. See `audit.tenant`.
         """
+        from outbox_core.operations.audit import audit_tenant
+
         require_callbacks(tell=tell)
         return audit_tenant(self.tenant(tenant), self.runtime, first_seq=first_seq, last_seq=last_seq, tell=tell)
 
@@ -281,6 +288,8 @@ class OperatorMethods(Wiring):
 
         Idempotent. See `audit.repair`.
         """
+        from outbox_core.operations.audit import repair_tenant
+
         store, request = self.tenant(tenant), operator_request(by, why, self.runtime.entropy.token())
         require_callbacks(tell=tell)
         return repair_tenant(store, self.runtime, request, first_seq=first_seq, last_seq=last_seq, tell=tell)
@@ -338,12 +347,16 @@ class PauseMethods(Wiring):
 
     def pause(self, scope: Scope, *, by: str, why: str) -> bool:
         """Pause a scope; see `pausing.operations`."""
+        from outbox_core.effects.pausing import pause_work
+
         forbid_in_observer("pause")
         request = operator_request(by, why, self.runtime.entropy.token())
         return pause_work(self._database_of(scope), self.runtime, scope, request)
 
     def resume(self, scope: Scope, *, by: str, why: str, tell: Callable[[int], object] | None = None) -> Resumed:
         """Resume a scope; see `pausing.operations`."""
+        from outbox_core.effects.pausing import resume_work
+
         forbid_in_observer("resume")
         require_callbacks(tell=tell)
         request = operator_request(by, why, self.runtime.entropy.token())

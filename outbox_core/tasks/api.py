@@ -89,9 +89,11 @@ def enqueue_tasks(store: Store, runtime: Runtime, tasks: Sequence[NewTask], with
     effects = tenant.effects if len(tenant_ids) == 1 else store.group(tenant_ids).effects
     if within is None:
         deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-        hint_tasks(runtime, tasks, retry_transient(runtime.clock, deadline, lambda: effects.enqueue(tasks)))
+        now = retry_transient(runtime.clock, deadline, lambda: effects.enqueue(tasks))
+        hint_tasks(runtime, tasks, now)
     elif isinstance(within, OutboxTransaction):
-        within.on_commit(partial(hint_tasks, runtime, tasks, effects.enqueue(tasks, within.transaction)))
+        now = effects.enqueue(tasks, within.transaction)
+        within.on_commit(partial(hint_tasks, runtime, tasks, now))
     else:
         with tenant.transactions.adopt(within) as transaction:
             now = effects.enqueue(tasks, transaction)
@@ -103,7 +105,9 @@ def transaction_of(session: object) -> object:
     if session is not None:
         return session
     current = current_transaction.get()
-    return next(iter(current), None) if isinstance(current, list) else current
+    if isinstance(current, list):  # The holder of a `using` block, which is empty once the block has ended.
+        return next(iter(current), None)
+    return current
 
 
 class TaskBlock:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
-    from outbox_core.tasks.running import TaskRun
+    from outbox_core.tasks.running import ClaimedTask
     from outbox_core.tasks.task import DurableTask
 
 current_attempt: ContextVar[Attempt | None] = ContextVar("outbox_attempt", default=None)
@@ -45,7 +45,7 @@ class Attempt:
     tracer would turn a store error into a failure of the task.
     """
 
-    def __init__(self, task: DurableTask, run: TaskRun, default_limits: tuple[float | None, float | None]) -> None:
+    def __init__(self, task: DurableTask, run: ClaimedTask, default_limits: tuple[float | None, float | None]) -> None:
         self._task = task
         self._run = run
         self._default_limits = default_limits
@@ -58,7 +58,7 @@ class Attempt:
         self.traced: Any = None
 
     def prepare_retry(self, task: DurableTask, options: dict[str, Any]) -> None:
-        """If a call is this task's retry, give it the row's tenant, and count its expiry from the row's creation."""
+        """If a call is this task's retry, give it the effect's tenant, and count its expiry from its creation."""
         effect = self._run.effect
         if task is self._task and options.get("task_id") == effect.event_id:
             options["tenant"] = effect.tenant_id
@@ -70,9 +70,10 @@ class Attempt:
         effect = self._run.effect
         if self._settled or call.tenant_id != effect.tenant_id:
             return False
-        ended = self._body_ended if self._body_started else sys.exception() is not None  # `before_start` raised.
+        before_start_raised = not self._body_started and sys.exception() is not None
+        ended = self._body_ended or before_start_raised
         if (call.task_id, call.bot_id) == (effect.event_id, effect.bot_id):
-            self._retry = replace(call, key=None)  # The row keeps its key and position.
+            self._retry = replace(call, key=None)  # The effect keeps its key and position.
         elif ended and current_transaction.get() in (None, self._transaction):
             self._run.follow_ons.append(replace(call, follows=True))
         else:
@@ -84,7 +85,8 @@ class Attempt:
         try:
             _tolerate_errors(self._task.backend)
             with assigned(current_attempt, self), assigned(around_body, (self._task, self._around_body)):
-                self.traced = traced = tracer(request["id"], request["args"], request["kwargs"], request)
+                traced = tracer(request["id"], request["args"], request["kwargs"], request)
+                self.traced = traced
                 if self._outcome is None:  # `before_start` raised.
                     self._outcome = self._outcome_of(traced.info.retval)
                 if traced.info and isinstance(traced.info.retval, Reject) and not traced.info.retval.requeue:
@@ -115,7 +117,8 @@ class Attempt:
         return self._conclude(self._outcome_of(error))
 
     def _conclude(self, outcome: Outcome) -> Outcome:
-        committed, self._settled = self._settled, True
+        committed = self._settled
+        self._settled = True
         if self._lost is not None:
             raise self._lost
         if self._retry is not None and not committed and not isinstance(outcome, Retried | Postponed | Hung):
@@ -176,7 +179,9 @@ class Attempt:
 
     def _call(self, body: Callable[[], Any], hard: timedelta | None, soft: timedelta | None) -> Outcome:
         self._transaction = current_transaction.get()
-        soft_limit = (soft, SoftTimeLimitExceeded) if soft and (hard is None or soft <= hard) else None
+        soft_limit = None
+        if soft and (hard is None or soft <= hard):
+            soft_limit = (soft, SoftTimeLimitExceeded)
         try:
             with self._run.limited(hard, soft_limit):  # Follow-on tasks continue its trace.
                 self._result = body()
@@ -194,7 +199,9 @@ class Attempt:
     def _call_follow_ons(self) -> None:
         """Call the links and the chain's next step in place of the tracer, which would do so after the commit."""
         request, app = self._task.request, self._task.app
-        callbacks, chain, request.callbacks = request.callbacks or (), request.chain, None
+        callbacks = request.callbacks or ()
+        chain = request.chain
+        request.callbacks = None
         for callback in callbacks:
             signature(callback, app=app).apply_async((self._result,))
         if chain:
@@ -234,10 +241,10 @@ def _tolerate_errors(backend: Any) -> None:
 
     def store_result(task_id: str, *args: Any, **options: Any) -> Any:
         try:
-            if (request := options.get("request")) and current_attempt.get() and extended:
-                options["request"] = Context(
-                    vars(request), **without_object_ids({"args": request.args, "kwargs": request.kwargs})
-                )
+            request = options.get("request")
+            if request and current_attempt.get() and extended:
+                arguments = without_object_ids({"args": request.args, "kwargs": request.kwargs})
+                options["request"] = Context(vars(request), **arguments)
             return store(task_id, *args, **options)
         except Exception as error:
             if current_attempt.get() is None or isinstance(error, EncodeError | SoftTimeLimitExceeded):

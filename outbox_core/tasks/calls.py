@@ -53,7 +53,9 @@ class _Encoder(celery_json.JSONEncoder):
 def _decode_object(value: dict[str, Any]) -> Any:
     if "__type__" not in value:
         return value
-    return ObjectId(value["__value__"]) if value["__type__"] == "outbox.objectid" else celery_json.object_hook(value)
+    if value["__type__"] == "outbox.objectid":
+        return ObjectId(value["__value__"])
+    return celery_json.object_hook(value)
 
 
 _encode = _Encoder(separators=(",", ":")).encode
@@ -85,7 +87,8 @@ def _build(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Map
     due = _due(options)
     request = _request(options, due)
     embedded = {field: maybe_list(options[name]) for name, field in _FOLLOW_ONS.items() if options.get(name)}
-    queue, runtime = options["queue"].name, outbox_of(task).runtime
+    queue = options["queue"].name
+    runtime = outbox_of(task).runtime
     if signals.before_task_publish.receivers:
         request = {"lang": "py", "task": task.name, "id": task_id, "retries": options.get("retries", 0), **request}
         signals.before_task_publish.send(
@@ -94,15 +97,14 @@ def _build(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Map
         )  # fmt: skip
     message = _serialized({**request, **embedded, "args": args, "kwargs": kwargs}, runtime.limits.max_event_bytes)
     bot_id = task_bot_id(task.name)
+    is_default_queue = options["queue"] is task.app.amqp.default_queue
     with runtime.spans.enqueue(tenant_id, task_id) as trace:
         return NewTask(
             tenant_id=tenant_id,
             task_id=task_id,
             bot_id=bot_id,
             message=message,
-            queue=task.outbox_flow.stored_queue(
-                "" if options["queue"] is task.app.amqp.default_queue else queue, bot_id
-            ),
+            queue=task.outbox_flow.stored_queue("" if is_default_queue else queue, bot_id),
             key=_ordering_key(task, args, kwargs, options),
             rank=_rank(task.app, options.get("priority", 0)),
             retries=_count("retries", options.get("retries", 0), 2**31),
@@ -121,25 +123,12 @@ def _ordering_key(task: DurableTask, args: Any, kwargs: Any, options: Mapping[st
 
 def _routed(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[str, Any]:
     """Apply `task_routes`, and check the options of the call and of its follow-on tasks."""
-    amqp = task.app.amqp
-    options = {name: value for name, value in given.items() if value is not None}
-    if amqp.router.routes or "queue" in options:
-        options = amqp.router.route(options, task.name, args, kwargs, task)
-    queue = options.setdefault("queue", amqp.default_queue)
-    if queue.name == amqp.default_queue.name:
-        options["queue"] = amqp.default_queue
-        exchange, key = options.get("exchange"), options.get("routing_key")
-        if (exchange and getattr(exchange, "name", exchange) != queue.exchange.name) or key not in {
-            None,
-            queue.routing_key,
-        }:
-            raise InvalidInputError("a durable task is routed by queue, not by exchange or routing_key; name its queue")
-    if isinstance(queue, Broadcast) or not is_queue_name(queue.name):
-        raise InvalidInputError(f"queue {queue.name!r:.80} is a broadcast queue or has an invalid name; use another")
+    options = _with_queue(task, args, kwargs, given)
     for name in sorted(options.keys() - _SUPPORTED - set(options.get("stamped_headers", ()))):
         if options[name]:
             raise InvalidInputError(f"the option {name!r} is unknown or cannot be made durable; correct or remove it")
-    if (serializer := options.get("serializer", task.serializer)) != "json":
+    serializer = options.get("serializer", task.serializer)
+    if serializer != "json":
         raise InvalidInputError(f"arguments are stored as JSON, not {serializer}; set serializer='json' on the task")
     if "task_id" in options:
         require_event_id(as_id(options["task_id"]), "task_id")
@@ -148,6 +137,25 @@ def _routed(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Ma
     for name in _FOLLOW_ONS.keys() & options.keys():
         for signature in maybe_list(options[name]):
             _check_follow_on(task.app, tenant_id, signature)
+    return options
+
+
+def _with_queue(task: DurableTask, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that are set, with the queue that Celery's router chooses."""
+    amqp = task.app.amqp
+    options = {name: value for name, value in given.items() if value is not None}
+    if amqp.router.routes or "queue" in options:
+        options = amqp.router.route(options, task.name, args, kwargs, task)
+    queue = options.setdefault("queue", amqp.default_queue)
+    if queue.name == amqp.default_queue.name:
+        options["queue"] = amqp.default_queue
+        exchange = options.get("exchange")
+        other_exchange = exchange and getattr(exchange, "name", exchange) != queue.exchange.name
+        other_key = options.get("routing_key") not in {None, queue.routing_key}
+        if other_exchange or other_key:
+            raise InvalidInputError("a durable task is routed by queue, not by exchange or routing_key; name its queue")
+    if isinstance(queue, Broadcast) or not is_queue_name(queue.name):
+        raise InvalidInputError(f"queue {queue.name!r:.80} is a broadcast queue or has an invalid name; use another")
     return options
 
 
@@ -162,7 +170,9 @@ def _check_follow_on(app: Any, tenant_id: str, given: Any) -> None:
     if as_id(options.get("tenant", tenant_id)) != tenant_id:
         raise InvalidInputError(f"follow-on task {signature['task']} inherits tenant {tenant_id}; remove its tenant")
     if kind in {"chain", "group"}:
-        for member in (*members, *(one for name in _FOLLOW_ONS for one in maybe_list(options.get(name)) or ())):
+        for name in _FOLLOW_ONS:
+            members += maybe_list(options.get(name)) or ()
+        for member in members:
             _check_follow_on(app, tenant_id, member)
     elif is_durable(task := app.tasks.get(signature["task"])):
         routed = _routed(task, tenant_id, signature["args"], signature["kwargs"], options)
@@ -174,13 +184,16 @@ def _check_follow_on(app: Any, tenant_id: str, given: Any) -> None:
 def _request(options: Mapping[str, Any], due: datetime | timedelta) -> dict[str, Any]:
     """Return the attributes of `self.request` that differ from their defaults."""
     request = {_REQUEST_FIELDS[name]: value for name, value in options.items() if name in _REQUEST_FIELDS}
-    if due:
-        request["eta"] = (due if isinstance(due, datetime) else datetime.now(UTC) + due).isoformat()
-    if (expires := options.get("expires")) is not None:
-        absolute = isinstance(expires, datetime | str)
-        # Seconds stay relative, and are added to the row's creation time, so that the sender's clock does not matter.
-        seconds = None if absolute else _seconds("expires", expires).total_seconds()
-        request["expires"] = _moment("expires", expires).isoformat() if absolute else seconds
+    if isinstance(due, datetime):
+        request["eta"] = due.isoformat()
+    elif due:
+        request["eta"] = (datetime.now(UTC) + due).isoformat()
+    expires = options.get("expires")
+    if isinstance(expires, datetime | str):
+        request["expires"] = _moment("expires", expires).isoformat()
+    elif expires is not None:
+        # Seconds are later added to the effect's creation time, so that the sender's clock does not matter.
+        request["expires"] = _seconds("expires", expires).total_seconds()
     limits = [options.get("time_limit"), options.get("soft_time_limit")]
     if any(limits):
         if any(limit and _seconds("a time limit", limit) <= timedelta(0) for limit in limits):
@@ -213,7 +226,9 @@ def _serialized(message: Mapping[str, Any], max_bytes: int) -> str:
 def _due(options: Mapping[str, Any]) -> datetime | timedelta:
     if options.get("countdown"):
         return _seconds("countdown", options["countdown"])
-    return _moment("eta", options["eta"]) if options.get("eta") else timedelta(0)
+    if options.get("eta"):
+        return _moment("eta", options["eta"])
+    return timedelta(0)
 
 
 def _seconds(name: str, value: object) -> timedelta:
@@ -239,4 +254,6 @@ def _count(name: str, value: object, maximum: int) -> int:
 
 def _rank(app: Any, level: int) -> int:
     """Keep the broker's meaning of a priority: 0 is the most urgent on Redis, and the least urgent elsewhere."""
-    return level if not level or str(app.conf.broker_write_url).startswith(("redis", "sentinel")) else -level
+    if level and not str(app.conf.broker_write_url).startswith(("redis", "sentinel")):
+        return -level
+    return level

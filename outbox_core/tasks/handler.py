@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
-    from outbox_core.tasks.running import TaskRun
+    from outbox_core.tasks.running import ClaimedTask
     from outbox_core.tasks.task import DurableTask
 
 
@@ -49,7 +49,7 @@ current_exchange: ContextVar[Exchange | None] = ContextVar("outbox_exchange", de
 
 
 class AppTasks:
-    """Implements ports.tasks.Tasks for a Celery app. A worker sets `hostname` and its default `time_limits`."""
+    """The durable tasks of a Celery app. A worker sets `hostname` and its default `time_limits`."""
 
     def __init__(self, app: Any) -> None:
         self.app = app
@@ -58,7 +58,7 @@ class AppTasks:
         self._handlers: dict[str, Handler] = {}
 
     def get(self, bot_id: str, /) -> Handler | None:
-        """See the port."""
+        """Return the handler of the durable task with this bot id, or None."""
         if bot_id not in self._handlers:
             for name, task in list(self.app.tasks.items()):
                 if is_durable(task) and task_bot_id(name) == bot_id:
@@ -67,7 +67,7 @@ class AppTasks:
 
 
 class Handler:
-    """Implements ports.tasks.TaskHandler."""
+    """Checks, calls and runs one durable task."""
 
     def __init__(self, task: DurableTask, worker: AppTasks) -> None:
         self.task = task
@@ -75,14 +75,14 @@ class Handler:
         self._worker = worker
 
     def check(self, kwargs: Mapping[str, Any]) -> None:
-        """See the port."""
+        """Raise InvalidInputError if the task does not accept these keyword arguments."""
         try:
             inspect.signature(self.task.run).bind(**kwargs)
         except TypeError as error:
             raise InvalidInputError(f"task {self.task.name}: with these vars and args_var, {error}") from None
 
     def call(self, tenant_id: str, task_id: str, kwargs: Mapping[str, Any]) -> NewTask:
-        """See the port."""
+        """Build the call for a subscription. Raises InvalidInputError if it cannot be stored."""
         options = {**self.task._get_exec_options(), "task_id": task_id}  # noqa: SLF001 - as apply_async does
         try:
             return build_call(self.task, tenant_id, (), kwargs, options)
@@ -91,11 +91,11 @@ class Handler:
 
     @property
     def transactional(self) -> bool:
-        """See the port."""
+        """Whether the task runs in a transaction."""
         return bool(self.task.transactional)
 
-    def run(self, run: TaskRun) -> Outcome:
-        """See the port."""
+    def run(self, run: ClaimedTask) -> Outcome:
+        """Run the task through Celery's tracer, and return its outcome."""
         request = self.prepare(run)
         if not isinstance(request, dict):
             return request
@@ -110,7 +110,7 @@ class Handler:
             if exchange is not None:
                 exchange.traced = attempt.traced
 
-    def prepare(self, run: TaskRun, *, check_stamps: bool = False) -> dict[str, Any] | Outcome:
+    def prepare(self, run: ClaimedTask, *, check_stamps: bool = False) -> dict[str, Any] | Outcome:
         """Return the call's request, or its outcome if it is unreadable, revoked or expired."""
         try:
             request = self._request(run)
@@ -126,7 +126,7 @@ class Handler:
     def _tracer(self) -> Any:
         return trace.build_tracer(self.task.name, self.task, hostname=self._worker.hostname, app=self.task.app)
 
-    def _request(self, run: TaskRun) -> dict[str, Any]:
+    def _request(self, run: ClaimedTask) -> dict[str, Any]:
         stored, task_id = decode_message(run.call.message), run.effect.event_id
         if isinstance(seconds := stored.get("expires"), float):
             stored["expires"] = (run.effect.created_at + timedelta(seconds=seconds)).isoformat()

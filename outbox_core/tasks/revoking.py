@@ -17,7 +17,8 @@ class DurableControl(Control):
 
     def revoke(self, task_id: Any, destination: Any = None, terminate: bool = False, *args: Any, **kwargs: Any) -> Any:  # noqa: FBT001, FBT002 - Celery's signature
         """Mark durable tasks as revoked, and tell the workers about the others and those to terminate."""
-        task_ids, revoked = list(maybe_list(task_id) or ()), list["Revoked"]()
+        task_ids = list(maybe_list(task_id) or ())
+        revoked: list[Revoked] = []
         try:
             revoked += self.app.outbox.revoke(*task_ids)
         finally:

@@ -19,46 +19,20 @@ if TYPE_CHECKING:
     from outbox_core.common.system import SoftLimit
     from outbox_core.effects.flow import Flow
     from outbox_core.effects.job import Job, Stores
-    from outbox_core.effects.model import Effect, NewTask, StoredCall
+    from outbox_core.effects.model import NewTask, StoredCall
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
     from outbox_core.runtime import Runtime
 
 
-class TaskRun(Protocol):
-    """One run of a claimed task. Tasks added to `follow_ons` are stored atomically with its outcome.
-
-    If it is `exhausted`, crashes have used all its attempts, and it must fail without running.
-    """
-
-    effect: Effect
-    call: StoredCall
-    follow_ons: list[NewTask]
-    exhausted: bool
-    pool_limits: bool
-    """Whether the worker's pool enforces the time limits."""
-
-    def now(self) -> datetime:
-        """Estimate the server time."""
-
-    def limited(self, hard: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
-        """Trace and measure the task's body, and interrupt it at its time limits."""
-
-    def transact(self, limit: timedelta, body: Callable[[], Outcome]) -> Outcome | None:
-        """Commit the body's writes with the outcome that it returns, and return None. Its errors propagate.
-
-        Returns a postponement after a conflict. Raises ClaimLostError or UnclearCommitError.
-        """
-
-
 class TaskHandler(Protocol):
-    """A durable task that this process can run."""
+    """A durable task that this process can run. Only the implementation, `handler.Handler`, imports Celery."""
 
     @property
     def flow(self) -> Flow:
         """The task's limits and ordering. Its queue and priority are chosen for each call."""
 
-    def run(self, run: TaskRun) -> Outcome:
+    def run(self, run: ClaimedTask) -> Outcome:
         """Run the task and return its outcome."""
 
     @property
@@ -109,7 +83,11 @@ def _unknown(name: str) -> PassedOver:
 
 
 class ClaimedTask:
-    """Implements ports.tasks.TaskRun. A task has no run record, so one write settles it."""
+    """One run of a claimed task. Tasks added to `follow_ons` are stored atomically with its outcome.
+
+    If it is `exhausted`, crashes have used all its attempts, and it must fail without running. With `pool_limits`, the
+    worker's pool enforces the time limits. A task has no run record, so one write settles it.
+    """
 
     def __init__(self, stores: Stores, runtime: Runtime, job: Job) -> None:
         self._stores = stores
@@ -122,15 +100,18 @@ class ClaimedTask:
         self.pool_limits = job.pool_limits
 
     def now(self) -> datetime:
-        """See the port."""
+        """Estimate the server time."""
         return self._job.now()
 
     def limited(self, hard: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
-        """See the port."""
+        """Trace and measure the task's body, and interrupt it at its time limits."""
         return running(self._runtime, self._job, self.effect.bot_id, hard, soft)
 
     def transact(self, limit: timedelta, body: Callable[[], Outcome]) -> Outcome | None:
-        """See the port."""
+        """Commit the body's writes with the outcome that it returns, and return None. Its errors propagate.
+
+        Returns a postponement after a conflict. Raises ClaimLostError or UnclearCommitError.
+        """
         store, runtime, job = self._stores(self.effect.tenant_id), self._runtime, self._job
         try:
             with claim_transaction(store, runtime, job, limit) as transaction:

@@ -19,6 +19,7 @@ from outbox_core.tasks.task import calling_task, is_durable, outbox_of
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from outbox_core.effects.model import NewTask
     from outbox_core.tasks.task import DurableTask
 
 _POSITIONAL = ("countdown", "eta", "task_id")
@@ -36,12 +37,13 @@ def send_task(
     **options: Any,
 ) -> Any:
     """Store or publish a call, and return its AsyncResult."""
-    task: Any = options.get("task_type") or (app.tasks.get(name) if app.finalized or app.autofinalize else None)
+    task: Any = options.get("task_type")
+    if not task and (app.finalized or app.autofinalize):
+        task = app.tasks.get(name)
     if is_durable(task) and not _retries_a_message(task, options):
         defaults = {} if "task_type" in options else task._get_exec_options()  # noqa: SLF001 - as apply_async does
-        return _store(
-            task, args, kwargs, {**defaults, **dict(zip(_POSITIONAL[: len(rest)], rest, strict=True)), **options}
-        )
+        positional = dict(zip(_POSITIONAL[: len(rest)], rest, strict=True))
+        return _store(task, args, kwargs, {**defaults, **positional, **options})
     if options.get("session") is not None:
         raise InvalidInputError(f"task {name} cannot join a transaction; import it and give it base=DurableTask")
     if options.get("ordering_key") is not None:
@@ -58,30 +60,41 @@ def _retries_a_message(task: DurableTask, options: dict[str, Any]) -> bool:
 
 
 def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
-    app, session = task.app, options.pop("session", None)
-    if parent := calling_task(app):
+    app = task.app
+    session = options.pop("session", None)
+    parent = calling_task(app)
+    attempt = current_attempt.get()
+    needs_reply = isinstance(task.backend, RPCBackend) and not options.get("ignore_result")
+    if parent:
         _inherit(app, parent.request, options)
-    if replies := isinstance(task.backend, RPCBackend) and not options.get("ignore_result"):
+    if needs_reply:
         options["reply_to"] = options.get("reply_to") or app.thread_oid
-    if attempt := current_attempt.get():
+    if attempt:
         attempt.prepare_retry(task, options)
     tenant = options.get("tenant")
-    call = build_call(task, current_tenant.get() if tenant is None else tenant, args, kwargs, options)
-    if replies:  # The reply queue must exist before the task ends. Other backends need no notice of a call.
+    if tenant is None:
+        tenant = current_tenant.get()
+    call = build_call(task, tenant, args, kwargs, options)
+    if needs_reply:  # The reply queue must exist before the task ends. Other backends need no notice of a call.
         with app.producer_or_acquire() as producer:
             task.backend.on_task_call(producer, call.task_id)
-    if attempt is None or session is not None or not attempt.capture(call):
+    captured = attempt is not None and session is None and attempt.capture(call)
+    if not captured:
         outbox_of(task).enqueue(call, session)
     if signals.after_task_publish.receivers:
-        headers = {**decode_message(call.message), "id": call.task_id, "task": task.name}
-        body: object = headers.pop("args"), headers.pop("kwargs"), {}
-        queue = broker_queue(call.queue) or app.amqp.default_queue.name
-        signals.after_task_publish.send(sender=task.name, body=body, headers=headers, exchange="", routing_key=queue)
+        _send_after_publish(task, call)
     result = (options.get("result_cls") or task.AsyncResult)(call.task_id)
     result.ignored = options.get("ignore_result")
     if parent and options.get("add_to_parent", True):
         parent.add_trail(result)
     return result
+
+
+def _send_after_publish(task: DurableTask, call: NewTask) -> None:
+    headers = {**decode_message(call.message), "id": call.task_id, "task": task.name}
+    body: object = (headers.pop("args"), headers.pop("kwargs"), {})
+    queue = broker_queue(call.queue) or task.app.amqp.default_queue.name
+    signals.after_task_publish.send(sender=task.name, body=body, headers=headers, exchange="", routing_key=queue)
 
 
 def _inherit(app: Any, parent: Any, options: dict[str, Any]) -> None:

@@ -87,7 +87,9 @@ class DurableTask(Task):
     def request(self) -> Any:
         """The current request, also inside a coroutine."""
         running = _async_request.get()
-        return running[1] if running is not None and running[0] is self else self._get_request()
+        if running is not None and running[0] is self:
+            return running[1]
+        return self._get_request()
 
     @property
     def transaction(self) -> OutboxTransaction:
@@ -156,8 +158,11 @@ def outbox_of(task: Task) -> TaskMethods:
 
 def calling_task(app: Any) -> Any:
     """Return the application's task that is running, or None."""
-    task = running[0] if (running := _async_request.get()) else app.current_worker_task
-    return None if task is None or task.name.startswith("outbox.") else task
+    running = _async_request.get()
+    task = running[0] if running else app.current_worker_task
+    if task is None or task.name.startswith("outbox."):
+        return None
+    return task
 
 
 def _blocking(task: DurableTask, function: Callable[..., Any]) -> Callable[..., Any]:
@@ -182,7 +187,8 @@ def _wrap_call(cls: Any) -> None:
 
     def call(self: DurableTask, /, *args: Any, **kwargs: Any) -> Any:
         body = partial(own, self, *args, **kwargs) if own else partial(super(cls, self).__call__, *args, **kwargs)
-        if (claimed := around_body.get()) is not None and claimed[0] is self:
+        claimed = around_body.get()
+        if claimed is not None and claimed[0] is self:
             around_body.set(None)
             return claimed[1](body)
         if self.transactional and not isinstance(current_transaction.get(), OutboxTransaction):

@@ -4,25 +4,19 @@ from __future__ import annotations
 
 import logging
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.common.ids import is_id, require_id
 from outbox_core.effects.hints import NoHints
-from outbox_core.effects.limits import Admission
 from outbox_core.effects.retention import MAX_QUEUED, Pass, prune_tenants
 from outbox_core.errors import InvalidInputError, OutboxError
-from outbox_core.events.drain import drain_tenant
 from outbox_core.handlers import observers
-from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.lifecycle.ticks import dispatch_polls, prune_lifecycle, prune_streams, wake_consumers
 from outbox_core.telemetry.context import bound
 from outbox_core.wiring import Wiring
-from outbox_core.worker.slice import run_slice
-from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator
 
     from outbox_core.events.drain import DrainReport
     from outbox_core.lifecycle.consumers import PollReport
@@ -35,14 +29,6 @@ _logger = logging.getLogger("outbox.bootstrap")
 _T = TypeVar("_T")
 
 
-@dataclass(frozen=True, slots=True)
-class TurnReport:
-    """The reports of a turn's drain and, if it claimed effects, its slice."""
-
-    drained: DrainReport
-    worked: SliceReport | None
-
-
 class WorkerMethods(Wiring):
     """The worker's part of `Outbox`. Arguments may come from messages; invalid ones are logged and ignored.
 
@@ -51,14 +37,20 @@ class WorkerMethods(Wiring):
 
     def drain_tick(self) -> None:
         """Tell `offers` about every tenant with undrained events."""
+        from outbox_core.worker.ticks import dispatch_drains
+
         self._effects_tick("the drain tick", dispatch_drains)
 
     def sweep_tick(self) -> None:
         """Fire schedules, and tell `offers` about every tenant with due effects."""
+        from outbox_core.worker.ticks import dispatch_slices
+
         self._effects_tick("the sweep tick", dispatch_slices)
 
     def repair_undrained(self) -> None:
         """Restore missing undrained flags (E16)."""
+        from outbox_core.worker.ticks import repair_undrained
+
         self._effects_tick("the repair of undrained flags", repair_undrained)
 
     def _effects_tick(self, description: str, tick: Callable[[Store, Runtime], object]) -> None:
@@ -68,41 +60,31 @@ class WorkerMethods(Wiring):
 
     def drain_tenant(self, tenant: object, token: object = None) -> DrainReport | None:
         """Drain one tenant for about SLICE_TIME. Returns None if it is paused or an argument is invalid."""
+        from outbox_core.events.drain import drain_tenant
+
         return self._for_tenant("drain_tenant", "a drain", drain_tenant, tenant, token)
 
     def run_slice(self, tenant: object, token: object = None, queue: str = "") -> SliceReport | None:
         """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
+        from outbox_core.effects.limits import Admission
+        from outbox_core.worker.slice import run_slice
 
         def work(store: TenantStore, runtime: Runtime) -> SliceReport | None:
             return run_slice(store, runtime, queue, Admission.of(self.store, runtime, queue))
 
         return self._for_tenant("run_slice", "a slice", work, tenant, token)
 
-    def run_turn(self, tenant: object, token: object = None) -> TurnReport | None:
-        """Call `drain_tenant`, and then `run_slice`. Returns None as they do."""
-        drained = self.drain_tenant(tenant, token)
-        if drained is None:
-            return None
-        worked = self.run_slice(tenant)
-        return TurnReport(drained, worked if worked and worked.claimed else None)
-
-    def run_shared_turn(self, tenants: Sequence[object]) -> None:
-        """Call `run_turn` for each tenant."""
-        for tenant in [tenants] if isinstance(tenants, str) else tenants:
-            self.run_turn(tenant)
-
-    def run_shared_slice(self, tenants: Sequence[object], queue: str = "") -> None:
-        """Call `run_slice` for each tenant."""
-        for tenant in [tenants] if isinstance(tenants, str) else tenants:
-            self.run_slice(tenant, queue=queue)
-
     def consumers_tick(self) -> None:
         """Dispatch a poll for every consumer that is due and has work."""
+        from outbox_core.lifecycle.ticks import dispatch_polls
+
         with self._task_scope("the consumers' tick", lifecycle=True):
             dispatch_polls(self.lifecycle, self._dispatch_runtime)
 
     def prune(self) -> None:
         """Start deleting old lifecycle events (L13), and old events if OUTBOX_EVENT_RETENTION is set (O15)."""
+        from outbox_core.lifecycle.ticks import prune_lifecycle
+
         with self._task_scope("pruning"):
             for what, database in self._streams.items():
                 if prune_lifecycle(database, self._dispatch_runtime, what) and database is self._process.store:
@@ -110,6 +92,8 @@ class WorkerMethods(Wiring):
 
     def prune_more(self, what: object, after: object, queued: object) -> None:
         """Continue pruning where another process stopped."""
+        from outbox_core.lifecycle.ticks import prune_streams
+
         if not (isinstance(queued, list) and all(map(is_id, queued)) and (after in (None, "") or is_id(after))):
             _logger.warning("a message for prune_more was refused: it does not list tenants")
             return
@@ -126,6 +110,8 @@ class WorkerMethods(Wiring):
 
     def wake_consumers(self, tenant: object) -> None:
         """Dispatch a poll for each of the tenant's idle consumers."""
+        from outbox_core.lifecycle.ticks import wake_consumers
+
         message = self._parse_message("wake_consumers", tenant, None)
         if message is not None:
             with self._task_scope(f"waking the consumers of tenant {message[0]}", lifecycle=True):
@@ -136,6 +122,8 @@ class WorkerMethods(Wiring):
 
         Returns None if the message is invalid or this process has no observer for the consumer.
         """
+        from outbox_core.lifecycle.poll import observe_lifecycle
+
         message = self._parse_message("poll_consumer", tenant, consumer)
         observer = observers.get(message[1]) if message and message[1] else None
         if message is None or observer is None:

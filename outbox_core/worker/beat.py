@@ -11,7 +11,8 @@ import runpy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from celery import Task
+from celery import Celery, Task
+from kombu.entity import Exchange, Queue
 
 from outbox_core.common.ids import is_id
 from outbox_core.errors import OutboxError
@@ -27,11 +28,12 @@ if TYPE_CHECKING:
 # Loaded by path, because the application may have its own module called beat_schedule.
 TICKS = runpy.run_path(str(Path(__file__).parents[2] / "beat_schedule.py"))["TICKS"]
 
-_beat_logger = logging.getLogger("tasks.beat")
+TICKS_SUFFIX = ".outbox-ticks"
 
+_beat_logger = logging.getLogger("tasks.beat")
 _logger = logging.getLogger("outbox.bootstrap")
 
-_TICKS = ("drain_tick", "sweep_tick", "repair_undrained", "consumers_tick", "prune")
+_TICK_TASKS = tuple(tick.task for tick in TICKS)
 _HINTS = {
     "drain_tenant": ("tenant", "token"),
     "run_turn": ("tenant", "token"),
@@ -53,6 +55,22 @@ def ticks(limits: Limits) -> dict[str, dict[str, object]]:
         }
         for tick in TICKS
     }
+
+
+def tick_queue(app: Celery) -> Any:
+    """Return the queue of the ticks, registered with the app so that beat and workers declare it alike.
+
+    It has the type of the application's default queue, which may be a quorum queue.
+    """
+    name = app.conf.task_default_queue + TICKS_SUFFIX
+    default = app.amqp.queues.get(app.conf.task_default_queue)
+    default_arguments = getattr(default, "queue_arguments", None) or {}
+    queue: Any = Queue(name, Exchange(name), name)  # type: ignore[no-untyped-call]
+    if default_arguments.get("x-queue-type"):
+        queue.queue_arguments = {"x-queue-type": default_arguments["x-queue-type"]}
+    queue.auto_delete = getattr(default, "auto_delete", False)
+    queue.expires = getattr(default, "expires", None)
+    return app.amqp.queues.add(queue)
 
 
 class TickGate:
@@ -86,6 +104,21 @@ class MessageTask(Task):
 
     send_events = False
     throws = (OutboxError,)
+    _gate = TickGate()
+
+    @classmethod
+    def on_bound(cls, _app: Celery) -> None:
+        """Override the application's defaults and annotations."""
+        cls.ignore_result = True
+
+    def apply_async(self, *args: Any, producer: Any = None, **options: Any) -> Any:
+        """Send a tick to its queue, unless one is still waiting there. Dedicated queues have routes instead."""
+        if self.name in _TICK_TASKS and self.app.outbox_installation.dedicated_queues is None:
+            queue = tick_queue(self.app)
+            if producer is not None and not self._gate.allows(producer, queue.name, self.name, _TICK_TASKS):
+                return self.AsyncResult("skipped")
+            options["queue"] = queue
+        return super().apply_async(*args, producer=producer, **options)
 
     def start_strategy(self, app: Any, consumer: Any, **_options: Any) -> Callable[..., None]:  # noqa: ARG002 - Celery's signature
         """Return the worker's handler of this task's messages."""
@@ -115,16 +148,13 @@ def _tenant(message: Any) -> str | None:
             return None
 
 
-def register_tasks(app: Any, outbox: Outbox, base: type[MessageTask]) -> dict[str, Any]:
-    """Register the tasks without finalizing the app, and return them by name without the `outbox.` prefix.
-
-    Their functions run only if a program calls them directly.
-    """
-    parameters = {**dict.fromkeys(_TICKS, ()), **_HINTS}
-    return {
-        name: app.task(name=f"outbox.{name}", base=base, shared=False)(_function(outbox, name, names))
-        for name, names in parameters.items()
-    }
+def register_tasks(app: Any, outbox: Outbox) -> None:
+    """Register the tasks without finalizing the app. Their functions run only if a program calls them directly."""
+    for tick in TICKS:
+        name = tick.task.removeprefix("outbox.")
+        app.task(name=tick.task, base=MessageTask, shared=False)(_function(outbox, name, ()))
+    for name, parameters in _HINTS.items():
+        app.task(name=f"outbox.{name}", base=MessageTask, shared=False)(_function(outbox, name, parameters))
 
 
 def _function(outbox: Outbox, name: str, parameters: tuple[str, ...]) -> Callable[..., None]:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantGroup
     from outbox_core.stores.mongo.finding import WorkFinder
-    from outbox_core.worker.pool import Duties, Pool
+    from outbox_core.worker.feeder import Duties, PoolFeeder
 
 
 _HORIZON = timedelta(seconds=POLL_S)
@@ -50,7 +50,7 @@ class Claimer:
         finder: WorkFinder,
         runtime: Runtime,
         held: HeldJobs,
-        pool: Pool,
+        pool: PoolFeeder,
         on_outcomes: Callable[[], None],
     ) -> None:
         self._store = store

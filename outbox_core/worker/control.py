@@ -56,13 +56,13 @@ def _scheduled(original: Callable[..., Any], state: Any, **options: Any) -> Any:
     if service is None or service.outbox.finder is None:
         return scheduled
     consumer = state.consumer
-    queues = consumer.app.outbox_installation.duties(consumer).queues
+    queues = service.pool.duties().queues
     try:
-        rows = _in_thread(partial(_read_scheduled, service.outbox, queues)).result(_SCHEDULED_WAIT_S)
+        documents = _in_thread(partial(_read_scheduled, service.outbox, queues)).result(_SCHEDULED_WAIT_S)
     except (TimeoutError, OutboxError) as error:
         _logger.warning("the scheduled durable tasks could not be listed: %r", error)
         return scheduled
-    return [*scheduled, *(_entry(consumer, row) for row in rows)]
+    return [*scheduled, *(_entry(consumer, document) for document in documents)]
 
 
 def _read_scheduled(outbox: Outbox, queues: Sequence[str]) -> Sequence[Mapping[str, Any]]:
@@ -70,16 +70,16 @@ def _read_scheduled(outbox: Outbox, queues: Sequence[str]) -> Sequence[Mapping[s
     if finder is None:
         return []
     stored = [queue for queue in ("", *finder.queues()) if broker_queue(queue) in queues]
-    return sorted(finder.scheduled(stored, MAX_SCHEDULED), key=lambda row: row["not_before"])
+    return sorted(finder.scheduled(stored, MAX_SCHEDULED), key=lambda document: document["not_before"])
 
 
-def _entry(consumer: Any, row: Mapping[str, Any]) -> dict[str, Any]:
-    call = read_message(row.get("message"))
-    handler = consumer.app.outbox.tasks.get(str(row.get("bot_id")))
-    name = handler.task.name if handler else str(row.get("bot_id"))
-    queue = broker_queue(row.get("queue") or "") or consumer.app.conf.task_default_queue
+def _entry(consumer: Any, document: Mapping[str, Any]) -> dict[str, Any]:
+    call = read_message(document.get("message"))
+    handler = consumer.app.outbox.tasks.get(str(document.get("bot_id")))
+    name = handler.task.name if handler else str(document.get("bot_id"))
+    queue = broker_queue(document.get("queue") or "") or consumer.app.conf.task_default_queue
     request = {
-        "id": str(row.get("event_id")),
+        "id": str(document.get("event_id")),
         "name": call.get("shadow") or name,
         "type": name,
         "args": call.get("args"),
@@ -90,7 +90,7 @@ def _entry(consumer: Any, row: Mapping[str, Any]) -> dict[str, Any]:
         "delivery_info": {"exchange": "", "routing_key": queue},
         "worker_pid": None,
     }
-    return {"eta": row["not_before"].isoformat(), "priority": 6, "request": request}
+    return {"eta": document["not_before"].isoformat(), "priority": 6, "request": request}
 
 
 def _in_thread(function: Callable[[], Any]) -> Future[Any]:

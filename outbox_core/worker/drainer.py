@@ -10,7 +10,7 @@ from outbox_core.events.drain import Step, drain_group
 from outbox_core.handlers import registry
 from outbox_core.stores.mongo.finding import Watched
 from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
-from outbox_core.worker.pool import PoolCall
+from outbox_core.worker.pool_process import PoolCall
 from outbox_core.worker.ticks import hint_undrained
 from outbox_core.worker.watcher import Watcher
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
-    from outbox_core.worker.pool import Pool
+    from outbox_core.worker.feeder import PoolFeeder
 
 _YIELD_S = 0.5
 """How long a tenant is left to the worker that moved its cursor first."""
@@ -41,7 +41,7 @@ class Drainer:
         store: Store,
         finder: WorkFinder,
         runtime: Runtime,
-        pool: Pool,
+        pool: PoolFeeder,
         find_effects: Callable[[], None],
         *,
         watch: bool,

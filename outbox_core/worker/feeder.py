@@ -7,6 +7,7 @@ import socket
 import time
 from collections import deque
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from celery.concurrency import prefork, solo
@@ -22,8 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.worker.dispatcher import Dispatcher
-    from outbox_core.worker.installation import Installation
-    from outbox_core.worker.pool import Duties, PoolCall
+    from outbox_core.worker.install import Installation
+    from outbox_core.worker.pool_process import PoolCall
 
 _logger = logging.getLogger("outbox.dispatcher")
 
@@ -37,8 +38,21 @@ def is_requested(shutdown: object) -> bool:
     return shutdown is not None and shutdown is not False
 
 
+@dataclass(frozen=True, slots=True)
+class Duties:
+    """What a worker does at the moment.
+
+    `queues` are those whose effects it claims; "" is the default one. If `in_order`, an earlier queue goes first.
+    """
+
+    queues: Sequence[str] = ()
+    in_order: bool = False
+    drains: bool = False
+    consumers: bool = False
+
+
 class PoolFeeder:
-    """Implements worker.pool.Pool.
+    """The dispatcher's view of the pool. Any thread may call it, and only `unconsumed` blocks.
 
     The prefork pool may be called only from the thread of the worker's event loop, so other threads queue their work
     and wake that loop through a socket. A worker without an event loop, such as gevent's, gets a thread for this.
@@ -98,11 +112,30 @@ class PoolFeeder:
     # Called by the dispatcher's threads
 
     def duties(self) -> Duties:
-        """See the port."""
-        return self._installation.duties(self.consumer)
+        """Return what the worker does, given the queues that it consumes now."""
+        names = self.queue_names()
+        duty_queues = self._installation.duty_queues
+        transport_options = self.consumer.app.conf.broker_transport_options or {}
+        strategy = transport_options.get("queue_order_strategy")
+        if strategy == "sorted":
+            names.sort()
+        if duty_queues.effects in names:
+            names.insert(names.index(duty_queues.effects), "")
+        return Duties(
+            names,
+            in_order=strategy in {"priority", "sorted"},
+            drains=duty_queues.drain in names,
+            consumers=duty_queues.lifecycle in names,
+        )
+
+    def queue_names(self) -> list[str]:
+        """Return the queues that the worker consumes now, in its order. They are kept while the broker is down."""
+        if self.consumer.task_consumer:
+            return [queue.name for queue in self.consumer.task_consumer.queues]
+        return [queue.name for queue in list(self.consumer.app.amqp.queues.consume_from.values())]
 
     def is_stopping(self) -> bool:
-        """See the port."""
+        """Return whether the worker was asked to stop."""
         return self.closing or is_requested(state.should_stop) or is_requested(state.should_terminate)
 
     def share(self) -> int:
@@ -125,23 +158,23 @@ class PoolFeeder:
         return max(0, len(state.reserved_requests) - len(self._requests))
 
     def submit(self, work: Sequence[Job | PoolCall]) -> None:
-        """See the port."""
+        """Queue work for the next free processes. A job starts only if `Dispatcher.held.start` allows it."""
         self._queued.extend(work)
         self._wake()
 
     def note_released(self) -> None:
-        """See the port."""
+        """Note that jobs waited too long for a process, so that this worker leaves them to others for a while."""
         self._released_at = time.monotonic()
         self._check_released = True
         self._wake()
 
     def cancel(self, job: Job) -> None:
-        """See the port."""
+        """End the run of a job whose claim was lost, if the pool can."""
         self._lost.append(job)
         self._wake()
 
     def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
-        """See the port."""
+        """Return the queues that no worker consumes, or nothing if the workers cannot be asked."""
         with suppress(UnreachableError):
             return self._installation.without_workers(queues) or []
         return []

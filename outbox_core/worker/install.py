@@ -1,33 +1,47 @@
-"""`install`: add the outbox to an application's own Celery app, leaving its settings and other tasks unchanged.
-
-Every worker also consumes one more queue, that of the ticks.
-"""
+"""`install`: connect an outbox to a Celery app and its workers, leaving its settings and other tasks unchanged."""
 
 from __future__ import annotations
 
+import gc
+import json
 import logging
+import os
+import sys
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any
+from functools import partial, wraps
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+import billiard
 from celery import Celery, _state, signals
-from kombu.entity import Exchange, Queue
+from celery.utils.imports import symbol_by_name
 
-from outbox_core.errors import ConfigurationError
+from outbox_core.common.terminal import report_error
+from outbox_core.effects.hints import NoHints
+from outbox_core.errors import ConfigurationError, OutboxError, UnreachableError
+from outbox_core.handlers import import_from_here, load_bots, observers, registry
+from outbox_core.outbox import Outbox
 from outbox_core.settings import load_settings
-from outbox_core.worker.beat import TICKS, MessageTask, TickGate, register_tasks, ticks
-from outbox_core.worker.installation import Installation, claim_order, queue_names
-from outbox_core.worker.pool import Duties
+from outbox_core.tasks.handler import AppTasks
+from outbox_core.tasks.revoking import extend_control
+from outbox_core.tasks.sending import keep_chains_reusable, send_task
+from outbox_core.worker.beat import register_tasks, tick_queue, ticks
 from outbox_core.worker.scope import task_scope
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
-    from outbox_core.outbox import Outbox
+    from outbox_core.runtime import RunScope
     from outbox_core.settings import Settings
+    from outbox_core.worker.health import HealthFile
 
 _logger = logging.getLogger("tasks.worker")
-_TICKS_SUFFIX = ".outbox-ticks"
-_TICK_TASKS = frozenset(tick.task for tick in TICKS)
+_WORKER = "_OUTBOX_WORKER"
+"""The variable that passes a worker's name and time limits to its pool processes, which may be spawned."""
+
+
+_WORKER_MODULES = ("worker.step", "lifecycle.poll", "lifecycle.ticks")
+"""Imported before a worker starts threads. A process forked during an import in another thread could hang."""
 
 
 def install(app: Celery, settings: Settings | None = None) -> Outbox:
@@ -39,79 +53,217 @@ def install(app: Celery, settings: Settings | None = None) -> Outbox:
     if not isinstance(app, Celery):
         raise ConfigurationError(f"install() takes a Celery app, not {app!r:.80}")
     if not hasattr(app, "outbox"):
-        _Hosted(app, settings or load_settings())
+        Installation(app, settings or load_settings())
     outbox: Outbox = app.outbox
     if settings not in (None, outbox.settings):
         raise ConfigurationError("install() was already called for this app with other settings")
     return outbox
 
 
-class _Hosted(Installation):
-    def __init__(self, app: Celery, settings: Settings) -> None:
-        super().__init__(app, settings, self._scope)
+class DutyQueues(NamedTuple):
+    """The queue whose workers do each kind of work. `effects` serves the effects that name no queue."""
+
+    effects: str
+    drain: str
+    lifecycle: str
+    maintenance: str
+
+
+class Installation:
+    """An app's outbox, and the signal handlers that start and stop it in that app's workers.
+
+    The workers of the app's default queue do every kind of work, and every worker also consumes the queue of the ticks.
+    An app with `dedicated_queues` instead routes and schedules the ticks itself. `scope` wraps each run of a handler.
+    """
+
+    def __init__(self, app: Any, settings: Settings) -> None:
+
+        self.settings = settings
+        self.in_worker = False
+        self.dedicated_queues: DutyQueues | None = None
+        self.scope: RunScope = self._task_scope
+        self.after_loading: Callable[[], None] = lambda: None
+        self._health: HealthFile | None = None
+        self.tasks = AppTasks(app)
+        self.outbox = Outbox(
+            settings,
+            hints=NoHints(),
+            offers=NoHints(),
+            stopping=lambda: False,
+            scope=lambda name, run_id: self.scope(name, run_id),  # noqa: PLW0108 - it may be replaced
+            tasks=self.tasks,
+        )
+        self._attach(app)
         if app.set_as_current and _state.default_app is None:
             app.set_default()  # Otherwise `shared_task` finds an unconfigured app in other threads.
-        register_tasks(app, self.outbox, _TickTask)
-        self.connect(signals.worker_init, self._consume_ticks)
+        register_tasks(app, self.outbox)
+        extend_flower()
+        self.connect(signals.worker_init, self._on_worker_init)
+        self.connect(signals.worker_process_init, self._on_process_init)
+        self.connect(signals.beat_init, self._watch_beat)
         self.connect(signals.beat_init, self._schedule_ticks)
+        self.connect(signals.worker_ready, self._on_ready)
+        self.connect(signals.worker_process_shutdown, self._flush)
+        self.connect(signals.worker_shutdown, self._flush)
 
-    def duties(self, consumer: Any) -> Duties:
-        """The workers of the default queue also drain events and poll consumers."""
-        default = self.own_queues()[0]
-        queues, in_order = claim_order(consumer, queue_names(consumer), default)
-        return Duties(queues, in_order, drains=default in queues, consumers=default in queues)
+    @property
+    def duty_queues(self) -> DutyQueues:
+        """The queues that always need a worker."""
+        default = self.app.conf.task_default_queue
+        return self.dedicated_queues or DutyQueues(default, default, default, default)
 
-    def own_queues(self) -> Sequence[str]:
-        """See the base class."""
-        return [self.app.conf.task_default_queue]
+    def _task_scope(self, name: str, run_id: str) -> AbstractContextManager[None]:
+        if not self.in_worker:
+            return nullcontext()
+        return task_scope(self.app, name, run_id)
 
-    def former_hint_queues(self, consumer: Any) -> Sequence[str]:
-        """See the base class."""
-        return [f"{name}.outbox" for name in queue_names(consumer) if not name.endswith(_TICKS_SUFFIX)]
+    def connect(self, signal: Any, handler: Callable[[Any], object]) -> None:
+        """Call `handler` with the signal's sender. A ConfigurationError stops the process with a one-line message."""
 
-    def _scope(self, name: str, run_id: str) -> AbstractContextManager[None]:
-        return task_scope(self.app, name, run_id) if self.in_worker else nullcontext()
+        def receiver(sender: Any, **_kwargs: object) -> None:
+            try:
+                handler(sender)
+            except ConfigurationError as error:
+                # SystemExit passes through Celery's signals, which swallow and log any other exception.
+                raise SystemExit(report_error(error)) from None
 
-    def _consume_ticks(self, worker: Any) -> None:
+        signal.connect(receiver, weak=False)
+
+    def _attach(self, app: Any) -> None:
+        self.app = app
+        self.tasks.app = app
+        app.outbox = self.outbox
+        app.outbox_installation = self
+        app.send_task = partial(send_task, app, app.send_task)
+        extend_control(app)
+        keep_chains_reusable()
+
+    def without_workers(self, queues: Sequence[str], *, own: bool = False) -> list[str] | None:
+        """Return the queues that no worker consumes, also checking the outbox's `own` if asked.
+
+        Returns None without remote control. Raises UnreachableError.
+        """
+        from outbox_core.worker.broker import consumed_queues
+
+        try:
+            consumed = consumed_queues(self.app)
+        except Exception as error:  # Each transport has its own errors.
+            raise UnreachableError(f"the broker cannot be reached: {type(error).__name__}: {error}") from error
+        if consumed is None:
+            return None
+        needed = {queue or self.duty_queues.effects for queue in queues}
+        if own:
+            needed.update(self.duty_queues)
+        return sorted(needed - consumed)
+
+    def load_handlers(self) -> None:
+        """Import and check the bots and observers, in a worker and in each of its pool processes."""
+        import_from_here()
+        load_bots(self.settings.bots)
+        registry.check(self.settings.limits)
+        observers.check(self.settings.limits)
+
+    def _start(self) -> None:
+        from outbox_core.worker.pool_process import outboxes
+
+        self.in_worker = True
+        hostname, hard_limit_s, soft_limit_s = json.loads(os.environ[_WORKER])
+        self.tasks.hostname = hostname
+        self.tasks.time_limits = (hard_limit_s, soft_limit_s)
+        self.load_handlers()
+        self.after_loading()
+        outboxes[self.tasks.hostname] = self.outbox
+
+    def _on_worker_init(self, worker: Any) -> None:
+        from outbox_core.worker.health import HealthFile
+
         if worker.app is not self.app:
             return
-        self.app.amqp.queues.select_add(_tick_queue(self.app))
+        os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit])
+        self._start()
+        if self.settings.health_file:
+            self._health = HealthFile(self.app, self.settings)
+        for module in _WORKER_MODULES:
+            import_module(f"outbox_core.{module}")
+        self.app.steps["consumer"].add("outbox_core.worker.step:DispatcherStep")
+        self._ensure_schema()
+        if self.dedicated_queues is None:
+            self._consume_ticks()
+        # Otherwise each pool process copies the pages of the imported modules when it collects garbage.
+        gc.collect()
+        gc.freeze()
+
+    def _consume_ticks(self) -> None:
+        self.app.amqp.queues.select_add(tick_queue(self.app))
         if "broker_url" in self.settings.model_fields_set:
             _logger.warning("OUTBOX_BROKER_URL is for `celery -A tasks`; unset it, because this app has its own broker")
 
+    def _ensure_schema(self) -> None:
+        try:
+            for step in self.outbox.ensure_schema():
+                _logger.info("schema step applied: %s", step)
+        except ConfigurationError:
+            raise
+        except OutboxError as error:
+            _logger.warning(
+                "the schema could not be ensured (%s); run `outbox schema` as a user with the required privileges",
+                error,
+            )
+        finally:
+            self.outbox.close()  # The dispatcher has a client of its own.
+
+    def _on_process_init(self, _sender: object) -> None:
+        # The solo pool sends this signal too.
+        if billiard.current_process().name == "MainProcess" or _WORKER not in os.environ:
+            return
+        running = _state.default_app
+        if running.main == self.app.main and not hasattr(running, "outbox"):
+            self._attach(running)  # A spawned process runs an unpickled copy of the app.
+        if running is self.app:
+            self._start()
+
+    def _on_ready(self, consumer: object) -> None:
+        if self._health:
+            self._health.watch_worker(consumer)
+        if self.in_worker:
+            bots = ", ".join(sorted(bot.bot_id for bot in registry)) or "none; set OUTBOX_BOTS"
+            database = self.settings.mongo_db if self.settings.uses_mongo else "PostgreSQL"
+            consumers = ", ".join(sorted(observers.ids())) or "none"
+            _logger.info("outbox ready: database %s, bots: %s; observers: %s", database, bots, consumers)
+
     def _schedule_ticks(self, beat: Any) -> None:
         """Add to the running scheduler, because the application may assign `beat_schedule` after `install`."""
-        if beat.app is self.app:
+        if beat.app is self.app and self.dedicated_queues is None:
             entries = ticks(self.settings.limits).values()
             beat.scheduler.update_from_dict({entry["task"]: {**entry, "options": {}} for entry in entries})
 
+    def _watch_beat(self, beat: Any) -> None:
+        from outbox_core.worker.health import HealthFile
 
-def _tick_queue(app: Celery) -> Any:
-    """Return the queue of the ticks, registered with the app so that beat and workers declare it alike."""
-    queues, default = app.amqp.queues, app.conf.task_default_queue
-    return queues.add(_like(queues.get(default), default + _TICKS_SUFFIX))
+        if beat.app is self.app and self.settings.health_file and not self.in_worker:
+            HealthFile(self.app, self.settings).watch_beat(beat.scheduler)
 
-
-def _like(model: Any, name: str) -> Any:
-    """Define a queue of the same type as the application's, such as a quorum queue."""
-    kind = (getattr(model, "queue_arguments", None) or {}).get("x-queue-type")
-    queue: Any = Queue(name, Exchange(name), name, queue_arguments={"x-queue-type": kind} if kind else None)  # type: ignore[no-untyped-call]
-    queue.auto_delete, queue.expires = getattr(model, "auto_delete", False), getattr(model, "expires", None)
-    return queue
+    def _flush(self, _sender: object) -> None:
+        """Send what is buffered. A pool process exits without running atexit handlers."""
+        self.outbox.flush_spans()
+        self.outbox.flush_meters()
 
 
-class _TickTask(MessageTask):
-    _gate = TickGate()
+def extend_flower() -> None:
+    """If this process has imported Flower, give the tab to any Flower whose app has an outbox. Idempotent.
 
-    @classmethod
-    def on_bound(cls, _app: Celery) -> None:
-        """Override the application's defaults and annotations."""
-        cls.ignore_result = True
+    Flower has no plug-in interface, and its configuration file belongs to the user.
+    """
+    flower = getattr(sys.modules.get("flower.app"), "Flower", None)
+    if flower is None or hasattr(flower, "outbox_tab"):
+        return
+    original = flower.__init__
 
-    def apply_async(self, *args: Any, producer: Any = None, **options: Any) -> Any:
-        """Send a tick to its queue, unless one is still waiting there."""
-        if self.name in _TICK_TASKS:
-            options["queue"] = queue = _tick_queue(self.app)
-            if producer is not None and not self._gate.allows(producer, queue.name, self.name, _TICK_TASKS):
-                return self.AsyncResult("skipped")
-        return super().apply_async(*args, producer=producer, **options)
+    @wraps(original)
+    def create(self: Any, *args: Any, **options: Any) -> None:
+        original(self, *args, **options)
+        if hasattr(self.capp, "outbox"):
+            symbol_by_name("outbox_core.flower.routes:add_tab")(self)  # Every celery command imports Flower.
+
+    flower.__init__ = create
+    flower.outbox_tab = None

@@ -49,6 +49,19 @@ def _poll_consumer(outbox: WorkerMethods, tenant_id: str, consumer_id: str) -> o
 POOL_CALLS: Mapping[str, Callable[..., Any]] = {"drain": _drain, "poll_consumer": _poll_consumer}
 
 
+@dataclass(frozen=True, slots=True)
+class PoolCall:
+    """Work without an effect that calls user code, and so runs in the pool: a drain, or a consumer's poll.
+
+    `name` is a key of `POOL_CALLS`. `done` receives the return value, or None if the call failed.
+    """
+
+    name: str
+    args: tuple[Any, ...]
+    time_limit_s: float
+    done: Callable[[Any], None]
+
+
 @dataclass
 class Reply:
     """A job's result, and what Celery's request reports about it.

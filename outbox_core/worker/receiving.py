@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.outbox import Outbox
     from outbox_core.tasks.handler import AppTasks, Handler
     from outbox_core.worker.feeder import PoolFeeder
-    from outbox_core.worker.pool import PoolCall
+    from outbox_core.worker.pool_process import PoolCall
 
 _logger = logging.getLogger("celery.worker.strategy")
 

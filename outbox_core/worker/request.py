@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.job import Job
     from outbox_core.effects.outcomes import Outcome, Settlement
     from outbox_core.worker.feeder import PoolFeeder
-    from outbox_core.worker.pool import PoolCall
+    from outbox_core.worker.pool_process import PoolCall
 
 _logger = logging.getLogger("celery.worker.request")
 

@@ -15,7 +15,7 @@ from outbox_core.handlers import observers
 from outbox_core.stores.mongo.finding import Watched
 from outbox_core.worker.dispatcher import Dispatcher
 from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
-from outbox_core.worker.pool import PoolCall
+from outbox_core.worker.pool_process import PoolCall
 from outbox_core.worker.watcher import Watcher
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.retention import Pass
     from outbox_core.worker.api import WorkerMethods
-    from outbox_core.worker.pool import Pool
+    from outbox_core.worker.feeder import PoolFeeder
 
 
 _OVERDUE_SHARE = 0.4
@@ -36,16 +36,16 @@ _IDLE_S = 60.0
 
 
 class WorkerService:
-    """The dispatcher, the ticks and the consumers' polls. Implements ports.hints.Hints, to wake the right one.
+    """The dispatcher, the ticks and the consumers' polls. As `Hints`, it wakes the right one.
 
     `create_outbox` receives this object as its hints. A PostgreSQL-only worker has no dispatcher.
     """
 
     def __init__(
-        self, create_outbox: Callable[[WorkerService], WorkerMethods], pool: Pool, *, drain_in_pool: bool
+        self, create_outbox: Callable[[WorkerService], WorkerMethods], pool: PoolFeeder, *, drain_in_pool: bool
     ) -> None:
         self.outbox = outbox = create_outbox(self)
-        self._pool = pool
+        self.pool = pool
         self.ticker = Ticker(outbox, pool)
         self._polls = ConsumerPolls(outbox, pool)
         self._loops = [self.ticker.loop, self._polls.loop]
@@ -94,49 +94,49 @@ class WorkerService:
         self.outbox.flush_meters()
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:
-        """See the port."""
+        """Wake the drainer for events that a tick has found."""
         return self.turn(tenant_id, token)
 
-    def turn(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - the port's names
-        """See the port."""
-        if self.dispatcher is None or not self._pool.duties().drains:
+    def turn(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - the names in Hints
+        """Wake the drainer, if this worker drains."""
+        if self.dispatcher is None or not self.pool.duties().drains:
             return False
         self.dispatcher.drainer.announce(tenant_id)
         return True
 
     def slice(self, tenant_id: str, token: str | None) -> bool:
-        """See the port."""
+        """Wake the claimer for the default queue."""
         return self.tasks(tenant_id, "", token, 0.0)
 
     def tasks(self, tenant_id: str, queue: str, token: str | None, seconds: float) -> bool:  # noqa: ARG002 - as above
-        """See the port."""
+        """Wake the claimer for a queue, after a delay."""
         if self.dispatcher is not None:
             self.dispatcher.claimer.announce(queue, tenant_id, seconds)
         return self.dispatcher is not None
 
     def unblock(self, tenant_id: str) -> None:
-        """See the port."""
+        """Pass on a tenant's free ordering keys."""
         if self.dispatcher is not None:
             self.dispatcher.unblock(tenant_id)
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:
-        """See the port."""
+        """Submit a consumer's poll to the pool."""
         self._polls.poll(tenant_id, consumer_id)
         return True
 
     def wake(self, tenant_id: str) -> bool:
-        """See the port."""
+        """Wake a tenant's consumers."""
         self._polls.wake(tenant_id)
         return True
 
     def prune_more(self, position: Pass) -> bool:
-        """See the port."""
+        """Continue pruning after the ticks that are due."""
         self.ticker.continue_pruning(position)
         return True
 
     def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
-        """See the port."""
-        return self._pool.unconsumed(queues)
+        """Return the queues that no worker consumes."""
+        return self.pool.unconsumed(queues)
 
 
 @dataclass(slots=True)
@@ -151,7 +151,7 @@ class _Tick:
 class Ticker:
     """Ticks never wait for a pool process. The stored time of each removes duplicates between workers and beats."""
 
-    def __init__(self, outbox: WorkerMethods, pool: Pool) -> None:
+    def __init__(self, outbox: WorkerMethods, pool: PoolFeeder) -> None:
         self._outbox = outbox
         self._pool = pool
         limits = outbox.settings.limits
@@ -208,7 +208,7 @@ class Ticker:
 class ConsumerPolls:
     """Keeps at most one poll of each consumer in this worker's pool."""
 
-    def __init__(self, outbox: WorkerMethods, pool: Pool) -> None:
+    def __init__(self, outbox: WorkerMethods, pool: PoolFeeder) -> None:
         self._outbox = outbox
         self._pool = pool
         self._woken = TenantQueue()

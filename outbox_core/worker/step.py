@@ -12,6 +12,7 @@ from celery.worker import state
 from outbox_core.handlers import registry
 from outbox_core.outbox import Outbox
 from outbox_core.tasks.task import is_durable
+from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.broker import trim_queue
 from outbox_core.worker.control import extend_panel
 from outbox_core.worker.feeder import PoolFeeder, is_requested
@@ -25,7 +26,7 @@ from outbox_core.worker.outage import (
 from outbox_core.worker.service import WorkerService
 
 if TYPE_CHECKING:
-    from outbox_core.worker.installation import Installation
+    from outbox_core.worker.install import Installation
 
 _TRIM_INTERVAL_S = 60.0
 _MAX_FORMER_HINTS = 1_000
@@ -111,8 +112,11 @@ class DispatcherStep(bootsteps.StartStopStep):
 
     def _trim(self) -> float:
         """Senders of earlier releases still publish hints, which no worker of this one consumes."""
-        consumer = self._feeder.consumer
-        for queue in self._installation.former_hint_queues(consumer):
+        if self._installation.dedicated_queues is not None:
+            return _TRIM_INTERVAL_S
+        for name in self._feeder.queue_names():
+            if name.endswith(TICKS_SUFFIX):
+                continue
             with suppress(Exception):  # The queue may not exist, and the worker reports a broker that is down.
-                trim_queue(consumer.app, queue, _MAX_FORMER_HINTS)
+                trim_queue(self._installation.app, f"{name}.outbox", _MAX_FORMER_HINTS)
         return _TRIM_INTERVAL_S

@@ -53,7 +53,7 @@ NAMED_EDGES = {
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
     "outbox_core/worker/control.py": (1, "a thread's error is passed to the thread that waits for it"),
     "outbox_core/worker/feeder.py": (1, "publishing a task event"),
-    "outbox_core/worker/installation.py": (1, "each transport has its own errors"),
+    "outbox_core/worker/install.py": (1, "each transport has its own errors"),
     "outbox_core/worker/outage.py": (1, "a connection error is passed to the worker's thread"),
     "outbox_core/worker/pool_process.py": (1, "pickling a task's exception"),
     "outbox_core/worker/receiving.py": (1, "a custom request class"),

@@ -243,7 +243,7 @@ def test_no_server_at_all_is_said_within_the_operation_time_out(
         wait_until(attempted, what="the driver's first connection attempt")
         return database
 
-    monkeypatch.setattr("outbox_core.wiring.connect", connect_until_refused)
+    monkeypatch.setattr("outbox_core.stores.mongo.client.connect", connect_until_refused)
     monkeypatch.setenv("OUTBOX_OP_TIMEOUT", "300ms")
     with socket.socket() as not_listening:
         not_listening.bind(("127.0.0.1", 0))
@@ -256,7 +256,9 @@ def test_the_variable_of_an_address_that_was_never_given_is_named(monkeypatch: p
     monkeypatch.setenv("OUTBOX_OP_TIMEOUT", "300ms")
     # Nobody may count on the default's port being free here.
     address = f"mongodb://127.0.0.1:{free_port()}/"
-    monkeypatch.setattr("outbox_core.wiring.connect", lambda _, name, limits: connect(address, name, limits))
+    monkeypatch.setattr(
+        "outbox_core.stores.mongo.client.connect", lambda _, name, limits: connect(address, name, limits)
+    )
     refused(["stats", "--tenant", "t"], 3, "OUTBOX_MONGO_URL is not set")
 
 

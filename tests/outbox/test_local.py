@@ -187,8 +187,8 @@ def test_settle_all_waits_for_another_thread_that_is_at_work(monkeypatch: pytest
 def test_one_that_makes_work_as_fast_as_it_is_done_is_left_and_told_of(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(outbox_core.local, "_MOST_TURNS", 20)
-    monkeypatch.setattr(outbox_core.local, "_MOST_ROUNDS", 20)
+    monkeypatch.setattr(outbox_core.local, "_MAX_TURNS", 20)
+    monkeypatch.setattr(outbox_core.local, "_MAX_ROUNDS", 20)
 
     def act(_: Run) -> None:
         outbox.append("acme", type="order")

@@ -170,7 +170,7 @@ def test_what_a_bot_appends_runs_in_the_same_call_and_other_tenants_are_seen() -
 
 
 def test_one_that_makes_work_without_end_is_told_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("outbox_core.local._MOST_ROUNDS", 20)
+    monkeypatch.setattr("outbox_core.local._MAX_ROUNDS", 20)
 
     def act(_: Run) -> None:
         outbox.append(type="order")

@@ -14,8 +14,8 @@ from outbox_core.effects.outcomes import Delivered
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.worker.claimer import Claimer
+from outbox_core.worker.feeder import Duties
 from outbox_core.worker.jobs import run_effect
-from outbox_core.worker.pool import Duties
 from tests.stores.mongo.test_query_plans import profiled
 
 LEASE = timedelta(minutes=1)
