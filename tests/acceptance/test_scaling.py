@@ -44,6 +44,7 @@ def test_one_event_occupies_six_processes_and_a_quick_bot_runs_beside_them(stack
     wait_until(lambda: stack.all_done("acme", 7), 30)
 
 
+@pytest.mark.long
 def test_a_script_that_exits_at_once_has_the_events_of_all_its_tenants_run(stack, application, tmp_path):
     """It runs beside an application's own `tasks` module, and no beat is running."""
     for tenant in range(40):

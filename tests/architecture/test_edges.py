@@ -95,14 +95,17 @@ def names_in(node: ast.AST) -> set[str]:
     return found | {each.attr for each in ast.walk(node) if isinstance(each, ast.Attribute)}
 
 
-def modules(*folders: str) -> Iterator[tuple[str, ast.AST]]:
+def modules(*folders: str, containing: tuple[str, ...]) -> Iterator[tuple[str, ast.AST]]:
     for folder in folders:
         for path in sorted((ROOT / folder).rglob("*.py")):
-            yield str(path.relative_to(ROOT)), ast.parse(path.read_text("utf-8"))
+            text = path.read_text("utf-8")
+            if any(word in text for word in containing):
+                yield str(path.relative_to(ROOT)), ast.parse(text)
 
 
 def test_anything_at_all_is_caught_only_at_the_named_edges() -> None:
-    found = Counter(name for name, tree in modules("outbox_core", "tasks") for _ in handlers_of_anything(tree))
+    sources = modules("outbox_core", "tasks", containing=("Exception", "except:"))
+    found = Counter(name for name, tree in sources for _ in handlers_of_anything(tree))
     assert found == {name: count for name, (count, _) in NAMED_EDGES.items()}
 
 
@@ -126,7 +129,7 @@ def test_the_drivers_errors_are_named_only_where_a_reason_is_given() -> None:
     drivers = {"pymongo.errors", "bson.errors"}
     naming = {
         name
-        for name, tree in modules("outbox_core", "tasks")
+        for name, tree in modules("outbox_core", "tasks", containing=("pymongo", "bson"))
         for node in ast.walk(tree)
         if (isinstance(node, ast.ImportFrom) and node.module in drivers)
         or (isinstance(node, ast.Import) and any(alias.name in drivers for alias in node.names))

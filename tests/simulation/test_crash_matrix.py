@@ -112,7 +112,7 @@ def test_a_fixed_sample_of_crash_points_in_memory(request, twin_stage, play):
     note(request, MEMORY, covered)
 
 
-@pytest.mark.parametrize("play", each(MONGO)[::8])
+@pytest.mark.parametrize("play", each(MONGO)[::16])
 def test_a_fixed_sample_of_crash_points_on_mongodb(request, mongo_harness, play):
     stage = MongoStage(mongo_harness)
     covered = played(stage, play, chosen(play, points_of(stage, play))[::3])

@@ -1,0 +1,38 @@
+"""A process that only defines and sends tasks loads little."""
+
+import subprocess
+import sys
+
+SENDER = """
+import sys
+from celery import Celery
+from outbox_core import DurableTask, install
+app = Celery("shop")
+install(app)
+@app.task(base=DurableTask)
+def nothing(): pass
+app.finalize()
+print(*sys.modules)
+"""
+UNUSED = (
+    "pymongo",
+    "cronsim",
+    "cloudevents",
+    "httpx",
+    "rich",
+    "structlog",
+    "flower",
+    "outbox_core.cli",
+    "outbox_core.stores",
+    "outbox_core.sources",
+    "outbox_core.events.drain",
+    "outbox_core.worker.dispatcher",
+    "outbox_core.operations.explain",
+)
+
+
+def test_creating_an_app_loads_no_store_worker_or_operator_tool():
+    done = subprocess.run([sys.executable, "-c", SENDER], capture_output=True, text=True, check=True)
+    loaded = done.stdout.split()
+    assert "outbox_core.tasks.task" in loaded
+    assert [name for name in loaded if name.startswith(UNUSED)] == []
