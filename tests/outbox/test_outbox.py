@@ -49,8 +49,8 @@ class Heard:
 
 
 @pytest.fixture
-def settings(mongo_server: EmbeddedMongo, database_name: str) -> Settings:
-    return Settings(mongo_url=SecretStr(mongo_server.url), mongo_db=database_name)
+def settings(mongo_server: EmbeddedMongo, named_databases) -> Settings:
+    return Settings(mongo_url=SecretStr(mongo_server.url), mongo_db=named_databases.empty().name)
 
 
 @pytest.fixture
