@@ -134,7 +134,7 @@ class Wiring(OutboxBase):
         return self._process.store is not None
 
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
-        from outbox_core.stores.mongo.async_session import in_thread
+        from outbox_core.stores.mongo.sessions import in_thread
 
         return await in_thread(call, session)
 

@@ -18,8 +18,7 @@ from outbox_core.dev.parts import READY_MADE
 from outbox_core.effects.flow import broker_queue
 from outbox_core.errors import OutboxError
 from outbox_core.handlers import import_from_here, load_bots, registry
-from outbox_core.stores.mongo.diagnosis import bots_in_use, data_members
-from outbox_core.stores.mongo.roles import ROLES, missing_privileges
+from outbox_core.stores.mongo.admin import ROLES, bots_in_use, data_members, missing_privileges
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

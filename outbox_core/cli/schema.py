@@ -10,9 +10,7 @@ from outbox_core.common.terminal import Exit, login, say
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.model import RESTORED
 from outbox_core.operations.restore import declare_restore
-from outbox_core.stores.mongo.restore import MongoRestore
-from outbox_core.stores.mongo.roles import ensure_roles
-from outbox_core.stores.mongo.sharding import require_router, shard_by_tenant
+from outbox_core.stores.mongo.admin import MongoRestore, ensure_roles, require_router, shard_by_tenant
 
 
 @click.command(short_help="Create or update collections, tables and indexes.")

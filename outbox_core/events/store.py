@@ -94,7 +94,7 @@ class EventLog(Protocol):
         """
 
     def clear_undrained(self, reached_seq: int) -> bool:
-        """Clear the flag if nothing above `reached_seq` was allocated. Return whether it is clear (E16).
+        """Clear the flag if nothing above `reached_seq` was allocated. Return whether it is clear.
 
         A tenant that never appended is clear.
         """
@@ -130,8 +130,8 @@ class JournalEntry:
     The drain generates `entry_id`; `follows` is the previous entry's id. The write that moves the cursor also buffers
     the entry on it, so only committed batches have one. Entries move to the journal in groups.
 
-    `rules` names the subscription set used (`Subscriptions.remembered`), and `boards` lists the bound boards that had
-    moves. With the log, they determine the expected effects. `rules` and `drained_at` are None if unknown.
+    `rules` names the subscription set used (`SubscriptionStore.remembered`), and `boards` lists the bound boards that
+    had moves. With the log, they determine the expected effects. `rules` and `drained_at` are None if unknown.
     """
 
     entry_id: str
@@ -167,7 +167,7 @@ class DrainProgress(Protocol):
         poison: Poison,
         entry: JournalEntry | None,
     ) -> bool:
-        """Move the cursor if it still equals `read`, and record the entry. Return whether it moved (E13).
+        """Move the cursor if it still equals `read`, and record the entry. Return whether it moved.
 
         `seq` must not be below `read.seq`. False means that another drain wrote first, or that this is a retry after a
         lost response: read the cursor again.
@@ -184,7 +184,7 @@ class DrainProgress(Protocol):
 
 
 class SubscriptionStore(Protocol):
-    """Every call may raise TransientError. Reads return majority-committed data."""
+    """A tenant's subscriptions. Every call may raise TransientError. Reads return majority-committed data."""
 
     def add(self, subscription: Subscription) -> bool:
         """Store a subscription durably on a majority. Return False, changing nothing, if its id exists.
@@ -217,7 +217,7 @@ class SubscriptionStore(Protocol):
         An already enabled subscription keeps its horizon. Raises SubscriptionNotFoundError.
         """
 
-    def remember(self, rules: Sequence[Subscription]) -> str:
+    def remember(self, subscriptions: Sequence[Subscription]) -> str:
         """Store a snapshot of these subscriptions for the life of the journal, and return the set's name.
 
         Names are deterministic, and "" is the empty set. Repeating a set in the same process costs nothing. Pass the

@@ -7,7 +7,7 @@ from pymongo import MongoClient
 
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import find_mongod
-from outbox_core.stores.mongo.sharding import SHARD_KEYS
+from outbox_core.stores.mongo.admin import SHARD_KEYS
 from tests.deploy.site import HOSTED
 from tests.stores.mongo.test_query_plans import profiled
 from tests.tasks.deployment import free_ports

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key, require_own
 from outbox_core.errors import ContentionError
-from outbox_core.store import AuditRecord
-from outbox_core.stores.memory.documents import Fields, storable_document
+from outbox_core.stores.codec.audit import audit_document, decode_audit
+from outbox_core.stores.memory.documents import storable_document
 from outbox_core.stores.memory.transactions import inside
 
 if TYPE_CHECKING:
@@ -15,13 +15,14 @@ if TYPE_CHECKING:
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.lifecycle.events import LifecycleEvent
-    from outbox_core.stores.memory.database import Document, MemoryDatabase, MemoryTransaction
+    from outbox_core.store import AuditRecord
+    from outbox_core.stores.memory.database import MemoryDatabase, MemoryTransaction
 
 _AUDIT = "run_audit"
 
 
 class MemoryAuditLog:
-    """Implements ports.audit.AuditLog."""
+    """The AuditLog in memory."""
 
     def __init__(self, database: MemoryDatabase, tenant_id: str) -> None:
         self._database = database
@@ -48,52 +49,24 @@ class MemoryAuditLog:
         transaction: MemoryTransaction | None = None,
     ) -> bool:
         """Write an audit record keyed by `code` and `what`. Return False if it exists."""
-        document = {
-            "_id": join_key(self._tenant_id, code, what),
-            "tenant_id": self._tenant_id,
-            "code": code,
-            "subject": subject,
-            "at": self._database.clock.now(),
-            "by": by,
-            "why": why,
-            "detail": dict(detail),
-        }
+        key = join_key(code, what)
+        now = self._database.clock.now()
+        document = audit_document(
+            self._tenant_id, key=key, code=code, subject=subject, at=now, by=by, why=why, detail=detail
+        )
         return self._database.insert(_AUDIT, storable_document(document), transaction) is None
 
     def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRecord]:
-        with self._database.lock:
-            found = [
-                document
-                for document in reversed(list(self._database.documents(_AUDIT).values()))
-                if document["tenant_id"] == self._tenant_id
-                and code in {None, document["code"]}
-                and subject in {None, document["subject"]}
-            ]
+        found = [
+            document
+            for document in reversed(self._database.of_tenant(_AUDIT, self._tenant_id))
+            if code in {None, document["code"]} and subject in {None, document["subject"]}
+        ]
         # For equal timestamps, the latest write comes first.
         found.sort(key=lambda document: document["at"], reverse=True)
-        return [_row(document) for document in found[:limit]]
+        return [decode_audit(document) for document in found[:limit]]
 
     def subjects(self, codes: Iterable[str], among: Iterable[str]) -> frozenset[str]:
-        asked, wanted = set(among), set(codes)
-        with self._database.lock:
-            return frozenset(
-                document["subject"]
-                for document in self._database.documents(_AUDIT).values()
-                if document["tenant_id"] == self._tenant_id
-                and document["subject"] in asked
-                and document["code"] in wanted
-            )
-
-
-def _row(document: Document) -> AuditRecord:
-    fields = Fields(document)
-    return AuditRecord(
-        tenant_id=fields.text("tenant_id", None),
-        audit_id=fields.text("_id", None),
-        code=fields.text("code", None),
-        subject=fields.text("subject"),
-        at=fields.instant("at"),
-        by=fields.text("by"),
-        why=fields.text("why"),
-        detail=fields.mapping("detail"),
-    )
+        wanted = set(codes)
+        documents = self._database.of_tenant(_AUDIT, self._tenant_id)
+        return frozenset(among) & {document["subject"] for document in documents if document["code"] in wanted}

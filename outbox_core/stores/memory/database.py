@@ -35,7 +35,7 @@ TIME_TO_LIVE = {
     "trigger_effects": ("done_at", DONE_TTL, State.DONE),
     "runs": ("finished_at", RUN_TTL, None),
 }
-"""TTL settings: retention period, timestamp field and required state."""
+"""The timestamp field, retention period and required state of each TTL index."""
 
 
 class MemoryDatabase:
@@ -55,6 +55,11 @@ class MemoryDatabase:
         """Return a collection's committed documents by `_id`."""
         return self._tables[collection]
 
+    def of_tenant(self, collection: str, tenant_id: str) -> list[Document]:
+        """Return a tenant's committed documents in insertion order. Takes the lock itself."""
+        with self.lock:
+            return [one for one in self._tables[collection].values() if one.get("tenant_id") == tenant_id]
+
     def get(self, collection: str, key: Hashable, transaction: MemoryTransaction | None = None) -> Document | None:
         """Return a document by id. A transaction sees its snapshot and its own writes."""
         if transaction is None:
@@ -66,10 +71,11 @@ class MemoryDatabase:
         self, collection: str, transaction: MemoryTransaction | None = None, /, **unique: Hashable
     ) -> Hashable | None:
         """Look up an id in a unique index, as seen by the transaction if one is given."""
-        table, values = _index(collection, tuple(unique)), tuple(unique.values())
-        key: Hashable | None = (
-            self._tables[table].get(values) if transaction is None else transaction.read(table, values)
-        )
+        table = _index(collection, tuple(unique))
+        values = tuple(unique.values())
+        if transaction is None:
+            return self._tables[table].get(values)
+        key: Hashable | None = transaction.read(table, values)
         return key
 
     def insert(
@@ -108,23 +114,19 @@ class MemoryDatabase:
 
     def expire(self, now: datetime) -> None:
         """Remove expired documents, like MongoDB's TTL indexes."""
-        for collection, (field, lives, state) in TIME_TO_LIVE.items():
-            over = [
-                key
-                for key, document in self._tables[collection].items()
-                if (state is None or document.get("state") == state)
-                and isinstance(since := document.get(field), datetime)
-                and since + lives <= now
-            ]
-            for key in over:
-                self.delete(collection, key)
+        for collection, (field, retention, state) in TIME_TO_LIVE.items():
+            for key, document in list(self._tables[collection].items()):
+                since = document.get(field)
+                indexed = state is None or document.get("state") == state
+                if indexed and isinstance(since, datetime) and since + retention <= now:
+                    self.delete(collection, key)
 
     def apply(self, transaction: MemoryTransaction) -> None:
         """Make a transaction's writes visible."""
         for (table, key), value in transaction.writes.items():
             self._tables[table][key] = value
 
-    def let_go(self, transaction: MemoryTransaction) -> None:
+    def release_locks(self, transaction: MemoryTransaction) -> None:
         """Release a transaction's locks."""
         for written in transaction.writes:
             self._holders.pop(written, None)
@@ -148,7 +150,10 @@ class MemoryDatabase:
 
 
 class MemoryTransaction:
-    """An open transaction with its snapshot and buffered writes."""
+    """An open transaction with its snapshot and buffered writes. It has no driver session or database handle."""
+
+    session = None
+    database = None
 
     def __init__(self, database: MemoryDatabase, snapshot: Mapping[str, Table]) -> None:
         self.writes: dict[tuple[str, Hashable], Any] = {}
@@ -156,16 +161,6 @@ class MemoryTransaction:
         self._snapshot = snapshot
         self._undone = False
         self._committed = False
-
-    @property
-    def session(self) -> None:
-        """Always None: the in-memory store has no sessions."""
-        return
-
-    @property
-    def database(self) -> None:
-        """Always None: the in-memory store exposes no database handle."""
-        return
 
     def commit(self) -> None:
         """Apply all writes atomically. Raises ContentionError if the transaction was aborted."""
@@ -175,14 +170,14 @@ class MemoryTransaction:
             if self._undone:
                 raise ContentionError("the transaction was aborted before its commit")
             self._database.apply(self)
-            self._database.let_go(self)
+            self._database.release_locks(self)
             self._committed = True
 
     def undo(self) -> None:
         """Abort the transaction unless it has committed."""
         with self._database.lock:
             if not self._committed:
-                self._database.let_go(self)
+                self._database.release_locks(self)
                 self.writes.clear()
                 self._undone = True
 

@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from outbox_core.effects.model import Attributes, Snapshot
+from outbox_core.errors import InvalidInputError
 from outbox_core.stores.memory.clock import truncated
 
 if TYPE_CHECKING:
@@ -136,6 +137,14 @@ def storable_document(document: Mapping[str, Any]) -> Document:
     """Return a document as MongoDB would read it back. Raises ValueError if it cannot be stored."""
     stored: Document = storable(dict(document))
     return stored
+
+
+def require_storable(document: Mapping[str, Any], what: str) -> Document:
+    """Like `storable_document`, for a caller's data. Raises InvalidInputError that names `what`."""
+    try:
+        return storable_document(document)
+    except ValueError as error:
+        raise InvalidInputError(f"{what} cannot be stored: {error}") from error
 
 
 def storable(value: Any, depth: int = 0) -> Any:  # noqa: ANN401 - any value

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import join_key, require_own
+from outbox_core.common.payload import copy_json
 from outbox_core.effects.model import BOARD
-from outbox_core.errors import EventConflictError, InvalidInputError, InvariantError
-from outbox_core.events.model import Event, Horizon, Tombstone, Undecodable, missing_between, tombstone_id
+from outbox_core.errors import EventConflictError, InvariantError
+from outbox_core.events.model import Event, Horizon, Tombstone, Undecodable
 from outbox_core.events.store import Allocation, Head
-from outbox_core.stores.memory.documents import Fields, attributes_of, document_id, storable_document
+from outbox_core.stores.codec.events import (
+    decode_allocation,
+    decode_log_entry,
+    encode_event,
+    encode_tombstone,
+    horizon_of,
+)
+from outbox_core.stores.memory.documents import require_storable
 from outbox_core.stores.memory.transactions import inside
 
 if TYPE_CHECKING:
@@ -24,7 +31,7 @@ _EVENTS = "board_events"
 
 
 class MemoryEventLog:
-    """Implements ports.event_log.EventLog."""
+    """The EventLog in memory."""
 
     def __init__(self, database: MemoryDatabase, tenant_id: str) -> None:
         self._database = database
@@ -35,15 +42,15 @@ class MemoryEventLog:
             raise InvariantError(f"cannot allocate {count} sequence numbers")
         with self._database.lock:
             counter = self._counter() or {"_id": self._tenant_id, "tenant_id": self._tenant_id}
-            last_seq, was_undrained = counter.get("last_seq", 0), counter.get("undrained", False)
-            changed = {
-                "last_seq": last_seq + count,
-                "was_undrained": was_undrained,
+            counter = {
+                **counter,
+                "last_seq": counter.get("last_seq", 0) + count,
+                "was_undrained": counter.get("undrained") is True,
                 "undrained": True,
                 "numbered_at": self._database.clock.now(),
             }
-            self._database.put(_SEQUENCES, {**counter, **changed})
-            return Allocation(last_seq + 1, count, changed["numbered_at"], was_undrained)
+            self._database.put(_SEQUENCES, counter)
+        return decode_allocation(self._tenant_id, counter, count)
 
     def insert(self, events: Sequence[Event], transaction: Transaction | None = None) -> None:
         documents = [self._document(event) for event in events]
@@ -64,57 +71,39 @@ class MemoryEventLog:
             raise EventConflictError(duplicates=duplicates, taken=taken)
 
     def fill(self, seqs: Sequence[int]) -> int:
+        tombstones = [encode_tombstone(self._tenant_id, seq) for seq in sorted(seqs)]
         with self._database.lock:
-            landed = 0
-            for seq in sorted(seqs):
-                event_id = tombstone_id(seq)
-                tombstone = {
-                    "_id": join_key(self._tenant_id, event_id),
-                    "tenant_id": self._tenant_id,
-                    "seq": seq,
-                    "event_id": event_id,
-                    "void": True,
-                }
-                landed += self._database.insert(_EVENTS, tombstone) is None
-            return landed
+            return sum(self._database.insert(_EVENTS, tombstone) is None for tombstone in tombstones)
 
     def find(self, event_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, int]:
         with self._database.lock:
-            found = self._under(event_ids, inside(transaction))
+            found = self._with_ids(event_ids, inside(transaction))
             return {document["event_id"]: document["seq"] for document in found}
 
     def get(self, event_ids: Iterable[str]) -> Mapping[str, Event | Undecodable]:
         with self._database.lock:
-            entries = {document["event_id"]: _entry(document) for document in self._under(event_ids)}
+            entries = {document["event_id"]: _entry(document) for document in self._with_ids(event_ids)}
         return {event_id: entry for event_id, entry in entries.items() if not isinstance(entry, Tombstone)}
 
     def read_after(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
-        left_out: Document = {"data": {}, "trace": {}} if bare else {}
-        with self._database.lock:
-            above = sorted((d for d in self._own() if d["seq"] > seq), key=lambda document: document["seq"])
-            return [_entry({**document, **left_out}) for document in above[:limit]]
+        above = [document for document in self._log() if document["seq"] > seq]
+        return [_entry(document, bare=bare) for document in above[:limit]]
 
     def read_before(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
-        left_out: Document = {"data": {}, "trace": {}} if bare else {}
-        with self._database.lock:
-            below = sorted((d for d in self._own() if d["seq"] < seq), key=lambda document: -document["seq"])
-            return [_entry({**document, **left_out}) for document in below[:limit]]
+        below = [document for document in reversed(self._log()) if document["seq"] < seq]
+        return [_entry(document, bare=bare) for document in below[:limit]]
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
-        with self._database.lock:
-            own = [d for d in self._own() if (d.get("source"), d.get("subject")) == (BOARD, card_id)]
-            own.sort(key=lambda document: -document["seq"])
-            return [_entry(document) for document in own if before is None or document["seq"] < before][:limit]
+        below = [document for document in reversed(self._log()) if before is None or document["seq"] < before]
+        found = [one for one in below if one.get("source") == BOARD and one.get("subject") == card_id]
+        return [_entry(document) for document in found[:limit]]
 
     def head(self) -> Head:
         with self._database.lock:
             return Head(last_seq=(self._counter() or {}).get("last_seq", 0), now=self._database.clock.now())
 
     def horizon(self, after: int) -> Horizon:
-        with self._database.lock:
-            seqs = sorted(document["seq"] for document in self._own() if document["seq"] > after)
-        highest = max(seqs, default=after)
-        return Horizon(highest, tuple(missing_between(after, seqs, highest)))
+        return horizon_of(after, [document["seq"] for document in self._log() if document["seq"] > after])
 
     def clear_undrained(self, reached_seq: int) -> bool:
         with self._database.lock:
@@ -137,13 +126,13 @@ class MemoryEventLog:
     def _counter(self) -> Document | None:
         return self._database.get(_SEQUENCES, self._tenant_id)
 
-    def _own(self) -> Iterator[Document]:
-        """Yield the tenant's events, skipping documents without a sequence number."""
-        for document in self._database.documents(_EVENTS).values():
-            if document.get("tenant_id") == self._tenant_id and isinstance(document.get("seq"), int):
-                yield document
+    def _log(self) -> list[Document]:
+        """Return the tenant's log in order, skipping documents without a sequence number."""
+        documents = self._database.of_tenant(_EVENTS, self._tenant_id)
+        numbered = [document for document in documents if isinstance(document.get("seq"), int)]
+        return sorted(numbered, key=lambda document: document["seq"])
 
-    def _under(self, event_ids: Iterable[str], opened: MemoryTransaction | None = None) -> Iterator[Document]:
+    def _with_ids(self, event_ids: Iterable[str], opened: MemoryTransaction | None = None) -> Iterator[Document]:
         for event_id in event_ids:
             key = self._database.entry(_EVENTS, opened, tenant_id=self._tenant_id, event_id=event_id)
             document = None if key is None else self._database.get(_EVENTS, key, opened)
@@ -151,39 +140,11 @@ class MemoryEventLog:
                 yield document
 
     def _document(self, event: Event) -> Document:
-        require_own(self._tenant_id, event.tenant_id, "an event")
-        try:
-            return storable_document(
-                {
-                    "_id": join_key(event.tenant_id, event.event_id),
-                    "tenant_id": event.tenant_id,
-                    "seq": event.seq,
-                    "event_id": event.event_id,
-                    **event.attributes.document(),
-                    "data": dict(event.data),
-                    "trace": dict(event.trace),
-                    "occurred_at": event.occurred_at,
-                    "recorded_at": event.recorded_at,
-                }
-            )
-        except ValueError as error:
-            raise InvalidInputError(f"event {event.event_id} cannot be stored: {error}") from error
+        return require_storable(encode_event(self._tenant_id, event), f"event {event.event_id}")
 
 
-def _entry(document: Document) -> LogEntry:
-    if document.get("void") is True:
-        return Tombstone(document["seq"])
-    try:
-        fields = Fields(document)
-        return Event(
-            tenant_id=fields.text("tenant_id", None),
-            seq=fields.number("seq"),
-            event_id=fields.text("event_id", None),
-            attributes=attributes_of(fields),
-            data=storable_document(fields.mapping("data")),
-            trace=fields.carrier("trace"),
-            occurred_at=fields.instant_or_none("occurred_at"),
-            recorded_at=fields.instant("recorded_at"),
-        )
-    except ValueError as error:
-        return Undecodable(document["seq"], document_id(document), str(error))
+def _entry(document: Document, *, bare: bool = False) -> LogEntry:
+    if bare:
+        return decode_log_entry(document["seq"], {**document, "data": {}, "trace": {}})
+    # Copied, because a bot may modify it.
+    return decode_log_entry(document["seq"], {**document, "data": copy_json(document.get("data", {}))})

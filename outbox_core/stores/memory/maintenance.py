@@ -12,7 +12,7 @@ from outbox_core.stores.memory.effects.rows import due_time
 from outbox_core.stores.memory.lifecycle.rows import CURSORS, LETTERS, active, leased
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Entropy
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class MemoryMaintenance:
-    """Implements ports.maintenance.Maintenance."""
+    """The Maintenance operations in memory."""
 
     def __init__(self, database: MemoryDatabase, limits: Limits, entropy: Entropy) -> None:
         self._database = database
@@ -40,42 +40,35 @@ class MemoryMaintenance:
             return True
 
     def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
-        with self._database.lock:
-            counters = list(self._database.documents("event_sequences").values())
-        found = sorted(c["tenant_id"] for c in counters if c.get("undrained") is True and c["tenant_id"] > after)
-        return found[:limit]
+        counters = self._all("event_sequences")
+        return _page((counter["tenant_id"] for counter in counters if counter.get("undrained") is True), after, limit)
 
     def due_tenants(self) -> Sequence[str]:
-        with self._database.lock:
-            now = self._database.clock.now()
-            since: dict[str, datetime] = {}
-            for row in self._database.documents("trigger_effects").values():
-                if row.get("state") in LIVE:
-                    # Sort invalid due times first, so that the next claim dead-letters those effects.
-                    due = due_time(row) or datetime.min.replace(tzinfo=UTC)
-                    since[row["tenant_id"]] = min(due, since.get(row["tenant_id"], due))
-        return sorted(
-            (tenant for tenant, due in since.items() if due <= now), key=lambda tenant: (since[tenant], tenant)
-        )
+        since: dict[str, datetime] = {}
+        for effect in self._all("trigger_effects"):
+            if effect.get("state") in LIVE:
+                # Sort invalid due times first, so that the next claim dead-letters those effects.
+                due = due_time(effect) or datetime.min.replace(tzinfo=UTC)
+                since[effect["tenant_id"]] = min(due, since.get(effect["tenant_id"], due))
+        now = self.now()
+        tenants = [tenant for tenant, due in since.items() if due <= now]
+        return sorted(tenants, key=lambda tenant: (since[tenant], tenant))
 
     def tenants_to_unblock(self) -> Sequence[str]:
-        with self._database.lock:
-            rows = self._database.documents("trigger_effects").values()
-            return sorted({row["tenant_id"] for row in rows if row.get("key_changed")})
+        return sorted({effect["tenant_id"] for effect in self._all("trigger_effects") if effect.get("key_changed")})
 
     def due_queues(self, for_s: float = 0) -> Mapping[str, Sequence[str]]:
         found: dict[str, set[str]] = {}
         since = self.now() - timedelta(seconds=for_s)
-        with self._database.lock:
-            for row in self._database.documents("trigger_effects").values():
-                if row.get("queue") and (due := due_time(row)) and due <= since:
-                    found.setdefault(row["queue"], set()).add(row["tenant_id"])
+        for effect in self._all("trigger_effects"):
+            due = due_time(effect)
+            if effect.get("queue") and due and due <= since:
+                found.setdefault(effect["queue"], set()).add(effect["tenant_id"])
         return {queue: sorted(tenants) for queue, tenants in found.items()}
 
     def unfinished_tenants(self) -> Sequence[str]:
-        with self._database.lock:
-            rows = self._database.documents("trigger_effects").values()
-            return sorted({row["tenant_id"] for row in rows if row.get("state") in UNFINISHED})
+        effects = self._all("trigger_effects")
+        return sorted({effect["tenant_id"] for effect in effects if effect.get("state") in UNFINISHED})
 
     def remember_revoked(self, keys: Sequence[str]) -> None:
         with self._database.lock:
@@ -98,30 +91,32 @@ class MemoryMaintenance:
 
     def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> Sequence[tuple[str, str]]:
         with self._database.lock:
-            now, found = self._database.clock.now(), list[tuple[str, str]]()
+            now = self._database.clock.now()
+            found: list[tuple[str, str]] = []
             documents = sorted(
                 self._database.documents(CURSORS).values(),
                 key=lambda one: (due_time({"not_before": one.get("next_poll_at")}) or now, str(one["_id"])),
             )
             for document in documents:
-                if not _polled(document, consumer_ids, now, self._limits):
+                if not _is_due(document, consumer_ids, now, self._limits):
                     continue
                 again = (document.get("failing") or {}).get("next_attempt_at")
                 if isinstance(again, datetime) and again > now and not self._replays(document):
-                    self._put_off(document, again, idle=False)
+                    self._postpone(document, again, idle=False)
                 elif not self._has_work(document):
                     polls = document.get("idle_polls", 0)
                     delay = self._limits.idle_delay(polls) * self._entropy.jitter()
-                    self._put_off(document, now + delay, idle=True)
+                    self._postpone(document, now + delay, idle=True)
                 elif len(found) < limit:
-                    self._put_off(document, now + hold, idle=False)
+                    self._postpone(document, now + hold, idle=False)
                     found.append((document["tenant_id"], document["consumer_id"]))
         return found
 
     def _has_work(self, document: Document) -> bool:
         """Return whether a consumer is behind, must reconcile or has a dead letter to replay."""
         counter = self._database.get("lifecycle_sequences", document["tenant_id"])
-        head, cursor = counter["last_sequence"] if counter else 0, document.get("last_acked_sequence")
+        head = counter["last_sequence"] if counter else 0
+        cursor = document.get("last_acked_sequence")
         return document.get("must_reconcile", False) or cursor != head or self._replays(document)
 
     def _replays(self, document: Document) -> bool:
@@ -131,32 +126,22 @@ class MemoryMaintenance:
             for letter in self._database.documents("lifecycle_dead_letters").values()
         )
 
-    def _put_off(self, document: Document, until: datetime, *, idle: bool) -> None:
+    def _postpone(self, document: Document, until: datetime, *, idle: bool) -> None:
         polls = document.get("idle_polls", 0) + 1 if idle else 0
         self._database.put(CURSORS, storable_document({**document, "next_poll_at": until, "idle_polls": polls}))
 
     def tenants(self, after: str, limit: int) -> Sequence[str]:
-        with self._database.lock:
-            tables = [self._database.documents(name) for name in ("event_sequences", "trigger_cursors")]
-            known = {str(tenant) for table in tables for tenant in table}
-            known |= {row["tenant_id"] for row in self._database.documents("trigger_effects").values()}
-        return sorted(tenant for tenant in known if tenant > after)[:limit]
+        known = {str(document["_id"]) for document in self._all("event_sequences") + self._all("trigger_cursors")}
+        known |= {effect["tenant_id"] for effect in self._all("trigger_effects")}
+        return _page(known, after, limit)
 
     def dead_tenants(self, after: str, limit: int) -> Sequence[str]:
-        asked = (("trigger_effects", State.FAILED), (LETTERS, LetterState.UNRESOLVED))
-        with self._database.lock:
-            found = {
-                str(document["tenant_id"])
-                for collection, state in asked
-                for document in self._database.documents(collection).values()
-                if document.get("state") == state
-            }
-        return sorted(tenant for tenant in found if tenant > after)[:limit]
+        dead = [effect for effect in self._all("trigger_effects") if effect.get("state") == State.FAILED]
+        dead += [letter for letter in self._all(LETTERS) if letter.get("state") == LetterState.UNRESOLVED]
+        return _page({str(document["tenant_id"]) for document in dead}, after, limit)
 
     def lifecycle_tenants(self, after: str, limit: int) -> Sequence[str]:
-        with self._database.lock:
-            found = sorted(str(tenant) for tenant in self._database.documents("lifecycle_sequences"))
-        return [tenant for tenant in found if tenant > after][:limit]
+        return _page((str(counter["_id"]) for counter in self._all("lifecycle_sequences")), after, limit)
 
     def ensure_schema(self) -> Sequence[str]:
         """Return no steps: the in-memory store has no schema."""
@@ -166,12 +151,20 @@ class MemoryMaintenance:
         """Return no steps: the in-memory store has no schema."""
         return ()
 
+    def _all(self, collection: str) -> list[Document]:
+        with self._database.lock:
+            return list(self._database.documents(collection).values())
+
     def _reached(self, tenant_id: str) -> int:
         cursor = self._database.get("trigger_cursors", tenant_id)
         return 0 if cursor is None else int(cursor["seq"])
 
 
-def _polled(document: Document, consumer_ids: Sequence[str], now: datetime, limits: Limits) -> bool:
+def _page(tenants: Iterable[str], after: str, limit: int) -> list[str]:
+    return sorted(tenant for tenant in tenants if tenant > after)[:limit]
+
+
+def _is_due(document: Document, consumer_ids: Sequence[str], now: datetime, limits: Limits) -> bool:
     due = document.get("next_poll_at")
     return (
         document.get("consumer_id") in consumer_ids

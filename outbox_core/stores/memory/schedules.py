@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class MemorySchedules:
-    """Implements ports.schedules.Schedules."""
+    """The ScheduleStore in memory."""
 
     def __init__(self, database: MemoryDatabase) -> None:
         self._database = database

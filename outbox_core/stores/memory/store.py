@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import require_id
 from outbox_core.store import TenantStore
 from outbox_core.stores.memory.audit import MemoryAuditLog
-from outbox_core.stores.memory.boards import MemoryBoards
-from outbox_core.stores.memory.cards import MemoryCards
+from outbox_core.stores.memory.boards import MemoryBoards, MemoryCards
 from outbox_core.stores.memory.database import MemoryDatabase
 from outbox_core.stores.memory.drain_progress import MemoryDrainProgress
 from outbox_core.stores.memory.effects.outbox import MemoryEffectStore
@@ -34,7 +33,7 @@ if TYPE_CHECKING:
 
 
 class MemoryStore:
-    """Implements ports.store.Store within one process.
+    """The Store within one process.
 
     Args:
         limits: the deployment's limits.
@@ -57,27 +56,12 @@ class MemoryStore:
         self._limits = limits
         self._clock = local or clock
         self._entropy = entropy
+        self.search = MemorySearch(self.database)
         self.limiters = MemoryLimiters(self.database)
         self.schedules = MemorySchedules(self.database)
-        self._maintenance = MemoryMaintenance(self.database, limits, entropy)
-        self._metrics = MemoryMetricsStore(self.database)
-        self._pauses = MemoryPauses(self.database)
-
-    @property
-    def maintenance(self) -> MemoryMaintenance:
-        return self._maintenance
-
-    @property
-    def metrics(self) -> MemoryMetricsStore:
-        return self._metrics
-
-    @property
-    def pauses(self) -> MemoryPauses:
-        return self._pauses
-
-    @property
-    def search(self) -> MemorySearch:
-        return MemorySearch(self.database)
+        self.maintenance = MemoryMaintenance(self.database, limits, entropy)
+        self.metrics = MemoryMetricsStore(self.database)
+        self.pauses = MemoryPauses(self.database)
 
     def tenant(self, tenant_id: str) -> TenantStore:
         require_id(tenant_id, "tenant")

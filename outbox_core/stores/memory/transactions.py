@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class MemoryTransactions:
-    """Implements ports.transactions.Transactions."""
+    """The Transactions of the in-memory database."""
 
     def __init__(self, database: MemoryDatabase) -> None:
         self._database = database

@@ -1,1 +1,1 @@
-"""MongoDB implementations of the ports. All queries and driver calls are in this package."""
+"""The MongoDB store. All queries and driver calls are in this package."""

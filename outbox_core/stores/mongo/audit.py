@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from bson import ObjectId
-from pydantic import Field
 
 from outbox_core.common.ids import join_key, require_own
 from outbox_core.errors import ContentionError, InvalidInputError
-from outbox_core.lifecycle.states import MAX_WHY_CHARS
-from outbox_core.store import AuditRecord
-from outbox_core.stores.codec.base import StoredDocument, Text
+from outbox_core.stores.codec.audit import audit_document, decode_audit
 from outbox_core.stores.mongo.documents import decode, raw
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import insert_all
@@ -20,31 +17,20 @@ from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime
 
     from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.lifecycle.events import LifecycleEvent
+    from outbox_core.store import AuditRecord
 
 AUDIT = "run_audit"
 _AT_ONCE = 1_000
 
 
-class AuditDocument(StoredDocument):
-    """An audit record in run_audit."""
-
-    id: str = Field(alias="_id")
-    tenant_id: str
-    code: str
-    subject: Text = ""
-    at: datetime
-    by: Text = ""
-    why: Text = ""
-    detail: dict[str, str | int] = {}
-
-
 class MongoAuditLog:
-    """Implements ports.audit.AuditLog."""
+    """The AuditLog in MongoDB."""
 
     def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
         self._tenant = tenant_id
@@ -73,20 +59,17 @@ class MongoAuditLog:
         with translated():
             found = raw(self._audit).find(query).sort([("at", -1), ("_id", -1)]).limit(limit).batch_size(limit)
             documents = list(found)
-        rows = []
+        records = []
         for document in documents:
-            try:
-                stored = AuditDocument.model_validate(decode(document))
-            except ValueError:
-                continue
-            rows.append(AuditRecord(audit_id=stored.id, **stored.model_dump(exclude={"id"})))
-        return rows
+            with suppress(ValueError):
+                records.append(decode_audit(decode(document)))
+        return records
 
     def subjects(self, codes: Iterable[str], among: Iterable[str]) -> frozenset[str]:
         query = {"tenant_id": self._tenant, "subject": {"$in": list(among)}, "code": {"$in": list(codes)}}
         with translated():
             found = self._audit.find(query, {"_id": 0, "subject": 1}).hint("by_subject").batch_size(_AT_ONCE)
-            return frozenset(row["subject"] for row in found)
+            return frozenset(record["subject"] for record in found)
 
 
 def fresh_key() -> str:
@@ -107,42 +90,18 @@ def write_audit(  # noqa: PLR0913 - one argument per stored field
     detail: Mapping[str, str | int],
 ) -> bool:
     """Insert an audit record. Return False if its key exists, which aborts the transaction."""
-    row = audit_document(tenant_id, key=key, code=code, subject=subject, at=at, by=by, why=why, detail=detail)
-    return write_audits(transaction, [row])
+    record = audit_document(tenant_id, key=key, code=code, subject=subject, at=at, by=by, why=why, detail=detail)
+    return write_audits(transaction, [record])
 
 
-def write_audits(transaction: Transaction, rows: Sequence[dict[str, Any]]) -> bool:
+def write_audits(transaction: Transaction, records: Sequence[dict[str, Any]]) -> bool:
     """Insert audit records in one command. Return False if a key exists, which aborts the transaction."""
-    refused = insert_all(transaction.database[AUDIT], rows, session_of(transaction))
+    refused = insert_all(transaction.database[AUDIT], records, session_of(transaction))
     for rejection in refused:
         if rejection.code != DUPLICATE_KEY:
-            subject = rows[rejection.index]["subject"]
+            subject = records[rejection.index]["subject"]
             raise InvalidInputError(f"the audit record of {subject} cannot be stored: {rejection.reason}")
     return not refused
-
-
-def audit_document(  # noqa: PLR0913 - one argument per stored field
-    tenant_id: str,
-    *,
-    key: str,
-    code: str,
-    subject: str,
-    at: datetime,
-    by: str,
-    why: str,
-    detail: Mapping[str, str | int],
-) -> dict[str, Any]:
-    """Build the document for an audit record."""
-    return {
-        "_id": join_key(tenant_id, key),
-        "tenant_id": tenant_id,
-        "code": code,
-        "subject": subject,
-        "at": at,
-        "by": by[:MAX_WHY_CHARS],
-        "why": why[:MAX_WHY_CHARS],
-        "detail": dict(detail),
-    }
 
 
 def audited(transaction: Transaction, tenant_id: str, keys: Sequence[str]) -> frozenset[str]:
@@ -150,5 +109,5 @@ def audited(transaction: Transaction, tenant_id: str, keys: Sequence[str]) -> fr
     query = {"_id": {"$in": [join_key(tenant_id, key) for key in keys]}}
     with translated():
         found = transaction.database[AUDIT].find(query, {"_id": 1}, session=session_of(transaction))
-        there = {row["_id"] for row in found.hint([("_id", 1)]).batch_size(len(keys) + 1)}
-    return frozenset(key for key in keys if join_key(tenant_id, key) in there)
+        recorded = {record["_id"] for record in found.hint([("_id", 1)]).batch_size(len(keys) + 1)}
+    return frozenset(key for key in keys if join_key(tenant_id, key) in recorded)

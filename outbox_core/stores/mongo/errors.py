@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 UNAUTHORIZED = 13
 _AUTHENTICATION_FAILED = 18
 DUPLICATE_KEY = 11000
-_REFUSED_FOR_GOOD = frozenset(
+_PERMANENT_REJECTIONS = frozenset(
     {
         121,  # DocumentValidationFailure
         10334,  # BSONObjectTooLarge
@@ -64,7 +64,7 @@ def is_contention(error: BaseException) -> bool:
 
 def is_permanent_rejection(code: int | None) -> bool:
     """Return whether the error code is a permanent rejection of the document."""
-    return code in _REFUSED_FOR_GOOD
+    return code in _PERMANENT_REJECTIONS
 
 
 def as_outbox_error(error: BaseException) -> OutboxError:
@@ -78,8 +78,8 @@ def as_outbox_error(error: BaseException) -> OutboxError:
         return ConfigurationError(f"MongoDB: {_brief(error)}")
     if isinstance(error, ServerSelectionTimeoutError):
         # Drop the timeouts and topology description that the driver appends.
-        said = _brief(error).split(" (configured timeouts", 1)[0].split(", Timeout:", 1)[0]
-        return UnreachableError(f"MongoDB cannot be reached: {said}")
+        reason = _brief(error).split(" (configured timeouts", 1)[0].split(", Timeout:", 1)[0]
+        return UnreachableError(f"MongoDB cannot be reached: {reason}")
     if isinstance(error, OperationFailure):
         return server_error(error.code, _brief(error), type(error).__name__)
     return TransientError(text)

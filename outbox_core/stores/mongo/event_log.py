@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 import pymongo
 from bson.decimal128 import Decimal128
-from pydantic import Field
 from pymongo import ReturnDocument
 
-from outbox_core.common.ids import join_key, require_own
 from outbox_core.common.limits import FILL_TIME, MAX_COMMAND_ROWS
 from outbox_core.effects.model import BOARD
-from outbox_core.errors import EventConflictError, InvalidInputError, InvariantError, UnstorableRowError
-from outbox_core.events.model import Event, Horizon, LogEntry, Tombstone, Undecodable, missing_between, tombstone_id
+from outbox_core.errors import EventConflictError, InvalidInputError, UnstorableRowError
+from outbox_core.events.model import Event, Horizon, LogEntry, Undecodable
 from outbox_core.events.store import Allocation, Head
-from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Whole, document_id, why_invalid
+from outbox_core.stores.codec.base import document_id, why_invalid
+from outbox_core.stores.codec.events import (
+    decode_allocation,
+    decode_log_entry,
+    encode_event,
+    encode_tombstone,
+    horizon_of,
+)
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import Rejection, insert_all
@@ -37,29 +42,8 @@ _MAX_UNHINTED_IDS = 100
 """Lookups of more ids need a hint: they exceed the planner's trial size, so it may choose to scan the whole log."""
 
 
-class EventDocument(StoredAttributes):
-    """An event in board_events."""
-
-    id: str = Field(alias="_id")
-    tenant_id: str
-    seq: int
-    event_id: str
-    data: dict[str, Any] = {}
-    trace: dict[str, str] = {}
-    occurred_at: datetime | None = None
-    recorded_at: datetime
-
-
-class SequenceDocument(StoredDocument):
-    """A tenant's counter in event_sequences, as an allocation returns it."""
-
-    last_seq: Whole
-    was_undrained: bool
-    numbered_at: datetime
-
-
 class MongoEventLog:
-    """Implements ports.event_log.EventLog."""
+    """The EventLog in event_sequences and board_events."""
 
     def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
         self._tenant = tenant_id
@@ -79,14 +63,10 @@ class MongoEventLog:
             found = self._sequences.find_one_and_update(
                 {"_id": self._tenant}, [{"$set": update}], upsert=True, return_document=ReturnDocument.AFTER
             )
-        try:
-            document = SequenceDocument.model_validate(found)
-        except ValueError as error:
-            raise InvariantError(f"the counter of tenant {self._tenant} is damaged: {why_invalid(error)}") from error
-        return Allocation(document.last_seq - count + 1, count, document.numbered_at, document.was_undrained)
+        return decode_allocation(self._tenant, found, count)
 
     def insert(self, events: Sequence[Event], transaction: Transaction | None = None) -> None:
-        documents = [self._to_document(event) for event in events]
+        documents = [encode_event(self._tenant, event) for event in events]
         # A duplicate costs as much as six inserts and enlarges the response. Too many in one command would time out.
         chunk_size = MAX_COMMAND_ROWS if transaction is None else max(1, len(documents))
         rejected: list[tuple[Event, Rejection]] = []
@@ -99,7 +79,8 @@ class MongoEventLog:
             raise InvalidInputError(f"an event cannot be stored: {error}") from error
         if not rejected:
             return
-        duplicates, taken = [], []
+        duplicates = []
+        taken = []
         for event, rejection in rejected:
             if rejection.code != DUPLICATE_KEY:
                 raise InvalidInputError(f"event {event.event_id} cannot be stored: {rejection.reason}")
@@ -110,78 +91,60 @@ class MongoEventLog:
         raise EventConflictError(duplicates=duplicates, taken=taken)
 
     def fill(self, seqs: Sequence[int]) -> int:
-        tombstones = [
-            {
-                "_id": join_key(self._tenant, tombstone_id(seq)),
-                "tenant_id": self._tenant,
-                "seq": seq,
-                "event_id": tombstone_id(seq),
-                "void": True,
-            }
-            for seq in sorted(seqs)
-        ]
+        tombstones = [encode_tombstone(self._tenant, seq) for seq in sorted(seqs)]
         with pymongo.timeout(FILL_TIME.total_seconds()):
             return len(tombstones) - len(insert_all(self._events, tombstones))
 
     def find(self, event_ids: Iterable[str], transaction: Transaction | None = None) -> Mapping[str, int]:
         ids = list(event_ids)
         query = {"tenant_id": self._tenant, "event_id": {"$in": ids}}
-        events, session = self._events_in(transaction), session_of(transaction)
+        events = self._events_in(transaction)
         with translated():
-            found = events.find(query, {"event_id": 1, "seq": 1}, session=session).batch_size(len(ids) + 1)
-            found = found if len(ids) <= _MAX_UNHINTED_IDS else found.hint("by_event_id")
-            return {event["event_id"]: event["seq"] for event in found}
+            found = events.find(query, {"event_id": 1, "seq": 1}, hint=_id_hint(ids), session=session_of(transaction))
+            return {event["event_id"]: event["seq"] for event in found.batch_size(len(ids) + 1)}
 
     def get(self, event_ids: Iterable[str]) -> Mapping[str, Event | Undecodable]:
         ids = list(event_ids)
         query = {"tenant_id": self._tenant, "event_id": {"$in": ids}}
         with translated():
-            found = raw(self._events).find(query).batch_size(len(ids) + 1)
-            documents = list(found if len(ids) <= _MAX_UNHINTED_IDS else found.hint("by_event_id"))
+            documents = list(raw(self._events).find(query, hint=_id_hint(ids)).batch_size(len(ids) + 1))
         entries = [(str(decode_leniently(document).get("event_id")), decode_entry(document)) for document in documents]
         return {event_id: entry for event_id, entry in entries if isinstance(entry, Event | Undecodable)}
 
     def read_after(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
         query = {"tenant_id": self._tenant, "seq": {"$gt": seq}}
-        fields = {"data": 0, "trace": 0} if bare else None
-        with translated():
-            found = raw(self._events).find(query, fields).sort("seq", 1).hint("by_seq")
-            documents = list(found.limit(limit).batch_size(limit))
-        return [entry for document in documents if (entry := decode_entry(document)) is not None]
+        return self._read(query, "by_seq", pymongo.ASCENDING, limit, bare=bare)
 
     def read_before(self, seq: int, limit: int, *, bare: bool = False) -> Sequence[LogEntry]:
         query = {"tenant_id": self._tenant, "seq": {"$lt": seq}}
-        fields = {"data": 0, "trace": 0} if bare else None
-        with translated():
-            found = raw(self._events).find(query, fields).sort("seq", -1).hint("by_seq")
-            documents = list(found.limit(limit).batch_size(limit))
-        return [entry for document in documents if (entry := decode_entry(document)) is not None]
+        return self._read(query, "by_seq", pymongo.DESCENDING, limit, bare=bare)
 
     def of_card(self, card_id: str, *, before: int | None = None, limit: int = 100) -> Sequence[LogEntry]:
         query: dict[str, Any] = {"tenant_id": self._tenant, "source": BOARD, "subject": card_id}
         if before is not None:
             query["seq"] = {"$lt": before}
+        return self._read(query, "by_card", pymongo.DESCENDING, limit, bare=False)
+
+    def _read(self, query: Mapping[str, Any], index: str, order: int, limit: int, *, bare: bool) -> list[LogEntry]:
+        fields = {"data": 0, "trace": 0} if bare else None
         with translated():
-            found = raw(self._events).find(query).sort("seq", -1).hint("by_card").limit(limit).batch_size(limit)
-            documents = list(found)
-        return [entry for document in documents if (entry := decode_entry(document)) is not None]
+            found = raw(self._events).find(query, fields).sort("seq", order).hint(index)
+            documents = list(found.limit(limit).batch_size(limit))
+        return [entry for entry in map(decode_entry, documents) if entry is not None]
 
     def head(self) -> Head:
         with translated():
             found = self._sequences.find_one({"_id": self._tenant}, {"last_seq": 1, "now": "$$NOW"})
             if found is None:
-                return Head(0, _aware(self._database.command("hello")["localTime"]))
+                return Head(0, self._database.command("hello")["localTime"].replace(tzinfo=UTC))
         return Head(whole_number(found.get("last_seq")) or 0, found["now"])
 
     def horizon(self, after: int) -> Horizon:
         query = {"tenant_id": self._tenant, "seq": {"$gt": after}}
         with translated():
-            found = [
-                whole_number(event["seq"]) for event in self._events.find(query, {"_id": 0, "seq": 1}).sort("seq", 1)
-            ]
-        seqs = [number for number in found if number is not None]
-        highest = max(seqs, default=after)
-        return Horizon(highest, tuple(missing_between(after, seqs, highest)))
+            found = self._events.find(query, {"_id": 0, "seq": 1}).sort("seq", 1)
+            seqs = [whole_number(event["seq"]) for event in found]
+        return horizon_of(after, [seq for seq in seqs if seq is not None])
 
     def clear_undrained(self, reached_seq: int) -> bool:
         # Wait for a majority: ticks read the flag from a majority and would otherwise dispatch needless drains.
@@ -205,48 +168,25 @@ class MongoEventLog:
         events: Collection[dict[str, Any]] = transaction.database["board_events"]
         return events
 
-    def _to_document(self, event: Event) -> dict[str, Any]:
-        require_own(self._tenant, event.tenant_id, "an event")
-        return {
-            "_id": join_key(self._tenant, event.event_id),
-            "tenant_id": self._tenant,
-            "seq": event.seq,
-            "event_id": event.event_id,
-            **event.attributes.document(),
-            "data": dict(event.data),
-            "trace": dict(event.trace),
-            "occurred_at": event.occurred_at,
-            "recorded_at": event.recorded_at,
-        }
+
+def _id_hint(event_ids: Sequence[str]) -> str | None:
+    return "by_event_id" if len(event_ids) > _MAX_UNHINTED_IDS else None
 
 
 def decode_entry(document: RawBSONDocument) -> LogEntry | None:
     """Decode a log entry. Return None if its sequence number is not an integer."""
+    damage = ""
     try:
-        fields, error = decode(document), None
-    except ValueError as not_decoded:
-        fields, error = decode_leniently(document), not_decoded
+        fields = decode(document)
+    except ValueError as error:
+        fields = decode_leniently(document)
+        damage = why_invalid(error)
     seq = whole_number(fields.get("seq"))
     if seq is None:
         return None
-    if fields.get("void") is True:
-        return Tombstone(seq)
-    try:
-        if error is not None:
-            raise error
-        stored = EventDocument.model_validate(fields)
-    except ValueError as invalid:
-        return Undecodable(seq, document_id(decode_leniently(document)), why_invalid(invalid))
-    return Event(
-        tenant_id=stored.tenant_id,
-        seq=stored.seq,
-        event_id=stored.event_id,
-        attributes=stored.to_domain(),
-        data=stored.data,
-        trace=stored.trace,
-        occurred_at=stored.occurred_at,
-        recorded_at=stored.recorded_at,
-    )
+    if damage and fields.get("void") is not True:
+        return Undecodable(seq, document_id(fields), damage)
+    return decode_log_entry(seq, fields)
 
 
 def whole_number(number: object) -> int | None:
@@ -262,7 +202,3 @@ def whole_number(number: object) -> int | None:
     except (ValueError, OverflowError):  # NaN or infinity.
         return None
     return whole if whole == exact else None
-
-
-def _aware(moment: datetime) -> datetime:
-    return moment if moment.tzinfo else moment.replace(tzinfo=UTC)

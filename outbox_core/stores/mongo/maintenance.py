@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class MongoMaintenance:
-    """Implements ports.maintenance.Maintenance."""
+    """The Maintenance operations in MongoDB."""
 
     def __init__(self, database: Database[dict[str, Any]], limits: Limits) -> None:
         self._database = database
@@ -42,7 +42,8 @@ class MongoMaintenance:
         return server_now(self._database)
 
     def tick_due(self, name: str, interval: timedelta) -> bool:
-        ticks, ahead = self._tolerant("ticks"), int(interval.total_seconds() * 1000)
+        ticks = self._tolerant("ticks")
+        ahead = int(interval.total_seconds() * 1000)
         # $$NOW is the start time of the read. Another beat process may have recorded a tick since then.
         reach = ahead + int(self._limits.op_timeout.total_seconds() * 1000)
         with translated():
@@ -82,7 +83,8 @@ class MongoMaintenance:
             pipeline = [*pending, {"$unionWith": {"coll": "trigger_effects", "pipeline": claimed}}]
             with translated():
                 for found in self._tolerant("trigger_effects").aggregate(pipeline):
-                    tenant, place = found["_id"], _due_order(found.get("due"))
+                    tenant = found["_id"]
+                    place = _due_order(found.get("due"))
                     if is_id(tenant):
                         due[tenant] = min(place, due.get(tenant, place))
         return sorted(due, key=lambda tenant: (due[tenant], tenant))

@@ -17,7 +17,7 @@ from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.effects.rows import BY_ID, prefix_range
 from outbox_core.stores.mongo.effects.transitions import NOW
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.rule_sets import RuleSets
+from outbox_core.stores.mongo.subscriptions import SubscriptionHistory
 from outbox_core.telemetry.metrics import sequence_or_zero
 
 if TYPE_CHECKING:
@@ -45,12 +45,14 @@ class EventRetention:
 
     def prune(self, tenant_id: str) -> bool:
         """Prune one batch, and return whether the tenant needs another. Raises TransientError."""
-        cursors, own = self._database["trigger_cursors"], {"_id": tenant_id}
+        cursors = self._database["trigger_cursors"]
+        own = {"_id": tenant_id}
         with translated():
             cursor = cursors.find_one(own, {"seq": 1, "floor": 1, "pruning_after": 1, "now": NOW})
             if cursor is None:
                 return False
-            floor, after = (sequence_or_zero(cursor.get(name)) for name in ("floor", "pruning_after"))
+            floor = sequence_or_zero(cursor.get("floor"))
+            after = sequence_or_zero(cursor.get("pruning_after"))
             events, more = self._old_events(tenant_id, after, floor, cursor)
             if events:
                 floor = max(floor, sequence_or_zero(events[-1]["seq"]))
@@ -58,15 +60,15 @@ class EventRetention:
                 self._delete_events(tenant_id, events)
             if more or after:
                 cursors.update_one(own, {"$set": {"pruning_after": events[-1]["seq"] if more else 0}})
-            return bool(floor) and (self._prune_journal(tenant_id, floor) or more or self._prune_rules(tenant_id))
+            if not floor:
+                return False
+            return self._prune_journal(tenant_id, floor) or more or self._prune_history(tenant_id)
 
     def _old_events(self, tenant_id: str, after: int, floor: int, cursor: Mapping[str, Any]) -> tuple[list[Any], bool]:
         """Return the next old entries, and whether more may follow. A tombstone is as old as the next event."""
-        log, cutoff, drained = (
-            self._database["board_events"],
-            cursor["now"] - self._keep,
-            sequence_or_zero(cursor.get("seq")),
-        )
+        log = self._database["board_events"]
+        cutoff = cursor["now"] - self._keep
+        drained = sequence_or_zero(cursor.get("seq"))
         query = {"tenant_id": tenant_id, "seq": {"$gt": after, "$lte": drained}}
 
         def first(**condition: object) -> list[dict[str, Any]]:
@@ -84,26 +86,30 @@ class EventRetention:
 
     def _delete_events(self, tenant_id: str, events: Sequence[Mapping[str, Any]]) -> None:
         ids = {str(event["_id"]) for event in events if not event.get("void") or self._keep >= _TOMBSTONE_AGE}
-        rows = self._database["trigger_effects"]
+        effects = self._database["trigger_effects"]
         unfinished = {"tenant_id": tenant_id, "state": {"$ne": State.DONE.value}}
         # Dead events first: a replay creates their effects before it settles them.
         dead = {dead_event_key(tenant_id, key): key for key in ids}
-        ids -= {dead[row["_id"]] for row in rows.find({"_id": {"$in": list(dead)}, **unfinished}, ["_id"]).hint(BY_ID)}
+        found = effects.find({"_id": {"$in": list(dead)}, **unfinished}, ["_id"]).hint(BY_ID)
+        ids -= {dead[effect["_id"]] for effect in found}
         if ids:
             query = {"$or": [prefix_range(join_key(key, "")) for key in ids], **unfinished}
-            ids -= {join_key(*split_key(row["_id"])[:2]) for row in rows.find(query, ["_id"]).hint(BY_ID)}
+            found = effects.find(query, ["_id"]).hint(BY_ID)
+            ids -= {join_key(*split_key(effect["_id"])[:2]) for effect in found}
         # By sequence number, because a pruned id may already belong to a new event.
         seqs = [event["seq"] for event in events if str(event["_id"]) in ids]
         self._database["board_events"].delete_many({"tenant_id": tenant_id, "seq": {"$in": seqs}}, hint="by_seq")
 
     def _prune_journal(self, tenant_id: str, floor: int) -> bool:
         """Keep the entry that contains the floor, which the next one names as its predecessor."""
-        journal, query = self._database["drain_journal"], {"tenant_id": tenant_id, "last_seq": {"$lt": floor}}
-        if ids := [entry["_id"] for entry in journal.find(query, ["_id"]).hint("range").limit(self._batch)]:
-            return journal.delete_many({"_id": {"$in": ids}, **query}, hint=BY_ID).deleted_count == self._batch
-        return False
+        journal = self._database["drain_journal"]
+        query = {"tenant_id": tenant_id, "last_seq": {"$lt": floor}}
+        ids = [entry["_id"] for entry in journal.find(query, ["_id"]).hint("range").limit(self._batch)]
+        if not ids:
+            return False
+        return journal.delete_many({"_id": {"$in": ids}, **query}, hint=BY_ID).deleted_count == self._batch
 
-    def _prune_rules(self, tenant_id: str) -> bool:
+    def _prune_history(self, tenant_id: str) -> bool:
         """Prune the subscription sets that were last used before the oldest remaining batch was drained."""
         # The cursor first, because entries move from there to the journal.
         cursor = self._database["trigger_cursors"].find_one({"_id": tenant_id}, ["journal", "floor"]) or {}
@@ -115,5 +121,6 @@ class EventRetention:
             if isinstance(entry, dict)
             and sequence_or_zero(entry.get("last_seq")) >= sequence_or_zero(cursor.get("floor"))
         ]
-        dated = times and all(isinstance(at, datetime) for at in times)
-        return bool(dated) and RuleSets(self._database).prune(tenant_id, min(times), self._batch)
+        if not times or not all(isinstance(at, datetime) for at in times):
+            return False
+        return SubscriptionHistory(self._database).prune(tenant_id, min(times), self._batch)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class MongoSchedules:
-    """Implements ports.schedules.Schedules."""
+    """The ScheduleStore in MongoDB."""
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._schedules = database.get_collection("schedules", codec_options=TOLERANT)
@@ -45,7 +45,9 @@ class MongoSchedules:
         return not rejections
 
     def update(self, read: Mapping[str, Any], changes: Mapping[str, Any]) -> bool:
-        query = {"_id": read["_id"], **({"revision": read["revision"]} if is_id(read.get("revision")) else {})}
+        query = {"_id": read["_id"]}
+        if is_id(read.get("revision")):
+            query["revision"] = read["revision"]
         with translated():
             return self._schedules.update_one(query, {"$set": changes}).matched_count == 1
 

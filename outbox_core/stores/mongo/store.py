@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import require_id
 from outbox_core.store import TenantStore
 from outbox_core.stores.mongo.audit import MongoAuditLog
-from outbox_core.stores.mongo.boards import MongoBoards
-from outbox_core.stores.mongo.callers_session import CallersSessions
-from outbox_core.stores.mongo.cards import MongoCards
+from outbox_core.stores.mongo.boards import MongoBoards, MongoCards
 from outbox_core.stores.mongo.drain_progress import MongoDrainProgress
 from outbox_core.stores.mongo.effects.outbox import MongoEffectStore
 from outbox_core.stores.mongo.event_log import MongoEventLog
@@ -21,10 +19,10 @@ from outbox_core.stores.mongo.limiters import MongoLimiters
 from outbox_core.stores.mongo.maintenance import MongoMaintenance
 from outbox_core.stores.mongo.metrics import MongoMetricsStore
 from outbox_core.stores.mongo.pauses import MongoPauses
-from outbox_core.stores.mongo.rule_sets import RuleSets
 from outbox_core.stores.mongo.schedules import MongoSchedules
 from outbox_core.stores.mongo.search import MongoSearch
-from outbox_core.stores.mongo.subscriptions import MongoSubscriptions
+from outbox_core.stores.mongo.sessions import CallersSessions
+from outbox_core.stores.mongo.subscriptions import MongoSubscriptions, SubscriptionHistory
 from outbox_core.stores.mongo.transactions import MongoTransactions
 
 if TYPE_CHECKING:
@@ -40,59 +38,42 @@ _CACHED_HANDLES = 1_024
 
 
 class MongoStore:
-    """Implements ports.store.Store over a database handle from `client.connect`."""
+    """The Store over a database handle from `client.connect`."""
 
     def __init__(self, database: Database[dict[str, Any]], limits: Limits, clock: Clock, entropy: Entropy) -> None:
         self.database = database
         self._limits = limits
         self._clock = clock
         self._entropy = entropy
-        self.limiters = MongoLimiters(self.database)
-        self.schedules = MongoSchedules(self.database)
-        self._callers = CallersSessions(database, clock)
-        self._maintenance = MongoMaintenance(database, limits)
-        self._metrics = MongoMetricsStore(database)
-        self._rule_sets = RuleSets(database)
-        transactions = MongoTransactions(database, limits, self._callers)
-        self._pauses = MongoPauses(database, limits, clock, entropy, transactions)
+        self._transactions = MongoTransactions(database, limits, CallersSessions(database, clock))
+        self._history = SubscriptionHistory(database)
+        self.search = MongoSearch(database)
+        self.limiters = MongoLimiters(database)
+        self.schedules = MongoSchedules(database)
+        self.maintenance = MongoMaintenance(database, limits)
+        self.metrics = MongoMetricsStore(database)
+        self.pauses = MongoPauses(database, limits, clock, entropy, self._transactions)
         self._handle = lru_cache(maxsize=_CACHED_HANDLES)(self._new_handle)
-
-    @property
-    def maintenance(self) -> MongoMaintenance:
-        return self._maintenance
-
-    @property
-    def metrics(self) -> MongoMetricsStore:
-        return self._metrics
-
-    @property
-    def pauses(self) -> MongoPauses:
-        return self._pauses
-
-    @property
-    def search(self) -> MongoSearch:
-        return MongoSearch(self.database)
 
     def tenant(self, tenant_id: str) -> TenantStore:
         return self._handle(require_id(tenant_id, "tenant"))
 
     def _new_handle(self, tenant_id: str) -> TenantStore:
-        database, limits, clock, entropy = self.database, self._limits, self._clock, self._entropy
-        transactions = MongoTransactions(database, limits, self._callers)
+        database = self.database
         return TenantStore(
             tenant_id=tenant_id,
             log=MongoEventLog(database, tenant_id),
             progress=MongoDrainProgress(database, tenant_id),
-            effects=MongoEffectStore(database, tenant_id, limits, clock, entropy),
-            subscriptions=MongoSubscriptions(database, tenant_id, self._rule_sets, self._pauses),
+            effects=MongoEffectStore(database, tenant_id, self._limits, self._clock, self._entropy),
+            subscriptions=MongoSubscriptions(database, tenant_id, self._history, self.pauses),
             boards=MongoBoards(database, tenant_id),
             cards=MongoCards(database, tenant_id),
             stream=MongoLifecycleStream(database, tenant_id),
-            consumers=MongoConsumers(database, tenant_id, limits, clock, entropy, transactions),
+            consumers=MongoConsumers(database, tenant_id, self._limits, self._clock, self._entropy, self._transactions),
             audit=MongoAuditLog(database, tenant_id),
-            transactions=transactions,
+            transactions=self._transactions,
         )
 
     def group(self, tenant_ids: Sequence[str]) -> MongoGroup:
         valid = [require_id(tenant_id, "tenant") for tenant_id in tenant_ids]
-        return MongoGroup(self.database, valid, self._limits, self._clock, self._entropy, self._pauses)
+        return MongoGroup(self.database, valid, self._limits, self._clock, self._entropy, self.pauses)

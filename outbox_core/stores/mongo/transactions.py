@@ -17,9 +17,9 @@ from outbox_core.errors import (
     InvariantError,
     UnclearCommitError,
 )
-from outbox_core.stores.mongo.callers_session import transaction_options
 from outbox_core.stores.mongo.client import database_of
 from outbox_core.stores.mongo.errors import DRIVER_ERRORS, RunAgainError, as_outbox_error, is_contention, translated
+from outbox_core.stores.mongo.sessions import transaction_options
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
-    from outbox_core.stores.mongo.callers_session import CallersSessions
+    from outbox_core.stores.mongo.sessions import CallersSessions
 
 _T = TypeVar("_T")
 
@@ -40,32 +40,22 @@ _MAX_RETRY_DELAY = 0.05
 
 
 class MongoTransaction:
-    """Implements ports.transactions.Transaction over one session."""
+    """A Transaction in one of the outbox's own sessions."""
 
     def __init__(self, database: Database[dict[str, Any]], session: ClientSession, limits: Limits) -> None:
-        self._database = database
-        self._session = session
+        self.database = database
+        self.session = session
         self._limits = limits
         self._committed = False
-
-    @property
-    def session(self) -> ClientSession:
-        """The driver's session."""
-        return self._session
-
-    @property
-    def database(self) -> Database[dict[str, Any]]:
-        """The driver's database handle."""
-        return self._database
 
     def commit(self) -> None:
         if self._committed:
             return
-        _require_open(self._session)
+        _require_open(self.session)
         deadline = time.monotonic() + 2 * self._limits.op_timeout.total_seconds()
         while True:
             try:
-                self._session.commit_transaction()
+                self.session.commit_transaction()
             except DRIVER_ERRORS as error:
                 if is_contention(error):
                     raise as_outbox_error(error) from error
@@ -80,33 +70,23 @@ class MongoTransaction:
 
 
 class AdoptedTransaction:
-    """Implements ports.transactions.CallersTransaction over a caller's session and its client."""
+    """A CallersTransaction. `database` is on the caller's client, because a session works with no other."""
 
     def __init__(self, database: Database[dict[str, Any]], session: ClientSession) -> None:
-        self._database = database
-        self._session = session
+        self.database = database
+        self.session = session
         self._options = transaction_options(session)
 
     def has_ended(self) -> bool:
         """New options mean that the session has begun its next transaction."""
-        return not self._session.in_transaction or transaction_options(self._session) is not self._options
-
-    @property
-    def session(self) -> ClientSession:
-        """The caller's session."""
-        return self._session
-
-    @property
-    def database(self) -> Database[dict[str, Any]]:
-        """The outbox database on the caller's client. A session works only with the client that started it."""
-        return self._database
+        return not self.session.in_transaction or transaction_options(self.session) is not self._options
 
     def commit(self) -> None:
         raise InvariantError("only the caller can commit a transaction that it started")
 
 
 class MongoTransactions:
-    """Implements ports.transactions.Transactions."""
+    """The Transactions of a MongoDB database."""
 
     def __init__(self, database: Database[dict[str, Any]], limits: Limits, callers: CallersSessions) -> None:
         self._database = database

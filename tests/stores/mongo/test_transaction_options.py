@@ -8,8 +8,8 @@ import pytest
 from pymongo.read_preferences import Primary
 
 from outbox_core.common.limits import Limits
-from outbox_core.stores.mongo.callers_session import transaction_options
 from outbox_core.stores.mongo.client import connect
+from outbox_core.stores.mongo.sessions import transaction_options
 from outbox_core.stores.mongo.store import MongoStore
 from tests.harness.surroundings import CountingEntropy, MovableClock
 

@@ -20,8 +20,9 @@ from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues
 from outbox_core.effects.states import State
 from outbox_core.errors import ContentionError
+from outbox_core.stores.codec.audit import audit_document
 from outbox_core.stores.codec.base import document_id
-from outbox_core.stores.mongo.audit import audit_document, audited, write_audits
+from outbox_core.stores.mongo.audit import audited, write_audits
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
 from outbox_core.stores.mongo.documents import raw, readable
 from outbox_core.stores.mongo.effects.rows import BY_ID, EffectRows

@@ -1,9 +1,18 @@
-"""Checks that an event can safely be appended in the transaction of a caller's session."""
+"""Callers' sessions: check that an event can safely be appended in one, and adapt an asynchronous one.
+
+For an AsyncMongoClient, the outbox runs in a thread and passes each command in the session to the caller's event loop.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import inspect
+import os
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, cast
+from functools import cache
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 from weakref import WeakSet
 
 from pymongo.asynchronous.client_session import AsyncClientSession
@@ -12,11 +21,10 @@ from pymongo.client_session import ClientSession, TransactionOptions  # type: ig
 from pymongo.read_preferences import Primary
 
 from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError
-from outbox_core.stores.mongo.async_session import Blocking, unwrapped
 from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from pymongo import MongoClient
     from pymongo.database import Database
@@ -26,6 +34,9 @@ if TYPE_CHECKING:
 _MAJORITY = "write_concern=WriteConcern('majority')"
 _DEFAULT_KEPT = timedelta(minutes=1)
 """How long the server's default write concern is cached. An operator can change it at any time."""
+
+_T = TypeVar("_T")
+_THREADS = 32
 
 
 class CallersSessions:
@@ -64,12 +75,13 @@ class CallersSessions:
         return session
 
     def _require_majority(self, options: TransactionOptions) -> None:
-        given = options.write_concern
-        said = given.document if given is not None else {}
-        whose = "" if said else ", the server's default"
-        said = said or self._servers_default()
-        if said.get("w") != "majority" or said.get("j") is False:
-            shown = ", ".join(f"{name}:{said[name]}" for name in ("w", "j") if name in said) or "w:1"
+        concern: Mapping[str, Any] = options.write_concern.document if options.write_concern is not None else {}
+        whose = ""
+        if not concern:
+            concern = self._servers_default()
+            whose = ", the server's default"
+        if concern.get("w") != "majority" or concern.get("j") is False:
+            shown = ", ".join(f"{name}:{concern[name]}" for name in ("w", "j") if name in concern) or "w:1"
             raise InvalidInputError(
                 f"session: its transaction would commit with {shown}{whose}, which a failover may undo; "
                 f"start it with {_MAJORITY}"
@@ -95,7 +107,8 @@ class CallersSessions:
         if client is self._database.client or unwrapped(client) in self._known:
             return
         with translated():
-            theirs, ours = _members(client), _members(self._database.client)
+            theirs = _members(client)
+            ours = _members(self._database.client)
         if theirs[0] != ours[0] or (ours[1] and theirs[1].isdisjoint(ours[1])):
             raise InvalidInputError(
                 f"session: its client is connected to {_shown(theirs)}, the outbox to {_shown(ours)}; "
@@ -127,3 +140,61 @@ def _members(client: MongoClient[Any]) -> tuple[str, frozenset[str]]:
 
 def _shown(members: tuple[str, frozenset[str]]) -> str:
     return f"{members[0] or 'a router'} ({', '.join(sorted(members[1]))})"
+
+
+class Blocking:
+    """A synchronous view of an object of the asynchronous driver, for use outside its loop's thread."""
+
+    def __init__(self, target: Any, loop: asyncio.AbstractEventLoop) -> None:  # noqa: ANN401 - any driver object
+        self.target = target
+        self._loop = loop
+
+    def __getattr__(self, name: str) -> object:
+        return self._wrap(getattr(self.target, name))
+
+    def __getitem__(self, name: str) -> object:
+        return self._wrap(self.target[name])
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        """Call the driver's method and wait for its result."""
+        return self._wrap(self.target(*args, **{name: unwrapped(value) for name, value in kwargs.items()}))
+
+    def __iter__(self) -> Iterator[object]:
+        return iter(asyncio.run_coroutine_threadsafe(self.target.to_list(), self._loop).result())
+
+    def _wrap(self, value: object) -> object:
+        if inspect.iscoroutine(value):
+            return asyncio.run_coroutine_threadsafe(value, self._loop).result()
+        asynchronous = inspect.ismethod(value) or type(value).__module__.startswith("pymongo.asynchronous")
+        return Blocking(value, self._loop) if asynchronous else value
+
+
+def unwrapped(value: object) -> Any:  # noqa: ANN401 - any driver object
+    """Return the driver's own object."""
+    return value.target if isinstance(value, Blocking) else value
+
+
+async def in_thread(function: Callable[[object], _T], session: object) -> _T:
+    """Call `function(session)` in a thread.
+
+    Cancellation waits for the call. Otherwise the caller could abort its transaction first, and the remaining writes
+    would commit on their own.
+    """
+    loop = asyncio.get_running_loop()
+    usable = Blocking(session, loop) if isinstance(session, AsyncClientSession) else session
+    future = loop.run_in_executor(_executor(os.getpid()), copy_context().run, function, usable)
+    cancelled = None
+    while not future.done():
+        try:
+            await asyncio.wait([future])
+        except asyncio.CancelledError as error:
+            cancelled = error
+    if cancelled is not None:
+        raise cancelled from future.exception()
+    return future.result()
+
+
+@cache
+def _executor(_pid: int) -> ThreadPoolExecutor:
+    """Return the process's threads. The driver needs the loop's default executor, so waiting there could deadlock."""
+    return ThreadPoolExecutor(_THREADS, "outbox-async")

@@ -1,0 +1,239 @@
+"""Administrative commands: roles, sharding, the checks of `outbox doctor`, and repairs after a restore."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+import pymongo
+from pymongo import UpdateOne
+
+from outbox_core.common.ids import is_id, join_key
+from outbox_core.common.limits import MAX_COMMAND_ROWS
+from outbox_core.effects.model import RESTORED, TASK
+from outbox_core.effects.outcomes import TransitionValues
+from outbox_core.effects.states import QUARANTINE, UNFINISHED, State
+from outbox_core.errors import ConfigurationError
+from outbox_core.events.subscriptions import BOARD_MODE
+from outbox_core.lifecycle.consumers import LetterState
+from outbox_core.stores.codec.audit import audit_document
+from outbox_core.stores.mongo.audit import AUDIT
+from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.clock import server_now
+from outbox_core.stores.mongo.effects.rows import LIVE_STATES, STATE_INDEX
+from outbox_core.stores.mongo.effects.transitions import edge_filter, edge_update
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.lifecycle.rows import LETTERS
+from outbox_core.stores.mongo.schema import INDEX_BUILD_S, STEPS, ensure_shard_indexes, require_fit
+from outbox_core.telemetry.metrics import sequence_or_zero
+
+if TYPE_CHECKING:
+    from pymongo.database import Database
+
+    from outbox_core.effects.dead_letters import OperatorRequest
+
+_COLLECTIONS = sorted({"schema_versions", *(one.name for step in STEPS for one in step.collections)})
+_APPLICATION = {
+    "insert": "board_events lifecycle_outbox run_audit trigger_cursors",
+    "update": "pauses",  # A new subscription locks the pauses that apply to it.
+    "insert update": "event_sequences lifecycle_sequences trigger_effects ordering_keys revocations boards board_cards",
+    "insert update remove": "trigger_subscriptions schedules",
+}
+_WORKER = {
+    "changeStream": "trigger_effects board_events lifecycle_outbox",
+    "remove": "board_events lifecycle_outbox",
+    "insert remove": "drain_journal",
+    "insert update": "trigger_cursors tenant_slots runs ticks limiters lifecycle_consumer_cursors "
+    "counters activity alarms",
+    "insert update remove": "rule_sets rule_versions pauses lifecycle_dead_letters",
+}
+ROLES = {"monitor": (), "application": (_APPLICATION,), "worker": (_APPLICATION, _WORKER)}
+"""The writes of each role. All of them read every outbox collection."""
+
+SHARD_KEYS = {
+    **dict.fromkeys(("board_events", "drain_journal", "trigger_subscriptions", "trigger_effects", "runs"), "tenant_id"),
+    **dict.fromkeys(("event_sequences", "trigger_cursors", "tenant_slots"), "_id"),  # Their id is the tenant's.
+}
+_OLDEST_SHARDED_SERVER = 8
+"""A claim for several tenants uses findAndModify without an exact shard key, which 7.0 refuses."""
+
+_SAMPLE = 10_000
+
+_SCAN_S = 86_400
+_RESTORED_CODE = "database:restored"
+_RESTORED_ERROR = "it was unfinished in a restored backup, and may have run since"
+_COUNTERS = {
+    ("event_sequences", "last_seq"): {
+        "board_events": "seq",
+        "trigger_cursors": "seq",
+        "trigger_subscriptions": "from_seq",
+    },
+    ("lifecycle_sequences", "last_sequence"): {
+        "lifecycle_outbox": "sequence",
+        "lifecycle_consumer_cursors": "last_acked_sequence",
+    },
+}
+"""Each counter, and the fields that hold numbers which it has issued."""
+
+
+def _actions(role: str) -> dict[str, set[str]]:
+    """Return a role's actions by collection. "" is the whole database."""
+    actions = {"": {"listCollections"}, **{name: {"find", "listIndexes"} for name in _COLLECTIONS}}
+    for writes in ROLES[role]:
+        for granted, collections in writes.items():
+            for name in collections.split():
+                actions[name].update(granted.split())
+    return actions
+
+
+def ensure_roles(database: Database[dict[str, Any]]) -> list[str]:
+    """Create or update the least-privilege roles, and return their names.
+
+    Only roles in `admin` can have a cluster privilege.
+    """
+    admin = database.client.admin
+    names = {role: f"{database.name}-{role}" for role in ROLES}
+    for role, name in names.items():
+        privileges: list[dict[str, Any]] = [
+            {"resource": {"db": database.name, "collection": collection}, "actions": sorted(actions)}
+            for collection, actions in _actions(role).items()
+        ]
+        if ROLES[role]:  # To check a caller's transaction that sets no write concern.
+            privileges.append({"resource": {"cluster": True}, "actions": ["getDefaultRWConcern"]})
+        with translated():
+            verb = "updateRole" if admin.command("rolesInfo", name)["roles"] else "createRole"
+            admin.command(verb, name, privileges=privileges, roles=[], writeConcern={"w": "majority"})
+    return list(names.values())
+
+
+def missing_privileges(database: Database[dict[str, Any]], role: str) -> list[str] | None:
+    """Return what the connected user needs for a role and lacks, or None if no user is logged in."""
+    with translated():
+        found = database.command("connectionStatus", showPrivileges=True)["authInfo"]
+    if not found["authenticatedUsers"]:
+        return None
+    granted: set[tuple[str, str]] = set()
+    for privilege in found["authenticatedUserPrivileges"]:
+        resource = privilege["resource"]
+        in_database = resource.get("db") in {"", database.name} and "collection" in resource
+        if in_database or resource.get("anyResource"):
+            granted.update((resource.get("collection", ""), action) for action in privilege["actions"])
+    return [
+        f"{action} on {name or database.name}"
+        for name, actions in _actions(role).items()
+        for action in sorted(actions)
+        if action != "changeStream" and granted.isdisjoint({(name, action), ("", action)})
+    ]
+
+
+def require_router(database: Database[dict[str, Any]]) -> None:
+    """Raise ConfigurationError unless the database can be sharded."""
+    with translated():
+        if database.command("hello").get("msg") != "isdbgrid":
+            raise ConfigurationError("--shard needs a sharded cluster; set OUTBOX_MONGO_URL to its mongos routers")
+        if database.client.server_info()["versionArray"][0] < _OLDEST_SHARDED_SERVER:
+            raise ConfigurationError(f"--shard needs MongoDB {_OLDEST_SHARDED_SERVER}.0 or newer")
+
+
+def shard_by_tenant(database: Database[dict[str, Any]]) -> list[str]:
+    """Shard the collections, with or without data, and return their names. Idempotent."""
+    with translated(), pymongo.timeout(INDEX_BUILD_S):
+        ensure_shard_indexes(database)
+        for name, key in SHARD_KEYS.items():
+            database.client.admin.command("shardCollection", f"{database.name}.{name}", key={key: 1})
+    return list(SHARD_KEYS)
+
+
+def data_members(database: Database[dict[str, Any]]) -> int | None:
+    """Return the number of visible members that hold data, or None behind mongos. Raises ConfigurationError."""
+    require_fit(database)
+    with translated():
+        hello = database.command("hello")
+    return len(hello["hosts"]) + len(hello.get("passives", ())) if "hosts" in hello else None
+
+
+def bots_in_use(database: Database[dict[str, Any]]) -> list[str]:
+    """Return the bots of enabled subscriptions, and the tasks among the first 10,000 live effects."""
+    database = database.with_options(codec_options=TOLERANT)
+    launching = {"enabled": {"$ne": False}, "mode": {"$ne": BOARD_MODE}}
+    with translated():
+        names = database["trigger_subscriptions"].distinct("bot_id", launching)
+        live = database["trigger_effects"].find({"state": {"$in": LIVE_STATES}}, ["kind", "bot_id"], hint="live")
+        names += [effect.get("bot_id") for effect in live.limit(_SAMPLE) if effect.get("kind") == TASK]
+    return sorted(set(filter(is_id, names)))
+
+
+class MongoRestore:
+    """The RestoreWriter, which makes a restored backup safe to run. No worker may run. Each write can be repeated."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database.with_options(codec_options=TOLERANT)
+
+    def tenants(self) -> list[str]:
+        names = {"trigger_effects", *(name for (counter, _), users in _COUNTERS.items() for name in (counter, *users))}
+        with translated(), pymongo.timeout(_SCAN_S):
+            groups = (
+                one for name in names for one in self._database[name].aggregate([{"$group": {"_id": "$tenant_id"}}])
+            )
+            return sorted({one["_id"] for one in groups if is_id(one["_id"])})
+
+    def lift_counters(self, tenant_id: str) -> int:
+        lifted = 0
+        with translated():
+            for (counter, field), users in _COUNTERS.items():
+                highest = max(self._highest(tenant_id, *user) for user in users.items())
+                if highest:
+                    update = {"$max": {field: highest}, "$setOnInsert": {"tenant_id": tenant_id}}
+                    result = self._database[counter].update_one({"_id": tenant_id}, update, upsert=True)
+                    lifted += bool(result.modified_count or result.upserted_id)
+            free = {"$set": {"tenant_id": tenant_id, "drain": []}}
+            self._database["trigger_cursors"].update_one({"_id": tenant_id}, free, upsert=True)
+        return lifted
+
+    def _highest(self, tenant_id: str, collection: str, field: str) -> int:
+        query = {"_id" if collection == "trigger_cursors" else "tenant_id": tenant_id, field: {"$gt": 0}}
+        return sequence_or_zero((self._database[collection].find_one(query, sort=[(field, -1)]) or {}).get(field))
+
+    def quarantine(self, tenant_id: str, request: OperatorRequest) -> int:
+        """Dead letters are replayed by time, so each gets its own, in the order of its key."""
+        effects = self._database["trigger_effects"]
+        now = server_now(self._database)
+        update = edge_update(QUARANTINE, TransitionValues(error=_RESTORED_ERROR, error_class=RESTORED))
+        due = {"$cond": [{"$eq": ["$state", State.CLAIMED.value]}, "$due_at", "$not_before"]}
+        # A second claim checks for a finished run record.
+        before = {"$set": {"not_before": due, "claims": {"$max": ["$claims", 1]}}}
+        queries = {one: {"tenant_id": tenant_id, "state": one.value, "revoked": {"$ne": True}} for one in UNFINISHED}
+        with translated(), pymongo.timeout(_SCAN_S):
+            total = sum(effects.count_documents(query, hint=STATE_INDEX[state]) for state, query in queries.items())
+            self._database[AUDIT].insert_one(
+                audit_document(
+                    tenant_id,
+                    key=join_key(_RESTORED_CODE, request.operation),
+                    code=_RESTORED_CODE,
+                    subject=tenant_id,
+                    at=now,
+                    by=request.by,
+                    why=request.why,
+                    detail={"effects": total},
+                )
+            )
+            replaying = {"tenant_id": tenant_id, "state": LetterState.REPLAYING.value}
+            self._database[LETTERS].update_many(replaying, {"$set": {"state": LetterState.UNRESOLVED.value}})
+            indexes = {**STATE_INDEX, State.BLOCKED: "ordered"}
+            ids = (
+                effect["_id"]
+                for state, query in queries.items()
+                for effect in effects.find(query, ["_id"], hint=indexes[state])
+            )
+            writes = (
+                UpdateOne(
+                    edge_filter(QUARANTINE, tenant_id, [effect_id]),
+                    [before, *update, {"$set": {"updated_at": now + timedelta(milliseconds=offset)}}],
+                    hint={"_id": 1},
+                )
+                for offset, effect_id in enumerate(ids, -total)
+            )
+            while batch := list(islice(writes, MAX_COMMAND_ROWS)):
+                effects.bulk_write(batch)
+        return total
