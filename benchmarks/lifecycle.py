@@ -34,7 +34,7 @@ from pymongo.read_concern import ReadConcern
 from benchmarks.measuring import SentCommands, commands
 from outbox_core import LifecycleConsumer, Outbox
 from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, Supervisor
-from outbox_core.dev import parts as programs
+from outbox_core.dev import celery_programs as programs
 from outbox_core.lifecycle.consumers import Start
 from outbox_core.lifecycle.events import CARD_DELETED, LifecycleEvent, Standing
 from outbox_core.lifecycle.observers import Observer

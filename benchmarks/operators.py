@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 from click.testing import CliRunner
 
 from outbox_core import Outbox
-from outbox_core.cli.group import outbox as command_line
+from outbox_core.cli import outbox as command_line
 from outbox_core.common.limits import Limits
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.effects.model import LAUNCH, Attributes, NewEffect

@@ -12,7 +12,7 @@ import httpx
 from benchmarks.bench import Case, Outcome, Table, interleaved
 from benchmarks.figures import Spread, number, ratios
 from benchmarks.outbox_stage import outbox_stage
-from outbox_core.dev import parts as programs
+from outbox_core.dev import celery_programs as programs
 
 if TYPE_CHECKING:
     from benchmarks.bench import Bench

@@ -18,7 +18,7 @@ from benchmarks.measuring import cpu_seconds
 from benchmarks.outbox_contestant import OutboxContestant, OutboxDeployment
 from benchmarks.outbox_stage import environ, outbox_stage
 from benchmarks.rounds import Field, Running, Tally
-from outbox_core.dev import parts as programs
+from outbox_core.dev import celery_programs as programs
 
 if TYPE_CHECKING:
     from collections.abc import Callable

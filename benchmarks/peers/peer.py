@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from multiprocessing.connection import Connection
     from types import TracebackType
 
-    from outbox_core.dev.server import EmbeddedServer
+    from outbox_core.dev.servers import EmbeddedServer
 
 REQUIREMENTS = "requirements.txt"
 

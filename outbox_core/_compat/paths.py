@@ -24,7 +24,7 @@ MOVED = {
     "bootstrap": "outbox",
     "bots": "handlers",
     "cli.stack": "dev.stack",
-    "cli.stopping": "dev.stopping",
+    "cli.stopping": "dev.supervisor",
     "domain.board": "boards.model",
     "domain.consumer": "lifecycle.consumers",
     "domain.errors": "errors",

@@ -3,6 +3,98 @@
 Every Celery process imports this package as a plugin, so commands are imported lazily.
 """
 
-from outbox_core.cli.group import main, outbox
+from __future__ import annotations
 
-__all__ = ["main", "outbox"]
+import importlib
+from typing import Any
+
+import click
+
+from outbox_core.common.ids import is_text
+from outbox_core.common.terminal import report_error
+from outbox_core.errors import OutboxError
+
+_COMMANDS = {
+    "dev": "outbox_core.cli.dev:dev",
+    "schema": "outbox_core.cli.deployment:schema",
+    "ingest": "outbox_core.cli.ingest:ingest",
+    "subscriptions": "outbox_core.cli.subscriptions:subscriptions",
+    "schedules": "outbox_core.cli.schedules:schedules",
+    "boards": "outbox_core.cli.boards:boards",
+    "cards": "outbox_core.cli.boards:cards",
+    "effects": "outbox_core.cli.effects:effects",
+    "explain": "outbox_core.cli.explain:explain",
+    "consumers": "outbox_core.cli.consumers:consumers",
+    "pause": "outbox_core.cli.pausing:pause",
+    "resume": "outbox_core.cli.pausing:resume",
+    "paused": "outbox_core.cli.pausing:paused",
+    "dead": "outbox_core.cli.dead:dead",
+    "audit": "outbox_core.cli.audit:audit",
+    "doctor": "outbox_core.cli.deployment:doctor",
+    "probe": "outbox_core.cli.probe:probe",
+    "restored": "outbox_core.cli.deployment:restored",
+    "stats": "outbox_core.cli.monitoring:stats",
+    "metrics": "outbox_core.cli.monitoring:metrics",
+}
+
+
+EXIT_CODES = """\b
+Exit codes:
+  0  success
+  1  rejected, not found, or part of the work failed
+  2  invalid usage, settings or input; nothing was written
+  3  the database or broker is unavailable; try again"""
+
+
+class LazyGroup(click.Group):
+    """A group that imports a command when it is used."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        """Return the command names in the order a new user needs them."""
+        del ctx
+        return list(_COMMANDS)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Import and return a command, or None if the name is unknown."""
+        del ctx
+        target = _COMMANDS.get(cmd_name)
+        if target is None:
+            return None
+        module, _, attribute = target.partition(":")
+        command: click.Command = getattr(importlib.import_module(module), attribute)
+        return command
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Reject arguments that are not valid UTF-8, which cannot be stored or printed."""
+        for argument in args:
+            if not is_text(argument):
+                raise click.UsageError(f"{argument!r:.80} is not UTF-8")
+        return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:  # noqa: ANN401 - click's own signature
+        """Run a command; an OutboxError becomes one line on stderr and its exit code."""
+        try:
+            return super().invoke(ctx)
+        except OutboxError as error:
+            ctx.exit(report_error(error))
+
+
+@click.version_option(package_name="effect-outbox", prog_name="outbox", message="%(prog)s %(version)s")
+@click.group(cls=LazyGroup, epilog=EXIT_CODES, context_settings={"help_option_names": ["-h", "--help"]})
+def outbox() -> None:
+    """Manage a durable outbox for Celery on MongoDB.
+
+    Your application appends events to a tenant's log. Each event that matches a subscription creates an effect: a
+    stored job that runs a bot (your handler function) on a Celery worker.
+
+    Settings come from OUTBOX_MONGO_URL, OUTBOX_MONGO_DB, OUTBOX_BROKER_URL, OUTBOX_BOTS and other OUTBOX_* environment
+    variables.
+
+    With --json, stdout contains only JSON. Messages go to stderr. An error prints one line on stderr and nothing on
+    stdout, except that `ingest` still reports invalid lines in its JSON.
+    """
+
+
+def main() -> None:
+    """Run the `outbox` console script."""
+    outbox(prog_name="outbox")

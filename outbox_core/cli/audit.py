@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.consumers import audit_options
 from outbox_core.cli.opening import opened, warn_if_unknown_tenant
-from outbox_core.cli.output import counted, echo, json_option, print_json, print_table
+from outbox_core.cli.options import json_option, optional_audit_options
+from outbox_core.cli.output import counted, echo, fields_of, print_json, print_table
 from outbox_core.common.terminal import Exit, say
 from outbox_core.errors import InvalidInputError, InvariantError
 from outbox_core.operations.audit import ROWS
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 @click.option("--to", "last_seq", type=int, metavar="SEQ", help="Last sequence number; requires --tenant.")
 @click.option("--repair", is_flag=True, help="Recreate missing effects; requires --by and --why.")
 @click.option("--dry-run", is_flag=True, help="With --repair, only report what would be recreated.")
-@audit_options
+@optional_audit_options
 @json_option
 @click.pass_context
 def audit(  # noqa: PLR0913 - command options
@@ -81,15 +81,13 @@ def audit(  # noqa: PLR0913 - command options
     reports: list[AuditReport] = []
     unreadable: dict[str, str] = {}
     repairing = repair and not dry_run
+    seqs: dict[str, Any] = {"first_seq": 1 if first_seq is None else first_seq, "last_seq": last_seq}
     with opened() as outbox:
+        run = partial(outbox.repair, by=by, why=why) if repairing else outbox.audit
         for tenant_id in outbox.tenants() if tenant is None else (tenant,):
             try:
                 with _bar(tenant_id, hidden=as_json) as on_progress:
-                    options: dict[str, Any] = {"first_seq": 1 if first_seq is None else first_seq, "last_seq": last_seq}
-                    options |= {"by": by, "why": why} if repairing else {}
-                    reports.append(
-                        (outbox.repair if repairing else outbox.audit)(tenant_id, tell=on_progress, **options)
-                    )
+                    reports.append(run(tenant_id, tell=on_progress, **seqs))
             except InvariantError as error:
                 # Continue with the remaining tenants.
                 unreadable[tenant_id] = str(error)
@@ -102,14 +100,8 @@ def audit(  # noqa: PLR0913 - command options
     proven = not unreadable and all(report.proven for report in reports)
     consistent = not unreadable and all(report.consistent for report in reports)
     if as_json:
-        print_json(
-            {
-                "proven": proven,
-                "consistent": consistent,
-                "unreadable": unreadable,
-                "tenants": [_document(report) for report in reports],
-            }
-        )
+        tenants = [_report_document(report) for report in reports]
+        print_json({"proven": proven, "consistent": consistent, "unreadable": unreadable, "tenants": tenants})
     elif not reports and not unreadable:
         say("no tenant has events yet")
     ctx.exit(Exit.OK if consistent else Exit.REFUSED)
@@ -155,30 +147,23 @@ def _proven(report: AuditReport) -> str:
 
 def _line(finding: Finding, repair_result: str | None) -> str:
     """Format a finding on one line, with its repair result or suggested fix."""
-    first, last = finding.first_seq, finding.last_seq
-    where = f"{first}" if first == last else f"{first} to {last}"
-    suffix = f" {finding.effect_id}" if finding.effect_id else ""
+    where = str(finding.first_seq)
+    if finding.last_seq != finding.first_seq:
+        where += f" to {finding.last_seq}"
+    if finding.effect_id:
+        where += f" {finding.effect_id}"
     done = repair_result.replace("_", " ") if repair_result is not None else finding.to_do
-    return " ".join(f"{finding.fault} at {where}{suffix}: {finding.text}; {done}".split())
+    return " ".join(f"{finding.fault} at {where}: {finding.text}; {done}".split())
 
 
-def _document(report: AuditReport) -> Mapping[str, Any]:
-    fields = {field.name: getattr(report, field.name) for field in dataclasses.fields(report)}
-    return {
-        **fields,
-        "proven": report.proven,
-        "consistent": report.consistent,
-        "more": report.more,
-        "findings": _findings(report.findings),
-    }
+def _report_document(report: AuditReport) -> Mapping[str, Any]:
+    summary = fields_of(report, ("proven", "consistent", "more"))
+    return {**fields_of(report), **summary, "findings": [_finding_document(finding) for finding in report.findings]}
 
 
-def _findings(findings: Sequence[Finding]) -> Sequence[Mapping[str, Any]]:
+def _finding_document(finding: Finding) -> Mapping[str, Any]:
     names = ("fault", "first_seq", "last_seq", "effect_id", "event_id", "entry_id", "text", "to_do")
-    return [
-        {**{name: getattr(finding, name) for name in names}, "repairable": finding.owed is not None}
-        for finding in findings
-    ]
+    return {**fields_of(finding, names), "repairable": finding.owed is not None}
 
 
 @contextlib.contextmanager
@@ -192,10 +177,10 @@ def _bar(tenant: str, *, hidden: bool) -> Iterator[AuditProgress | None]:
 
     with Progress(console=Console(stderr=True), transient=True) as progress:
         numbers = progress.add_task(f"{tenant}: events", total=None)
-        rows = progress.add_task(f"{tenant}: effects", total=None, visible=False)
+        effects = progress.add_task(f"{tenant}: effects", total=None, visible=False)
 
         def on_progress(phase: str, seen: int, total: int) -> None:
-            task = rows if phase == ROWS else numbers
+            task = effects if phase == ROWS else numbers
             progress.update(task, completed=seen, total=total or None, visible=True)
 
         yield on_progress

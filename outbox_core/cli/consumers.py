@@ -3,31 +3,23 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import counted, echo, json_option, print_json, print_table, tenant_option
+from outbox_core.cli.options import by_option, optional_audit_options, tenant_command
+from outbox_core.cli.output import counted, echo, print_fields, print_json, print_result, print_table
 from outbox_core.common.terminal import say
 from outbox_core.lifecycle.consumers import Consumer, Start
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Mapping
 
-_Command = TypeVar("_Command", bound="Callable[..., Any]")
-
-consumer_id = click.argument("consumer_id", metavar="CONSUMER")
+    from outbox_core.lifecycle.api import StreamState
 
 
-def audit_options(command: _Command) -> _Command:
-    """Add the --by and --why options for the audit log."""
-    for option in (
-        click.option("--why", default="", metavar="TEXT", help="Reason for the audit log."),
-        click.option("--by", default="", metavar="WHO", help="Your name for the audit log."),
-    ):
-        command = option(command)
-    return command
+_consumer_id = click.argument("consumer_id", metavar="CONSUMER")
 
 
 @click.group(short_help="Manage consumers of deletions and restores.")
@@ -39,17 +31,15 @@ def consumers() -> None:
     """
 
 
-@consumers.command("register")
-@tenant_option
-@consumer_id
+@tenant_command(consumers, "register")
+@_consumer_id
 @click.option(
     "--start",
     type=click.Choice([start.value for start in Start]),
     required=True,
     help="Start at the oldest retained event, or reconcile with the current cards and then read only new events.",
 )
-@click.option("--by", default="", metavar="WHO", help="Your name for the audit log.")
-@json_option
+@by_option
 def register(*, tenant: str, consumer_id: str, start: str, by: str, as_json: bool) -> None:
     """Register a consumer. An existing consumer is unchanged, including its --start.
 
@@ -65,17 +55,15 @@ def register(*, tenant: str, consumer_id: str, start: str, by: str, as_json: boo
     with opened(lifecycle=True) as outbox:
         stored = outbox.consumers(tenant).register(consumer_id, start=start, by=by)
     if as_json:
-        print_json({"consumer": consumer_document(stored)})
+        print_json({"consumer": _consumer_document(stored)})
         return
     echo(f"{consumer_id} is registered, and {_next_step(stored)}")
     if stored.start != start:
         say(f"already registered with start {stored.start.value}; --start was ignored")
 
 
-@consumers.command("list")
-@tenant_option
+@tenant_command(consumers, "list")
 @click.option("--all", "with_retired", is_flag=True, help="Include retired consumers.")
-@json_option
 def list_consumers(*, tenant: str, with_retired: bool, as_json: bool) -> None:
     """List consumers with their position and lag.
 
@@ -84,10 +72,11 @@ def list_consumers(*, tenant: str, with_retired: bool, as_json: bool) -> None:
       "waiting_since", ...]}
     """  # noqa: D301 - click's no-wrap marker
     with opened(lifecycle=True) as outbox:
-        found, state = outbox.consumers(tenant).all(), outbox.consumers(tenant).state()
+        found = outbox.consumers(tenant).all()
+        state = outbox.consumers(tenant).state()
     shown = [consumer for consumer in found if with_retired or consumer.retired_at is None]
     if as_json:
-        print_json({"consumers": [_with_lag(consumer, state.lags, state.waiting_since) for consumer in shown]})
+        print_json({"consumers": [_with_lag(consumer, state) for consumer in shown]})
         return
     if not shown:
         say(f"tenant {tenant} has no consumers; `outbox consumers register` creates one")
@@ -96,7 +85,7 @@ def list_consumers(*, tenant: str, with_retired: bool, as_json: bool) -> None:
         (
             (
                 consumer.consumer_id,
-                state_of(consumer),
+                _display_state(consumer),
                 consumer.cursor,
                 state.lags.get(consumer.consumer_id),
                 state.waiting_since.get(consumer.consumer_id),
@@ -110,10 +99,8 @@ def list_consumers(*, tenant: str, with_retired: bool, as_json: bool) -> None:
     )
 
 
-@consumers.command("show")
-@tenant_option
-@consumer_id
-@json_option
+@tenant_command(consumers, "show")
+@_consumer_id
 def show(*, tenant: str, consumer_id: str, as_json: bool) -> None:
     """Show one consumer.
 
@@ -121,19 +108,18 @@ def show(*, tenant: str, consumer_id: str, as_json: bool) -> None:
     JSON: {"consumer": same as `list`}
     """  # noqa: D301 - click's no-wrap marker
     with opened(lifecycle=True) as outbox:
-        found, state = outbox.consumers(tenant).get(consumer_id), outbox.consumers(tenant).state()
-    document = _with_lag(found, state.lags, state.waiting_since)
+        found = outbox.consumers(tenant).get(consumer_id)
+        state = outbox.consumers(tenant).state()
+    document = _with_lag(found, state)
     if as_json:
         print_json({"consumer": document})
         return
     failing = {f"failing.{name}": value for name, value in (document["failing"] or {}).items()}
     fields = {**document, "failing": None, **failing}
-    print_table(("field", "value"), ((n, v) for n, v in fields.items() if v not in (None, "")), folds=("value",))
+    print_fields((name, value) for name, value in fields.items() if value not in (None, ""))
 
 
-@consumers.command("lag")
-@tenant_option
-@json_option
+@tenant_command(consumers, "lag")
 def lag(*, tenant: str, as_json: bool) -> None:
     """Show consumer lag and which events are retained.
 
@@ -174,11 +160,9 @@ def lag(*, tenant: str, as_json: bool) -> None:
     )
 
 
-@consumers.command("retire")
-@tenant_option
-@consumer_id
-@audit_options
-@json_option
+@tenant_command(consumers, "retire")
+@_consumer_id
+@optional_audit_options
 def retire(*, tenant: str, consumer_id: str, by: str, why: str, as_json: bool) -> None:
     """Retire a consumer. Events are no longer retained for it, and its dead letters are resolved.
 
@@ -187,17 +171,16 @@ def retire(*, tenant: str, consumer_id: str, by: str, why: str, as_json: bool) -
     """  # noqa: D301 - click's no-wrap marker
     with opened(lifecycle=True) as outbox:
         changed = outbox.consumers(tenant).retire(consumer_id, by=by, why=why)
-    print_changed({"consumer_id": consumer_id}, f"{consumer_id} is retired", changed=changed, as_json=as_json)
+    text = f"{consumer_id} is retired" if changed else f"nothing to do: {consumer_id} is retired already"
+    print_result({"consumer_id": consumer_id, "changed": changed}, text, as_json=as_json)
 
 
-@consumers.command("reconcile")
-@tenant_option
-@consumer_id
+@tenant_command(consumers, "reconcile")
+@_consumer_id
 @click.option(
     "--skip", is_flag=True, help="Jump to the latest event without reconciling. Skipped events are never delivered."
 )
-@audit_options
-@json_option
+@optional_audit_options
 def reconcile(*, tenant: str, consumer_id: str, skip: bool, by: str, why: str, as_json: bool) -> None:
     """Resynchronize a consumer with the current cards.
 
@@ -206,64 +189,54 @@ def reconcile(*, tenant: str, consumer_id: str, skip: bool, by: str, why: str, a
     \b
     JSON: {"consumer_id", "head": the new cursor with --skip, else null}
     """  # noqa: D301 - click's no-wrap marker
-    head: int | None = None
     with opened(lifecycle=True) as outbox:
         if skip:
             head = outbox.consumers(tenant).skip(consumer_id, by=by, why=why)
+            text = f"{consumer_id} continues after event {head}; earlier events are skipped"
         else:
             outbox.consumers(tenant).reconcile(consumer_id, by=by, why=why)
-    if as_json:
-        print_json({"consumer_id": consumer_id, "head": head})
-    elif skip:
-        echo(f"{consumer_id} continues after event {head}; earlier events are skipped")
-    else:
-        echo(f"{consumer_id} reconciles at its next poll")
+            head = None
+            text = f"{consumer_id} reconciles at its next poll"
+    print_result({"consumer_id": consumer_id, "head": head}, text, as_json=as_json)
 
 
-def state_of(one: Consumer) -> str:
-    """Return the consumer's display state."""
-    if one.retired_at is not None:
+def _display_state(consumer: Consumer) -> str:
+    if consumer.retired_at is not None:
         return "retired"
-    if one.paused_at is not None:
+    if consumer.paused_at is not None:
         return "paused"
-    if one.stopped_for:
+    if consumer.stopped_for:
         return "stopped"
-    if one.must_reconcile or one.cursor is None:
+    if consumer.must_reconcile or consumer.cursor is None:
         return "to begin"
-    return "failing" if one.failing else "active"
+    return "failing" if consumer.failing else "active"
 
 
-def consumer_document(one: Consumer) -> Mapping[str, Any]:
-    """Return a consumer as `--json` prints it."""
+def _consumer_document(consumer: Consumer) -> Mapping[str, Any]:
     return {
-        "consumer_id": one.consumer_id,
-        "start": one.start.value,
-        "cursor": one.cursor,
-        "state": state_of(one),
-        "failing": dataclasses.asdict(one.failing) if one.failing else None,
-        "stopped_for": one.stopped_for or None,
-        "must_reconcile": one.must_reconcile,
-        "lease_owner": one.lease_owner or None,
-        "lease_until": one.lease_until,
-        "heartbeat_at": one.heartbeat_at,
-        "registered_at": one.registered_at,
-        "retired_at": one.retired_at,
-        "paused_at": one.paused_at,
-        "next_poll_at": one.next_poll_at,
+        "consumer_id": consumer.consumer_id,
+        "start": consumer.start.value,
+        "cursor": consumer.cursor,
+        "state": _display_state(consumer),
+        "failing": dataclasses.asdict(consumer.failing) if consumer.failing else None,
+        "stopped_for": consumer.stopped_for or None,
+        "must_reconcile": consumer.must_reconcile,
+        "lease_owner": consumer.lease_owner or None,
+        "lease_until": consumer.lease_until,
+        "heartbeat_at": consumer.heartbeat_at,
+        "registered_at": consumer.registered_at,
+        "retired_at": consumer.retired_at,
+        "paused_at": consumer.paused_at,
+        "next_poll_at": consumer.next_poll_at,
     }
 
 
-def print_changed(named: Mapping[str, Any], text: str, *, changed: bool, as_json: bool) -> None:
-    """Print whether a command changed anything."""
-    if as_json:
-        print_json({**named, "changed": changed})
-    else:
-        echo(text if changed else f"nothing to do: {text} already")
-
-
-def _with_lag(consumer: Consumer, lags: Mapping[str, int], since: Mapping[str, Any]) -> Mapping[str, Any]:
-    lag_fields = {"lag": lags.get(consumer.consumer_id), "waiting_since": since.get(consumer.consumer_id)}
-    return {**consumer_document(consumer), **lag_fields}
+def _with_lag(consumer: Consumer, state: StreamState) -> Mapping[str, Any]:
+    return {
+        **_consumer_document(consumer),
+        "lag": state.lags.get(consumer.consumer_id),
+        "waiting_since": state.waiting_since.get(consumer.consumer_id),
+    }
 
 
 def _next_step(consumer: Consumer) -> str:

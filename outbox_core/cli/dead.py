@@ -2,23 +2,80 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import re
+import signal
+import sys
+from collections import Counter
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.cli.dead_filter import FilterOptions, filter_options
-from outbox_core.cli.dead_settling import settling_command
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import json_option, print_json, print_table, print_traceback
-from outbox_core.common.terminal import say
-from outbox_core.effects.dead_letters import Settling
+from outbox_core.cli.options import (
+    by_or_login_option,
+    json_option,
+    options_text,
+    page_options,
+    parse_time,
+    require_why,
+    stacked,
+)
+from outbox_core.cli.output import (
+    counted,
+    echo,
+    fields_of,
+    format_time,
+    print_fields,
+    print_json,
+    print_table,
+    print_traceback,
+)
+from outbox_core.common.terminal import Exit, say
+from outbox_core.effects.dead_letters import DEFAULT_RATE, MAX_RATE, LetterKind, SettleReport, Settling
+from outbox_core.errors import InvalidInputError, TransientError
+from outbox_core.lifecycle.consumers import LetterState
+from outbox_core.operations.dead_letters import dead_filter
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
-    from outbox_core.effects.dead_letters import DeadLetter
-    from outbox_core.operations.dead_letters import WholeLetter
+    from outbox_core.operations.dead_letters import DeadLetters, WholeLetter
+    from outbox_core.outbox import Outbox
+
+
+_RATE = re.compile(r"([0-9]{1,6})(?:/s)?", re.ASCII)
+
+_DONE = {Settling.REPLAY: "replayed", Settling.DISCARD: "discarded"}
+
+_HELP = {
+    Settling.REPLAY: """Retry dead letters, selected by id or by filter.
+
+    An effect is queued again with its attempts reset. An event is matched against the current subscriptions. A
+    delivery is retried on its own at the consumer's next poll. History is kept.""",
+    Settling.DISCARD: """Discard dead letters, selected by id or by filter.
+
+    They are closed permanently without being run.""",
+}
+
+_SHARED_HELP = """
+    Each dead letter is {done} once, even by concurrent commands, and recorded in the audit log. Those created after
+    the command starts are ignored. Ctrl-C stops after the current batch and prints how to continue. Exits with 1 if
+    interrupted or if any could not be {done}.
+
+    \b
+    JSON: {{"settling": "{name}", "dry_run": BOOL, "settled": N, "taken": N,
+      "failed": N, "rows": N, "failures": {{LETTER: WHY}}, "until", "ended",
+      "found": [{{"tenant_id", "kind", "name", "error_class", "letters"}}]}}
+    "settled" counts those {done}, "taken" those already handled elsewhere,
+    and "rows" the effects created for replayed events. With --dry-run,
+    "settled" is the number selected and "found" (otherwise null) groups them.
+    """
+
+_Found = list[dict[str, Any]]
 
 _FIELDS = (
     "letter_id",
@@ -35,8 +92,71 @@ _FIELDS = (
     "consumer_id",
     "replays",
 )
-_ARGUMENTS = "args"
-"""Omitted from all output, because a subscription's fixed arguments may contain secrets."""
+_TERMS = ("kind", "bot", "subscription", "consumer", "error_class")
+
+_filter_options = stacked(
+    click.option("--tenant", metavar="TENANT", help="Filter by tenant."),
+    click.option(
+        "--kind",
+        type=click.Choice([kind.value for kind in LetterKind]),
+        multiple=True,
+        help="Filter by kind. Repeatable.",
+    ),
+    click.option("--bot", metavar="BOT", help="Filter by bot."),
+    click.option("--subscription", metavar="ID", help="Filter by subscription."),
+    click.option("--consumer", metavar="CONSUMER", help="Filter by consumer."),
+    click.option("--error-class", metavar="NAME", help="Filter by exception class name."),
+    click.option("--since", metavar="TIME", help="Failed at or after TIME: ISO 8601, or an age such as 2h."),
+    click.option("--until", metavar="TIME", help="Failed before TIME: ISO 8601, or an age such as 2h."),
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Filter:
+    """A dead letter filter as given on the command line."""
+
+    tenant: str | None = None
+    kind: tuple[str, ...] = ()
+    bot: str | None = None
+    subscription: str | None = None
+    consumer: str | None = None
+    error_class: str | None = None
+    since: str | None = None
+    until: str | None = None
+
+    def __post_init__(self) -> None:
+        """Validate before connecting: an empty value would otherwise match every dead letter."""
+        dead_filter(**fields_of(self, _TERMS))
+
+    @property
+    def given(self) -> bool:
+        """Whether any filter option was given."""
+        return any(value not in (None, ()) for value in fields_of(self).values())
+
+    def fixed(self, outbox: Outbox) -> _Filter:
+        """Return a copy with absolute times and `until` capped at the current time."""
+        now = _now(outbox)
+        since = parse_time("--since", self.since, now)
+        until = parse_time("--until", self.until, now)
+        # `until` is exclusive; include the current millisecond.
+        latest = now + timedelta(milliseconds=1)
+        until = min(until or latest, latest)
+        return replace(self, since=None if since is None else format_time(since), until=format_time(until))
+
+    def letters(self, outbox: Outbox) -> DeadLetters:
+        """Return the matching dead letters. Raises InvalidInputError for an invalid value."""
+        now = _now(outbox)
+        since = parse_time("--since", self.since, now)
+        until = parse_time("--until", self.until, now)
+        return outbox.dead_letters(self.tenant, since=since, until=until, **fields_of(self, _TERMS))
+
+    def command(self, name: str, **more: object) -> str:
+        """Return a command line with this filter and further options."""
+        return f"outbox dead {name} {options_text(**fields_of(self), **more)}"
+
+
+def _now(outbox: Outbox) -> datetime:
+    return max(database.maintenance.now() for database in outbox.databases).astimezone(UTC)
 
 
 @click.group(short_help="Inspect, replay and discard failed work (dead letters).")
@@ -49,9 +169,8 @@ def dead() -> None:
 
 
 @dead.command("list")
-@filter_options
-@click.option("--after", default="", metavar="CURSOR", help="Pagination cursor: next_after from the previous page.")
-@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Maximum results.")
+@_filter_options
+@page_options()
 @json_option
 def list_letters(*, after: str, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 - filter options
     """List dead letters by tenant, oldest first.
@@ -64,11 +183,13 @@ def list_letters(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
     Fields that do not apply are "" or 0. "seq" is the event's sequence
     number. "parked_at" is when the work became a dead letter.
     """  # noqa: D301 - click's no-wrap marker
-    filters = FilterOptions(**terms)
+    filters = _Filter(**terms)
     with opened() as outbox:
         page = filters.letters(outbox).page(after=after, limit=limit)
     if as_json:
-        print_json({"letters": [_listed(item) for item in page.letters], "next_after": page.next_after or None})
+        print_json(
+            {"letters": [fields_of(letter, _FIELDS) for letter in page.letters], "next_after": page.next_after or None}
+        )
         return
     if not page.letters:
         say("no dead letters found")
@@ -76,16 +197,16 @@ def list_letters(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
         ("tenant", "kind", "bot or consumer", "attempts", "failed at", "error class", "error", "id"),
         (
             (
-                item.tenant_id,
-                item.kind.value,
-                item.bot_id or item.consumer_id,
-                item.attempts,
-                item.parked_at,
-                item.error_class,
-                item.error,
-                item.letter_id,
+                letter.tenant_id,
+                letter.kind.value,
+                letter.bot_id or letter.consumer_id,
+                letter.attempts,
+                letter.parked_at,
+                letter.error_class,
+                letter.error,
+                letter.letter_id,
             )
-            for item in page.letters
+            for letter in page.letters
         ),
         folds=("bot or consumer", "error class", "error", "id"),
     )
@@ -112,34 +233,28 @@ def show(*, letter_id: str, as_json: bool) -> None:
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         found = outbox.dead_letter(letter_id)
-    row, delivery = _row(found), _delivery(found)
+    effect = _effect_document(found)
+    delivery = _delivery_document(found)
     if as_json:
-        document = {"letter": _listed(found.letter), "dead": found.dead, "state": found.state}
-        print_json({**document, "row": row, "delivery": delivery})
+        document = {"letter": fields_of(found.letter, _FIELDS), "dead": found.dead, "state": found.state}
+        print_json({**document, "row": effect, "delivery": delivery})
         return
-    fields = {**_listed(found.letter), "state": found.state, **(row or {}), **(delivery or {})}
+    fields = {**fields_of(found.letter, _FIELDS), "state": found.state, **(effect or {}), **(delivery or {})}
     traceback = fields.pop("traceback", None)
-    print_table(("field", "value"), ((n, v) for n, v in _flat(fields) if v not in (None, "")), folds=("value",))
+    print_fields((name, value) for name, value in _flat(fields) if value not in (None, ""))
     print_traceback(traceback)
 
 
-dead.add_command(settling_command(Settling.REPLAY))
-dead.add_command(settling_command(Settling.DISCARD))
-
-
-def _listed(item: DeadLetter) -> dict[str, Any]:
-    return {name: getattr(item, name) for name in _FIELDS}
-
-
-def _row(found: WholeLetter) -> dict[str, Any] | None:
+def _effect_document(found: WholeLetter) -> dict[str, Any] | None:
     if found.row is None:
         return None
     run = found.row.get("run")
-    fields = None if run is None else {name: value for name, value in run.items() if name != _ARGUMENTS}
+    # A subscription's fixed arguments may contain secrets.
+    fields = None if run is None else {name: value for name, value in run.items() if name != "args"}
     return {**found.row, "run": fields}
 
 
-def _delivery(found: WholeLetter) -> dict[str, Any] | None:
+def _delivery_document(found: WholeLetter) -> dict[str, Any] | None:
     letter = found.delivery
     if letter is None:
         return None
@@ -166,3 +281,188 @@ def _flat(document: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, 
             yield from _flat({str(index): item for index, item in enumerate(value, 1)}, f"{path}.")
         else:
             yield path, value
+
+
+def _add_settling_command(settling: Settling) -> None:
+    @dead.command(
+        settling.value, help=_HELP[settling] + "\n" + _SHARED_HELP.format(name=settling.value, done=_DONE[settling])
+    )
+    @click.argument("letter_ids", metavar="[LETTER]...", nargs=-1)
+    @_filter_options
+    @click.option("--all", "every", is_flag=True, help="Select every dead letter of every tenant.")
+    @click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required unless --dry-run.")
+    @by_or_login_option
+    @click.option(
+        "--rate", default=f"{DEFAULT_RATE}/s", metavar="N/s", show_default=True, help="Maximum dead letters per second."
+    )
+    @click.option("--dry-run", is_flag=True, help="Only print counts by tenant, bot and error class.")
+    @json_option
+    @click.pass_context
+    def command(  # noqa: PLR0913 - command options
+        ctx: click.Context,
+        /,
+        *,
+        letter_ids: tuple[str, ...],
+        every: bool,
+        why: str,
+        by: str,
+        rate: str,
+        dry_run: bool,
+        as_json: bool,
+        **terms: Any,  # noqa: ANN401 - filter options
+    ) -> None:
+        filters = _Filter(**terms)
+        per_second = _rate(rate)
+        _require_selection(settling, letter_ids, filters, every=every)
+        if not dry_run:
+            require_why(why)
+        options = {"by": by, "why": why, "rate": per_second}
+        with opened() as outbox:
+            if letter_ids:
+                report, found = _settle_by_id(outbox, settling, letter_ids, options, dry_run=dry_run)
+            else:
+                report, found = _settle_by_filter(outbox, settling, filters, options, dry_run=dry_run, hidden=as_json)
+        _print_report(settling, report, found, as_json=as_json)
+        ctx.exit(Exit.REFUSED if report.failed or not report.ended else Exit.OK)
+
+
+_add_settling_command(Settling.REPLAY)
+_add_settling_command(Settling.DISCARD)
+
+
+def _require_selection(settling: Settling, letter_ids: tuple[str, ...], filters: _Filter, *, every: bool) -> None:
+    if letter_ids and (filters.given or every):
+        raise InvalidInputError("give either dead letter ids or options that select them, not both")
+    if every and filters.given:
+        raise InvalidInputError("--all cannot be combined with a filter")
+    if not (letter_ids or filters.given or every):
+        raise InvalidInputError(
+            f"no dead letters selected: give ids or a filter such as --tenant or --bot; "
+            f"`outbox dead {settling.value} --all` selects all of them in every tenant"
+        )
+
+
+def _settle_by_id(
+    outbox: Outbox, settling: Settling, letter_ids: tuple[str, ...], options: Mapping[str, Any], *, dry_run: bool
+) -> tuple[SettleReport, _Found | None]:
+    if not dry_run:
+        settle = outbox.replay_letters if settling is Settling.REPLAY else outbox.discard_letters
+        with _ctrl_c() as stopping:
+            report = settle(*letter_ids, **options, stopping=stopping)
+        if not report.ended:
+            say(f"stopped after {counted(report.seen, 'dead letter')}; run the same command to continue")
+        return report, None
+    details = [outbox.dead_letter(letter_id) for letter_id in dict.fromkeys(letter_ids)]
+    # A delivery that is waiting for its replay can still be discarded.
+    extra_states = {LetterState.REPLAYING.value} if settling is Settling.DISCARD else set()
+    letters = [item.letter for item in details if item.dead or item.state in extra_states]
+    groups = Counter((item.tenant_id, item.kind, item.bot_id or item.consumer_id, item.error_class) for item in letters)
+    found = [_group(*group, letters=count) for group, count in groups.items()]
+    return SettleReport(settled=len(letters), taken=len(details) - len(letters)), found
+
+
+def _settle_by_filter(
+    outbox: Outbox,
+    settling: Settling,
+    filters: _Filter,
+    options: Mapping[str, Any],
+    *,
+    dry_run: bool,
+    hidden: bool,
+) -> tuple[SettleReport, _Found | None]:
+    # Fix the time range first, so that the resume command selects the same dead letters.
+    fixed = filters.fixed(outbox)
+    letters = fixed.letters(outbox)
+    if dry_run:
+        found = [
+            _group(tenant, group.kind, group.name, group.error_class, letters=count)
+            for tenant, groups in letters.count().items()
+            for group, count in groups.items()
+        ]
+        return SettleReport(settled=sum(item["letters"] for item in found), until=letters.until), found
+    settle = letters.replay if settling is Settling.REPLAY else letters.discard
+    resume_command = fixed.command(settling.value, **options)
+    reports = [SettleReport(until=letters.until)]
+    with _bar(letters, settling, hidden=hidden) as progress, _ctrl_c() as stopping:
+
+        def on_progress(report: SettleReport) -> None:
+            reports.append(report)
+            progress(report)
+
+        try:
+            report = settle(**options, progress=on_progress, stopping=stopping)
+        except (TransientError, KeyboardInterrupt):
+            say(f"stopped after at least {reports[-1].seen} dead letters; to continue, run: {resume_command}")
+            raise
+    if not report.ended:
+        say(f"stopped after {counted(report.seen, 'dead letter')}; to continue, run: {resume_command}")
+    return report, None
+
+
+@contextlib.contextmanager
+def _ctrl_c() -> Iterator[Callable[[], bool]]:
+    """Yield a function that returns whether a stop was requested. A second signal interrupts immediately."""
+    received: list[int] = []
+
+    def on_signal(number: int, _frame: object) -> None:
+        if received:
+            raise KeyboardInterrupt
+        received.append(number)
+
+    previous = {number: signal.signal(number, on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield lambda: bool(received)
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+
+
+def _print_report(settling: Settling, report: SettleReport, found: _Found | None, *, as_json: bool) -> None:
+    if as_json:
+        fields = ("settled", "taken", "failed", "rows", "failures", "until", "ended")
+        document = {"settling": settling.value, "dry_run": found is not None}
+        print_json({**document, **fields_of(report, fields), "found": found})
+        return
+    if found is not None:
+        print_table(
+            ("tenant", "kind", "bot or consumer", "error class", "count"), (tuple(group.values()) for group in found)
+        )
+        echo(f"{counted(report.settled, 'dead letter')} would be {_DONE[settling]}")
+        return
+    parts = [f"{counted(report.settled, 'dead letter')} {_DONE[settling]}"]
+    if report.rows:
+        parts.append(f"{counted(report.rows, 'effect')} created for replayed events")
+    if report.taken:
+        parts.append(f"{report.taken} were already replayed or discarded")
+    if report.failed:
+        parts.append(f"{report.failed} failed")
+    echo("; ".join(parts))
+    for letter_id, why in report.failures.items():
+        say(f"{letter_id}: {' '.join(why.split())}")
+
+
+def _group(tenant: str, kind: str, name: str, error_class: str, *, letters: int) -> dict[str, Any]:
+    return {"tenant_id": tenant, "kind": str(kind), "name": name, "error_class": error_class, "letters": letters}
+
+
+def _rate(text: str) -> int:
+    read = _RATE.fullmatch(text.strip())
+    if read is None or not 1 <= int(read[1]) <= MAX_RATE:
+        raise InvalidInputError(f"--rate: {text[:40]!r} must be from 1 to {MAX_RATE} per second, such as 50 or 50/s")
+    return int(read[1])
+
+
+@contextlib.contextmanager
+def _bar(letters: DeadLetters, settling: Settling, *, hidden: bool) -> Iterator[Callable[[SettleReport], None]]:
+    """Show a progress bar if stderr is a terminal."""
+    if hidden or not sys.stderr.isatty():
+        yield lambda _report: None
+        return
+    from rich.console import Console  # noqa: PLC0415 - keep Celery startup fast
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
+
+    total = sum(sum(groups.values()) for groups in letters.count().values())
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
+        task = progress.add_task(settling.value, total=total)
+        yield lambda report: progress.update(task, completed=report.seen)

@@ -11,14 +11,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from outbox_core.cli.output import json_option, print_json, print_table
+from outbox_core.cli.opening import apply_schema, checked_environment
+from outbox_core.cli.options import json_option
+from outbox_core.cli.output import print_json, print_table
 from outbox_core.common.terminal import say
-from outbox_core.dev.stopping import StopRequested, stop_signals
+from outbox_core.dev.celery_programs import load_app
+from outbox_core.dev.stack import Stack
+from outbox_core.dev.supervisor import StopRequested, stop_signals
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-
-    from outbox_core.dev.stack import Stack
 
 _MONITOR_INTERVAL_S = 0.5
 
@@ -64,10 +66,6 @@ def dev(
        "parts": [{"name", "address", "log", "pid"}]}
     "environment" holds the variables to export in another shell.
     """  # noqa: D301 - click's no-wrap marker
-    from outbox_core.cli.opening import checked_environment  # noqa: PLC0415 - other commands need no servers
-    from outbox_core.dev.host_app import load_app  # noqa: PLC0415 - other commands need no Celery
-    from outbox_core.dev.stack import Stack  # noqa: PLC0415 - as above
-
     settings = checked_environment({} if bots is None else {"OUTBOX_BOTS": bots})
     stack = Stack(
         folder,
@@ -86,15 +84,13 @@ def dev(
 
 
 def _run(stack: Stack, *, as_json: bool) -> None:
-    from outbox_core.cli.opening import apply_schema  # noqa: PLC0415 - other commands need no driver
-
     say(f"starting in {stack.folder} …")
     try:
         stack.start(before_programs=apply_schema)
         if as_json:
-            print_json(stack_document(stack))
+            print_json(_stack_document(stack))
         else:
-            print_stack(stack)
+            _print_stack(stack)
             say("\nPress Ctrl-C to stop.")
         while True:
             time.sleep(_MONITOR_INTERVAL_S)
@@ -106,22 +102,28 @@ def _run(stack: Stack, *, as_json: bool) -> None:
         stack.stop()
 
 
-def stack_document(stack: Stack) -> Mapping[str, object]:
-    """Return what `outbox dev --json` prints."""
+def _stack_document(stack: Stack) -> Mapping[str, object]:
     return {
         "folder": str(stack.folder),
         "environment": _to_export(stack),
         "flower_url": stack.flower_url,
         "parts": [
-            {"name": entry.what, "address": entry.address, "log": entry.log and str(entry.log), "pid": entry.pid}
-            for entry in stack.places
+            {
+                "name": service.what,
+                "address": service.address,
+                "log": service.log and str(service.log),
+                "pid": service.pid,
+            }
+            for service in stack.places
         ],
     }
 
 
-def print_stack(stack: Stack) -> None:
+def _print_stack(stack: Stack) -> None:
     """Print the running services and the variables needed to connect to them."""
-    rows = [(entry.what, entry.address, entry.pid, entry.log and _short(entry.log)) for entry in stack.places]
+    rows = [
+        (service.what, service.address, service.pid, service.log and _short(service.log)) for service in stack.places
+    ]
     print_table(("service", "details", "pid", "log"), rows, folds=("details", "log"))
     click.echo("\nTo connect from another shell, run:")
     for name, value in _to_export(stack).items():

@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from outbox_core.cli.opening import opened, warn_if_unknown_tenant
-from outbox_core.cli.output import (
-    echo,
-    instant_text,
-    json_option,
-    print_json,
-    print_table,
-    print_traceback,
-    tenant_option,
-)
-from outbox_core.common.terminal import login, say
+from outbox_core.cli.options import options_text, page_options, required_audit_options, tenant_command
+from outbox_core.cli.output import print_fields, print_json, print_result, print_table, print_traceback, value_text
+from outbox_core.common.terminal import say
 from outbox_core.effects.outcomes import DELIVERED
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.errors import DefinitiveError
-from outbox_core.operations.listing import list_effects as list_rows
+from outbox_core.operations.listing import list_effects
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -50,18 +42,15 @@ def effects() -> None:
     """List and show effects. An effect is a stored job: a durable task's call, or a bot's run for an event."""
 
 
-@effects.command("list")
-@tenant_option
+@tenant_command(effects, "list")
 @click.option(
     "--state",
     type=click.Choice([state.value for state in State]),
     help="Filter by state. A claimed effect is reserved by a worker.",
 )
 @click.option("--subscription", "sub_id", metavar="ID", help="Filter by subscription.")
-@click.option("--after", default="", metavar="CURSOR", help="Pagination cursor: next_after from the previous page.")
-@click.option("--limit", type=click.IntRange(1, 10_000), default=100, show_default=True, help="Maximum results.")
-@json_option
-def list_effects(*, tenant: str, state: str | None, sub_id: str | None, after: str, limit: int, as_json: bool) -> None:
+@page_options()
+def list_command(*, tenant: str, state: str | None, sub_id: str | None, after: str, limit: int, as_json: bool) -> None:
     """List effects, newest event first, then by id. Durable tasks come last.
 
     With --state, pending and claimed effects are ordered by due time, paused effects by subscription and due time, and
@@ -79,31 +68,27 @@ def list_effects(*, tenant: str, state: str | None, sub_id: str | None, after: s
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         store = outbox.tenant(tenant)
-        page = list_rows(store, state=state, sub_id=sub_id, after=after, limit=limit)
-        rows = page.rows
-        if not rows:
+        page = list_effects(store, state=state, sub_id=sub_id, after=after, limit=limit)
+        if not page.rows:
             warn_if_unknown_tenant(outbox, tenant)
             if sub_id is not None and sub_id not in store.subscriptions.get([sub_id]):
                 say(f"tenant {tenant} has no subscription {sub_id!r}")
     next_after = page.next_after or None
     if as_json:
-        print_json({"effects": [_listed(effect) for effect in rows], "next_after": next_after})
+        print_json({"effects": [_listed(effect) for effect in page.rows], "next_after": next_after})
         return
     print_table(
         ("seq", "subscription", "bot", "state", "outcome", "failures", "due", "finished", "effect", "last error"),
-        (_table_row(effect) for effect in rows),
+        (_table_row(effect) for effect in page.rows),
         folds=("subscription", "bot", "effect", "last error"),
     )
     if next_after is not None:
-        options = {"--tenant": tenant, "--state": state, "--subscription": sub_id, "--limit": limit}
-        arguments = [f"{option} {shlex.quote(str(value))}" for option, value in options.items() if value is not None]
-        say(f"there may be more: outbox effects list {' '.join(arguments)} --after {shlex.quote(next_after)}")
+        options = options_text(tenant=tenant, state=state, subscription=sub_id, limit=limit, after=next_after)
+        say(f"there may be more: outbox effects list {options}")
 
 
-@effects.command("show")
-@tenant_option
+@tenant_command(effects, "show")
 @click.argument("effect_id")
-@json_option
 def show_effect(*, tenant: str, effect_id: str, as_json: bool) -> None:
     """Show an effect and its bot run.
 
@@ -119,16 +104,13 @@ def show_effect(*, tenant: str, effect_id: str, as_json: bool) -> None:
         print_json({"effect": document})
         return
     traceback = document.pop("traceback", None)
-    print_table(("field", "value"), ((name, _format_value(value)) for name, value in _flat(document)), folds=("value",))
+    print_fields((name, value_text(value)) for name, value in _flat(document))
     print_traceback(traceback)
 
 
-@effects.command("cancel")
-@tenant_option
+@tenant_command(effects, "cancel")
 @click.argument("effect_id")
-@click.option("--why", required=True, metavar="TEXT", help="Reason for the audit log.")
-@click.option("--by", default="", metavar="WHO", help="Your name for the audit log.  [default: login name]")
-@json_option
+@required_audit_options
 def cancel_effect(*, tenant: str, effect_id: str, why: str, by: str, as_json: bool) -> None:
     """Settle a pending, paused or blocked effect without running it.
 
@@ -137,12 +119,9 @@ def cancel_effect(*, tenant: str, effect_id: str, why: str, by: str, as_json: bo
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         outbox.tenant(tenant).effects.get(effect_id)
-        if not outbox.cancel(effect_id, by=by or login(), why=why):
+        if not outbox.cancel(effect_id, by=by, why=why):
             raise DefinitiveError(f"{effect_id} is {outbox.effect(effect_id).get('state')}, so it cannot be cancelled")
-    if as_json:
-        print_json({"effect_id": effect_id, "changed": True})
-    else:
-        echo(f"{effect_id} is cancelled")
+    print_result({"effect_id": effect_id, "changed": True}, f"{effect_id} is cancelled", as_json=as_json)
 
 
 def _table_row(effect: Mapping[str, Any]) -> tuple[object, ...]:
@@ -175,7 +154,3 @@ def _flat(document: Mapping[str, Any], prefix: str = "") -> list[tuple[str, Any]
         elif value is not None and value not in ("", [], {}):
             lines.append((prefix + name, value))
     return lines
-
-
-def _format_value(value: object) -> str:
-    return ", ".join(map(str, value)) if isinstance(value, list) else instant_text(value)

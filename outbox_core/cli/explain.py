@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import counted, echo, json_option, print_json, tenant_option
+from outbox_core.cli.options import json_option, options_text, tenant_option
+from outbox_core.cli.output import counted, echo, fields_of, print_json
 from outbox_core.common.terminal import say
 from outbox_core.effects.model import TASK
 from outbox_core.errors import EventNotFoundError
@@ -28,7 +29,6 @@ from outbox_core.operations.explain.model import (
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from outbox_core.boards.model import Card
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.operations.explain.model import EffectSummary, OperatorAction, RunSummary, SubscriptionMatch
     from outbox_core.outbox import Outbox
@@ -41,7 +41,7 @@ _KINDS = ("event", "card", "subscription", "run", "task")
 @click.command(short_help="Explain why a bot did or did not run.")
 @tenant_option
 @click.argument("kind", type=click.Choice(_KINDS))
-@click.argument("named", metavar="ID")
+@click.argument("target_id", metavar="ID")
 @click.option(
     "--limit",
     type=click.IntRange(1, MAX_EVENTS),
@@ -54,7 +54,7 @@ _KINDS = ("event", "card", "subscription", "run", "task")
 @click.option("--data", is_flag=True, help="Include event payloads.")
 @json_option
 def explain(
-    *, tenant: str, kind: str, named: str, limit: int | None, before: int | None, data: bool, as_json: bool
+    *, tenant: str, kind: str, target_id: str, limit: int | None, before: int | None, data: bool, as_json: bool
 ) -> None:
     """Explain what happened to an event, card, subscription, bot run or durable task, and why.
 
@@ -92,36 +92,35 @@ def explain(
     if data and kind == "subscription":
         raise click.UsageError("--data applies only to an event, a card or a run")
     with opened() as outbox:
-        found = _explain(outbox, tenant, kind, named, limit=limit, before=before, data=data)
+        found = _explain(outbox, tenant, kind, target_id, limit=limit, before=before, data=data)
     if as_json:
         print_json(_document(found))
         return
     for line in _lines(found, limit or _DEFAULT_SHOWN):
         echo(line)
     if isinstance(found, CardExplanation) and found.next_before is not None:
-        more = "" if limit is None else f" --limit {limit}"
-        arguments = f"--tenant {shlex.quote(tenant)} card {shlex.quote(named)} --before {found.next_before}{more}"
-        say(f"there is more: outbox explain {arguments}")
+        options = options_text(before=found.next_before, limit=limit)
+        say(f"there is more: outbox explain --tenant {shlex.quote(tenant)} card {shlex.quote(target_id)} {options}")
 
 
 def _explain(
-    outbox: Outbox, tenant: str, kind: str, named: str, *, limit: int | None, before: int | None, data: bool
+    outbox: Outbox, tenant: str, kind: str, target_id: str, *, limit: int | None, before: int | None, data: bool
 ) -> Explanation:
     """Fetch the explanation. A numeric ID that matches no event id is treated as a sequence number."""
     if kind == "card":
-        return outbox.explain(tenant, card=named, before=before, limit=limit, data=data)
+        return outbox.explain(tenant, card=target_id, before=before, limit=limit, data=data)
     if kind == "subscription":
-        return outbox.explain(tenant, subscription=named, limit=limit)
+        return outbox.explain(tenant, subscription=target_id, limit=limit)
     if kind == "task":
-        return outbox.explain(tenant, task=named)
+        return outbox.explain(tenant, task=target_id)
     if kind == "run":
-        return outbox.explain(tenant, effect=named, data=data)
+        return outbox.explain(tenant, effect=target_id, data=data)
     try:
-        return outbox.explain(tenant, event=named, data=data)
+        return outbox.explain(tenant, event=target_id, data=data)
     except EventNotFoundError:
-        if not (named.isascii() and named.isdigit()):
+        if not (target_id.isascii() and target_id.isdigit()):
             raise
-        return outbox.explain(tenant, event=int(named[:19]), data=data)
+        return outbox.explain(tenant, event=int(target_id[:19]), data=data)
 
 
 def _lines(found: Explanation, shown: int) -> Iterator[str]:
@@ -146,25 +145,24 @@ def _event_lines(found: EventExplanation, shown: int) -> Iterator[str]:
         yield found.text
     if found.rules:
         yield f"subscriptions ({len(found.rules)}):"
-        ordered = sorted(found.rules, key=lambda sub: (sub.verdict is not MatchOutcome.MATCHED, sub.sub_id))
-        yield from (f"  {_format_verdict(sub)}" for sub in ordered[:shown])
+        ordered = sorted(found.rules, key=lambda match: (match.verdict is not MatchOutcome.MATCHED, match.sub_id))
+        yield from (f"  {_format_match(match)}" for match in ordered[:shown])
         if len(ordered) > shown:
             yield f"  and {len(ordered) - shown} more that did not match; --limit shows more of them"
     if found.rows:
         yield f"effects ({len(found.rows)}):"
-        for row in found.rows[:shown]:
-            yield from _history_lines(row)
+        for effect in found.rows[:shown]:
+            yield from _history_lines(effect)
         if len(found.rows) > shown:
             yield f"  and {len(found.rows) - shown} more; --limit shows more of them"
 
 
 def _event_summary(found: EventExplanation) -> str:
-    """Summarize an event in a few words."""
     attributes = found.event.attributes
     if attributes is None:
         return "unreadable event" if found.event_id else "no event to show"
     snapshot = attributes.snapshot
-    fields = {name: getattr(attributes, name) for name in ("source", "type", "action", "subject")}
+    fields = fields_of(attributes, ("source", "type", "action", "subject"))
     summary = ", ".join(f"{name} {value}" for name, value in {**fields, "state": snapshot.state}.items() if value)
     return summary + (f", labels [{', '.join(snapshot.labels)}]" if snapshot.labels else "")
 
@@ -176,29 +174,29 @@ def _data_lines(found: EventExplanation) -> Iterator[str]:
         yield "data: " + json.dumps(found.event.data, ensure_ascii=False, default=str)
 
 
-def _format_verdict(sub: SubscriptionMatch) -> str:
-    since = "".join(f"; {item}" for item in sub.since)
-    row = f"; {sub.row}" if sub.row else ""
-    return f"{sub.sub_id} -> {sub.bot_id}: {sub.text}{row}{since}"
+def _format_match(match: SubscriptionMatch) -> str:
+    since = "".join(f"; {item}" for item in match.since)
+    absent = f"; {match.row}" if match.row else ""
+    return f"{match.sub_id} -> {match.bot_id}: {match.text}{absent}{since}"
 
 
-def _history_lines(row: EffectSummary) -> Iterator[str]:
-    yield f"  {row.effect_id}  {row.state}: {row.text}"
-    for number, item in enumerate(row.tries, 1):
+def _history_lines(effect: EffectSummary) -> Iterator[str]:
+    yield f"  {effect.effect_id}  {effect.state}: {effect.text}"
+    for number, item in enumerate(effect.tries, 1):
         until = "" if item.ended_at is None else f" to {moment(item.ended_at)}"
         error = f": {item.error}" if item.error else ""
         yield f"    {number}. worker {item.worker or 'unknown'}, {moment(item.claimed_at)}{until}: {item.text}{error}"
-    for request in row.asked:
-        yield f"    {_format_request(request)}"
-    if row.run is not None:
-        yield f"    {_format_run(row.run)}"
-    if row.traceback:
+    for action in effect.asked:
+        yield f"    {_format_action(action)}"
+    if effect.run is not None:
+        yield f"    {_format_run(effect.run)}"
+    if effect.traceback:
         yield "    last failed attempt:"
-        yield from (f"      {line}" for line in row.traceback.splitlines())
+        yield from (f"      {line}" for line in effect.traceback.splitlines())
 
 
-def _format_request(request: OperatorAction) -> str:
-    return f"{request.what} at {moment(request.at)} by {request.by or 'unknown'}: {request.why}"
+def _format_action(action: OperatorAction) -> str:
+    return f"{action.what} at {moment(action.at)} by {action.by or 'unknown'}: {action.why}"
 
 
 def _format_run(run: RunSummary) -> str:
@@ -235,12 +233,10 @@ def _effect_lines(found: EffectExplanation) -> Iterator[str]:
         yield from _history_lines(found.row)
     elif found.run is not None:
         yield f"  {_format_run(found.run)}"
-    printed = {request.operation for request in found.row.asked} if found.row is not None else set()
-    yield from (
-        f"  {_format_request(request)} (audit log)" for request in found.asked if request.operation not in printed
-    )
+    printed = {action.operation for action in found.row.asked} if found.row is not None else set()
+    yield from (f"  {_format_action(action)} (audit log)" for action in found.asked if action.operation not in printed)
     if found.rule is not None:
-        yield f"subscription {_format_verdict(found.rule)}"
+        yield f"subscription {_format_match(found.rule)}"
     if found.row is not None and found.row.kind == TASK:
         yield f"a call of the task {found.row.bot_id}; its retries use no attempts"
     elif found.event is None:
@@ -258,23 +254,16 @@ def _document(found: Explanation) -> Mapping[str, Any]:
     document: dict[str, Any] = _plain(found)
     if isinstance(found, SubscriptionExplanation):
         document["looked_at"] = found.looked_at
-        document["rule"] = None if found.rule is None else _subscription_document(found.rule)
-    if isinstance(found, CardExplanation | EffectExplanation):
-        document["card"] = None if found.card is None else _card_document(found.card)
+        if found.rule is not None:
+            document["rule"]["vars"] = sorted(found.rule.vars)
+    if isinstance(found, CardExplanation | EffectExplanation) and found.card is not None:
+        document["card"]["bot_args"] = sorted(found.card.bot_args)
     return document
 
 
 def _plain(value: Any) -> Any:  # noqa: ANN401 - any field of an explanation
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {field.name: _plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
+        return {name: _plain(field) for name, field in fields_of(value).items()}
     if isinstance(value, tuple):
         return [_plain(item) for item in value]
     return value
-
-
-def _subscription_document(sub: Subscription) -> Mapping[str, Any]:
-    return {**_plain(sub), "vars": sorted(sub.vars)}
-
-
-def _card_document(card: Card) -> Mapping[str, Any]:
-    return {**_plain(card), "bot_args": sorted(card.bot_args)}

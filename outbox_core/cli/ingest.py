@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, BinaryIO, cast
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import json_option, print_json, print_table, tenant_option
+from outbox_core.cli.options import json_option, tenant_option
+from outbox_core.cli.output import print_json, print_table
 from outbox_core.common.ids import require_id
 from outbox_core.common.terminal import Exit, say
 from outbox_core.errors import InvalidInputError
@@ -129,7 +130,8 @@ def _check(outbox: Outbox, form: str, stream: BinaryIO, *, quiet: bool) -> Check
 
 def _import_lines(outbox: Outbox, tenant: str, lines: Iterator[Line], events: int, *, quiet: bool) -> Counter[str]:
     """Import the valid lines and return the counts of new and duplicate events."""
-    store, runtime = outbox.tenant(tenant), outbox.runtime
+    store = outbox.tenant(tenant)
+    runtime = outbox.runtime
     counts: Counter[str] = Counter()
     batch: list[NewEvent] = []
     with _bar("importing", events, hidden=quiet or events < _PROGRESS_MIN_EVENTS) as bar:

@@ -30,7 +30,8 @@ def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Ou
     `lifecycle` checks that of the consumers.
     """
     import_from_here()
-    outbox = app.outbox if (app := celery_app()) else Outbox.from_settings()
+    app = celery_app()
+    outbox = app.outbox if app else Outbox.from_settings()
     set_up_logs(outbox.settings.log_format)
     try:
         if needs_schema and (outbox.lifecycle if lifecycle else outbox.databases[0]).maintenance.pending_schema():

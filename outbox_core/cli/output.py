@@ -2,26 +2,23 @@
 
 from __future__ import annotations
 
+import dataclasses
+import io
 import json
+import shutil
 import sys
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from outbox_core.common.limits import parse_duration
 from outbox_core.common.terminal import printable
 from outbox_core.common.terminal import say as say  # noqa: PLC0414 - a released path
-from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from rich.table import Table
-
-
-json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON document on stdout.")
-tenant_option = click.option("--tenant", required=True, metavar="TENANT", help="Tenant id.")
 
 
 def echo(text: str) -> None:
@@ -43,6 +40,19 @@ def print_traceback(traceback: object) -> None:
 def print_json(document: Mapping[str, Any]) -> None:
     """Print one JSON document on one line of stdout; times as ISO 8601 in UTC, sets sorted."""
     echo(json.dumps(document, ensure_ascii=False, default=_plain))
+
+
+def print_result(document: Mapping[str, Any], text: str, *, as_json: bool) -> None:
+    """Print a result as JSON or as a sentence."""
+    if as_json:
+        print_json(document)
+    else:
+        echo(text)
+
+
+def print_fields(fields: Iterable[tuple[str, object]]) -> None:
+    """Print a table of names and values."""
+    print_table(("field", "value"), fields, folds=("value",))
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, folds: Sequence[str] = ()) -> None:
@@ -75,10 +85,24 @@ def instant_text(value: object) -> str:
     return "" if value is None else str(value)
 
 
-def _rendered(table: Table) -> str:
-    import io  # noqa: PLC0415 - with rich
-    import shutil  # noqa: PLC0415 - with rich
+def value_text(value: object) -> str:
+    """Format a list as its items, a dictionary as JSON, and any other value with `instant_text`."""
+    if isinstance(value, dict):
+        return json.dumps(value, ensure_ascii=False)
+    return ", ".join(map(str, value)) if isinstance(value, list) else instant_text(value)
 
+
+def format_time(moment: datetime) -> str:
+    """Format a time as ISO 8601, with millisecond precision."""
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def fields_of(value: Any, names: Sequence[str] = ()) -> dict[str, Any]:  # noqa: ANN401 - any dataclass
+    """Return the named attributes of a dataclass, or else all its fields. Unlike `asdict`, this is shallow."""
+    return {name: getattr(value, name) for name in names or (field.name for field in dataclasses.fields(value))}
+
+
+def _rendered(table: Table) -> str:
     from rich.console import Console  # noqa: PLC0415 - see table_text
 
     on_terminal = sys.stdout.isatty()
@@ -98,35 +122,7 @@ def _cell(value: object) -> str:
 
 def _plain(value: object) -> object:
     if isinstance(value, datetime):
-        return value.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        return format_time(value)
     if isinstance(value, set | frozenset | tuple):
         return sorted(value)
     return str(value)
-
-
-def parse_time(option: str, text: str | None, now: datetime) -> datetime | None:
-    """Parse a timestamp (`2026-11-30T15:00:00Z`) or an age relative to `now` (`2h`). None returns None.
-
-    The default time zone is UTC. Raises InvalidInputError, naming the option, for an invalid value.
-    """
-    if text is None:
-        return None
-    try:
-        parsed = datetime.fromisoformat(text)
-        if parsed.tzinfo is None:
-            say(f"{option} {text} has no time zone and is read as UTC")
-            parsed = parsed.replace(tzinfo=UTC)
-        return parsed.astimezone(UTC)
-    except (ValueError, OverflowError):
-        pass
-    try:
-        return now - parse_duration(text.strip().removesuffix("ago"))
-    except (ValueError, OverflowError):
-        raise InvalidInputError(
-            f"{option}: {text[:60]!r} is not a valid time; use e.g. 2026-11-30T15:00:00Z, or 2h for two hours ago"
-        ) from None
-
-
-def format_time(moment: datetime) -> str:
-    """Format a time for `parse_time`, with millisecond precision."""
-    return moment.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import sys
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import counted, echo, json_option, print_json, print_table, tenant_option
-from outbox_core.common.terminal import login, say
+from outbox_core.cli.options import by_or_login_option, json_option, require_why, stacked, tenant_option
+from outbox_core.cli.output import counted, echo, print_json, print_table
+from outbox_core.common.terminal import say
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
-from outbox_core.errors import ConsumerNotFoundError, InvalidInputError
+from outbox_core.errors import ConsumerNotFoundError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,23 +22,18 @@ if TYPE_CHECKING:
     from outbox_core.effects.pausing import Resumed
     from outbox_core.outbox import Outbox
 
-_Command = TypeVar("_Command", bound="Callable[..., Any]")
 _NO_REASON = "no reason given"
 
-
-def _audit_options(needs_why: bool) -> Callable[[_Command], _Command]:  # noqa: FBT001 - one of two sets of options
-    why = "Reason for the audit log." + (" Required." if needs_why else f"  [default: {_NO_REASON}]")
-
-    def add(command: _Command) -> _Command:
-        for option in (
-            json_option,
-            click.option("--by", default="", metavar="WHO", help="Your name for the audit log.  [default: login name]"),
-            click.option("--why", default="", metavar="TEXT", help=why),
-        ):
-            command = option(command)
-        return command
-
-    return add
+_pause_options = stacked(
+    click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required."),
+    by_or_login_option,
+    json_option,
+)
+_resume_options = stacked(
+    click.option("--why", default="", metavar="TEXT", help=f"Reason for the audit log.  [default: {_NO_REASON}]"),
+    by_or_login_option,
+    json_option,
+)
 
 
 @click.group(short_help="Pause a tenant, subscription, bot or consumer.")
@@ -55,7 +51,7 @@ def pause() -> None:
 
 @pause.command("tenant")
 @click.argument("tenant", metavar="TENANT")
-@_audit_options(needs_why=True)
+@_pause_options
 def pause_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
     """Pause a tenant's event matching and effects. Events can still be appended, and consumers keep running."""
     _pause([Scope(PauseKind.TENANT, tenant)], why, by, as_json=as_json)
@@ -64,7 +60,7 @@ def pause_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
 @pause.command("subscription")
 @tenant_option
 @click.argument("sub_id", metavar="ID")
-@_audit_options(needs_why=True)
+@_pause_options
 def pause_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: bool) -> None:
     """Pause a subscription.
 
@@ -77,7 +73,7 @@ def pause_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: 
 @pause.command("bot")
 @click.option("--tenant", metavar="TENANT", help="Pause only for this tenant.  [default: all]")
 @click.argument("bot_id", metavar="BOT")
-@_audit_options(needs_why=True)
+@_pause_options
 def pause_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: bool) -> None:
     """Pause all effects of a bot. This includes subscriptions added later."""
     _pause([scope_of_bot(bot_id, tenant)], why, by, as_json=as_json)
@@ -86,7 +82,7 @@ def pause_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: bo
 @pause.command("consumer")
 @tenant_option
 @click.argument("consumer_ids", metavar="[CONSUMER]...", nargs=-1)
-@_audit_options(needs_why=True)
+@_pause_options
 def pause_consumer(*, tenant: str, consumer_ids: tuple[str, ...], why: str, by: str, as_json: bool) -> None:
     """Pause consumers. Without CONSUMER, pauses all of the tenant's consumers."""
     _pause((tenant, consumer_ids), why, by, as_json=as_json)
@@ -107,7 +103,7 @@ def resume() -> None:
 
 @resume.command("tenant")
 @click.argument("tenant", metavar="TENANT")
-@_audit_options(needs_why=False)
+@_resume_options
 def resume_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
     """Resume a tenant's event matching and effects."""
     _resume([Scope(PauseKind.TENANT, tenant)], why, by, as_json=as_json)
@@ -116,7 +112,7 @@ def resume_tenant(*, tenant: str, why: str, by: str, as_json: bool) -> None:
 @resume.command("subscription")
 @tenant_option
 @click.argument("sub_id", metavar="ID")
-@_audit_options(needs_why=False)
+@_resume_options
 def resume_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: bool) -> None:
     """Resume a subscription's effects, earliest due first."""
     _resume([Scope(PauseKind.SUBSCRIPTION, tenant, sub_id)], why, by, as_json=as_json)
@@ -125,7 +121,7 @@ def resume_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json:
 @resume.command("bot")
 @click.option("--tenant", metavar="TENANT", help="Lift this tenant's pause.  [default: the global pause]")
 @click.argument("bot_id", metavar="BOT")
-@_audit_options(needs_why=False)
+@_resume_options
 def resume_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: bool) -> None:
     """Resume a bot's effects."""
     _resume([scope_of_bot(bot_id, tenant)], why, by, as_json=as_json)
@@ -134,7 +130,7 @@ def resume_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: b
 @resume.command("consumer")
 @tenant_option
 @click.argument("consumer_ids", metavar="[CONSUMER]...", nargs=-1)
-@_audit_options(needs_why=False)
+@_resume_options
 def resume_consumer(*, tenant: str, consumer_ids: tuple[str, ...], why: str, by: str, as_json: bool) -> None:
     """Resume consumers. Without CONSUMER, resumes all of the tenant's consumers."""
     _resume((tenant, consumer_ids), why, by, as_json=as_json)
@@ -157,46 +153,35 @@ def paused(*, as_json: bool) -> None:
         return
     if not found:
         say("nothing is paused")
-    print_table(
-        ("kind", "tenant", "name", "since", "by", "why", "resume with"),
-        (
-            (
-                item.scope.kind,
-                item.scope.tenant_id or "(all)",
-                item.scope.name,
-                item.at,
-                item.by,
-                item.why,
-                resumption(item.scope),
-            )
-            for item in found
-        ),
-        folds=("name", "why", "resume with"),
-    )
+    columns = ("kind", "tenant", "name", "since", "by", "why", "resume with")
+    print_table(columns, map(_table_row, found), folds=("name", "why", "resume with"))
+
+
+def _table_row(item: Pause) -> tuple[object, ...]:
+    scope = item.scope
+    return scope.kind, scope.tenant_id or "(all)", scope.name, item.at, item.by, item.why, _resume_command(scope)
 
 
 _Targets = list[Scope] | tuple[str, tuple[str, ...]]
 """Scopes, or a tenant and consumer ids. No ids means every consumer that is not retired."""
 
 
-def resumption(scope: Scope) -> str:
-    """Return the command that lifts a pause."""
+def _resume_command(scope: Scope) -> str:
     if scope.kind is PauseKind.TENANT:
         return f"outbox resume tenant {scope.tenant_id}"
     tenant = f" --tenant {scope.tenant_id}" if scope.tenant_id else ""
     return f"outbox resume {scope.kind.value}{tenant} {scope.name}"
 
 
-def pause_document(one: Pause) -> Mapping[str, Any]:
+def pause_document(item: Pause) -> Mapping[str, Any]:
     """Return a pause as `--json` prints it."""
-    return {**_scope_document(one.scope), "at": one.at, "by": one.by, "why": one.why}
+    return {**_scope_document(item.scope), "at": item.at, "by": item.by, "why": item.why}
 
 
 def _pause(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
-    if not why:
-        raise InvalidInputError("--why is required: give a one-line reason for the audit log")
+    require_why(why)
     with opened() as outbox:
-        changed = {scope: outbox.pause(scope, by=by or login(), why=why) for scope in _scopes(outbox, targets)}
+        changed = {scope: outbox.pause(scope, by=by, why=why) for scope in _scopes(outbox, targets)}
     if as_json:
         print_json({"paused": [{**_scope_document(scope), "changed": item} for scope, item in changed.items()]})
         return
@@ -209,7 +194,7 @@ def _resume(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
     with opened() as outbox:
         for scope in _scopes(outbox, targets):
             with _progress(shown=_on_a_terminal() and not as_json) as on_progress:
-                results[scope] = outbox.resume(scope, by=by or login(), why=why or _NO_REASON, tell=on_progress)
+                results[scope] = outbox.resume(scope, by=by, why=why or _NO_REASON, tell=on_progress)
     if as_json:
         reported = [
             {**_scope_document(scope), "changed": item.changed, "rows": item.rows} for scope, item in results.items()
@@ -217,12 +202,12 @@ def _resume(targets: _Targets, why: str, by: str, *, as_json: bool) -> None:
         print_json({"resumed": reported})
         return
     for scope, item in results.items():
-        rows = f"; {counted(item.rows, 'effect')} resumed" if item.rows else ""
-        echo(
-            f"{scope} is resumed{rows}"
-            if item.changed
-            else f"nothing to do: {scope} is not paused; `outbox paused` lists active pauses"
-        )
+        if not item.changed:
+            echo(f"nothing to do: {scope} is not paused; `outbox paused` lists active pauses")
+        elif item.rows:
+            echo(f"{scope} is resumed; {counted(item.rows, 'effect')} resumed")
+        else:
+            echo(f"{scope} is resumed")
 
 
 def _on_a_terminal() -> bool:
@@ -234,9 +219,9 @@ def _progress(*, shown: bool) -> Iterator[Callable[[int], None] | None]:
     """Yield a callback that shows the count of resumed effects on one terminal line."""
     reported: list[int] = []
 
-    def on_progress(rows: int) -> None:
-        reported.append(rows)
-        click.echo(f"\r{counted(rows, 'effect')} resumed", nl=False, err=True)
+    def on_progress(count: int) -> None:
+        reported.append(count)
+        click.echo(f"\r{counted(count, 'effect')} resumed", nl=False, err=True)
 
     try:
         yield on_progress if shown else None

@@ -21,11 +21,13 @@ def probe(check: str, max_age: int) -> None:
     "ready" means that it is consuming or sending ticks. "live" also passes during a broker outage, which a restart
     would not fix.
     """
-    if not (path := os.environ.get("OUTBOX_HEALTH_FILE")):
+    path = os.environ.get("OUTBOX_HEALTH_FILE")
+    if not path:
         raise ConfigurationError("set OUTBOX_HEALTH_FILE to the same path for the probe and for its worker or beat")
     try:
         health = json.loads(Path(path).read_text("utf-8"))
-        age, problem = time.time() - health[check], health["problem"]
+        age = time.time() - health[check]
+        problem = health["problem"]
     except (OSError, ValueError, LookupError, TypeError):
         raise DefinitiveError(f"not {check}: no running worker or beat has written {path}") from None
     if age > max_age:

@@ -9,7 +9,8 @@ from typing import Any
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.output import echo, instant_text, json_option, print_json, print_table, tenant_option
+from outbox_core.cli.options import tenant_command
+from outbox_core.cli.output import instant_text, print_json, print_result, print_table
 from outbox_core.errors import DefinitiveError, InvalidInputError
 
 _schedule_id = click.argument("schedule_id", metavar="ID")
@@ -20,15 +21,13 @@ def schedules() -> None:
     """Manage schedules. A schedule appends one event per occurrence; subscribe a bot or task to its type."""
 
 
-@schedules.command("set")
-@tenant_option
+@tenant_command(schedules, "set")
 @_schedule_id
 @click.argument("cron")
 @click.option("--timezone", default="UTC", show_default=True, metavar="ZONE", help="Time zone, such as Europe/Berlin.")
 @click.option("--type", metavar="TYPE", help="Event type.  [default: ID]")
 @click.option("--data", default="{}", metavar="JSON", help="Event data, as a JSON object.")
 @click.option("--catch-up", is_flag=True, help="Append missed occurrences instead of skipping them.")
-@json_option
 def set_schedule(*, data: str, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - click's options
     """Create or replace a schedule. Quote CRON, for example "30 6 * * mon-fri".
 
@@ -42,17 +41,11 @@ def set_schedule(*, data: str, as_json: bool, **given: Any) -> None:  # noqa: AN
         raise InvalidInputError("""--data is not JSON; use for example '{"report": "sales"}'""") from None
     with opened() as outbox:
         schedule = outbox.schedule(data=parsed, **given)
-    if as_json:
-        print_json({"schedule": asdict(schedule)})
-    else:
-        echo(
-            f"{schedule.schedule_id} next appends an event of type {schedule.type} at {instant_text(schedule.next_at)}"
-        )
+    text = f"{schedule.schedule_id} next appends an event of type {schedule.type} at {instant_text(schedule.next_at)}"
+    print_result({"schedule": asdict(schedule)}, text, as_json=as_json)
 
 
-@schedules.command("list")
-@tenant_option
-@json_option
+@tenant_command(schedules, "list")
 def list_schedules(*, tenant: str, as_json: bool) -> None:
     """List schedules. Times are in UTC.
 
@@ -72,10 +65,8 @@ def list_schedules(*, tenant: str, as_json: bool) -> None:
     )
 
 
-@schedules.command("remove")
-@tenant_option
+@tenant_command(schedules, "remove")
 @_schedule_id
-@json_option
 def remove_schedule(*, tenant: str, schedule_id: str, as_json: bool) -> None:
     """Remove a schedule. Its events and their effects remain.
 
@@ -85,7 +76,4 @@ def remove_schedule(*, tenant: str, schedule_id: str, as_json: bool) -> None:
     with opened() as outbox:
         if not outbox.unschedule(tenant, schedule_id):
             raise DefinitiveError(f"tenant {tenant} has no schedule {schedule_id!r}")
-    if as_json:
-        print_json({"schedule_id": schedule_id, "changed": True})
-    else:
-        echo(f"{schedule_id} is removed")
+    print_result({"schedule_id": schedule_id, "changed": True}, f"{schedule_id} is removed", as_json=as_json)

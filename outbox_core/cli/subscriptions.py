@@ -8,13 +8,14 @@ import sys
 from codecs import BOM_UTF8
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import click
 from pydantic import BaseModel, ConfigDict, Field, StrictBool, StrictStr, ValidationError
 
 from outbox_core.cli.opening import load_handlers, opened, warn_if_unknown_tenant
-from outbox_core.cli.output import echo, json_option, print_json, print_table, tenant_option
+from outbox_core.cli.options import stacked, tenant_command
+from outbox_core.cli.output import print_json, print_result, print_table
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.subscribing import (
@@ -29,12 +30,11 @@ from outbox_core.handlers import registry
 from outbox_core.sources.reach import unmatchable_terms
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Iterable, Mapping
 
+    from outbox_core.cli.options import Decorator
     from outbox_core.outbox import Outbox
 
-
-_Command = TypeVar("_Command", bound="Callable[..., Any]")
 
 _EMPTY = {**dict.fromkeys((*Match.__slots__, "consume_labels"), ()), "vars": {}, "args_var": "", "repo": ""}
 
@@ -50,54 +50,46 @@ def subscriptions() -> None:
     """Manage subscriptions. A subscription runs a bot (your handler function) for each matching event."""
 
 
-def _terms(option: str, name: str, text: str) -> Callable[[_Command], _Command]:
+def _terms(option: str, name: str, text: str) -> Decorator:
     return click.option(option, name, multiple=True, metavar=option.strip("-").upper(), help=text)
 
 
-def _subscription_options(command: _Command) -> _Command:
-    """Add the options that `add` and `update` share."""
-    options = (
-        click.option("--bot", "bot_id", metavar="BOT", help="Bot or durable task to run for each matching event."),
-        _terms(
-            "--source",
-            "sources",
-            "Match this source: app, schedule, cloudevents, board (cards, and GitHub issues and pull requests) "
-            "or forge (GitHub comments and reviews).",
-        ),
-        _terms("--type", "types", "Match this event type, such as issues or pull_request."),
-        _terms("--action", "actions", "Match this action, such as opened."),
-        _terms("--state", "subject_states", "Match this issue state or card column, such as closed."),
-        _terms("--author", "authors", "Match events by this author."),
-        _terms("--label", "labels", "Require this label. If repeated, all are required."),
-        _terms("--match-repo", "repos", "Match this repository. Repeatable."),
-        click.option("--repo", default="", help="The one repository it belongs to; matches like --match-repo."),
-        click.option(
-            "--var",
-            "pairs",
-            multiple=True,
-            metavar="NAME=VALUE",
-            help="Fixed bot argument, parsed as JSON if valid, otherwise a string. Repeatable.",
-        ),
-        click.option("--args-var", default="", metavar="NAME", help="Bot argument that receives the event."),
-        click.option(
-            "--mode", default=DIRECT, help="direct (default for add) runs the bot; board assigns it to the card."
-        ),
-        _terms(
-            "--consume-label",
-            "consume_labels",
-            "Remove this label from the card, once, before running. Must also be a --label.",
-        ),
-        click.option("--delay", default="0", metavar="DURATION", help="Run this long after the event, such as 10m."),
-        click.option("--allow-unknown-bot", is_flag=True, help="Accept a bot or task that only the workers define."),
-        click.option("--anyway", is_flag=True, help="Accept filters that appear unable to match any event."),
-    )
-    for option in reversed(options):
-        command = option(command)
-    return command
+_subscription_options = stacked(
+    click.option("--bot", "bot_id", metavar="BOT", help="Bot or durable task to run for each matching event."),
+    _terms(
+        "--source",
+        "sources",
+        "Match this source: app, schedule, cloudevents, board (cards, and GitHub issues and pull requests) "
+        "or forge (GitHub comments and reviews).",
+    ),
+    _terms("--type", "types", "Match this event type, such as issues or pull_request."),
+    _terms("--action", "actions", "Match this action, such as opened."),
+    _terms("--state", "subject_states", "Match this issue state or card column, such as closed."),
+    _terms("--author", "authors", "Match events by this author."),
+    _terms("--label", "labels", "Require this label. If repeated, all are required."),
+    _terms("--match-repo", "repos", "Match this repository. Repeatable."),
+    click.option("--repo", default="", help="The one repository it belongs to; matches like --match-repo."),
+    click.option(
+        "--var",
+        "pairs",
+        multiple=True,
+        metavar="NAME=VALUE",
+        help="Fixed bot argument, parsed as JSON if valid, otherwise a string. Repeatable.",
+    ),
+    click.option("--args-var", default="", metavar="NAME", help="Bot argument that receives the event."),
+    click.option("--mode", default=DIRECT, help="direct (default for add) runs the bot; board assigns it to the card."),
+    _terms(
+        "--consume-label",
+        "consume_labels",
+        "Remove this label from the card, once, before running. Must also be a --label.",
+    ),
+    click.option("--delay", default="0", metavar="DURATION", help="Run this long after the event, such as 10m."),
+    click.option("--allow-unknown-bot", is_flag=True, help="Accept a bot or task that only the workers define."),
+    click.option("--anyway", is_flag=True, help="Accept filters that appear unable to match any event."),
+)
 
 
-@subscriptions.command("add")
-@tenant_option
+@tenant_command(subscriptions, "add")
 @click.argument("sub_id", metavar="[ID]", required=False)
 @click.option(
     "--file",
@@ -108,7 +100,6 @@ def _subscription_options(command: _Command) -> _Command:
 @click.option("--disabled", is_flag=True, help="Create the subscription disabled.")
 @click.option("--origin", default="cli", show_default=True, help="Tool or system to record as the origin.")
 @click.option("--created-by", default="", metavar="WHO", help="Person to record as the creator.")
-@json_option
 @click.pass_context
 def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - click's options
     """Create a subscription that runs a bot for future events.
@@ -128,7 +119,8 @@ def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool,
       "changed": true or false}
     Matches events with a sequence number above "from_seq".
     """  # noqa: D301 - click's no-wrap marker
-    allow_unknown_bot, anyway = given.pop("allow_unknown_bot"), given.pop("anyway")
+    allow_unknown_bot = given.pop("allow_unknown_bot")
+    anyway = given.pop("anyway")
     sub = _from_arguments(ctx, tenant, file, given)
     if not anyway:
         _require_reachable(sub)
@@ -137,20 +129,16 @@ def add(ctx: click.Context, /, *, tenant: str, file: Path | None, as_json: bool,
             _require_bot(outbox, sub)
         added = add_subscription(outbox.tenant(tenant), sub)
     stored = added.rule
-    if as_json:
-        print_json({"subscription": subscription_document(stored), "changed": added.fresh})
-    else:
-        state = "matches" if stored.enabled else "is disabled; once enabled, it matches"
-        unchanged = "" if added.fresh else " unchanged:"
-        echo(f"{stored.sub_id}{unchanged} {state} events from sequence number {stored.horizon.highest + 1}")
+    state = "matches" if stored.enabled else "is disabled; once enabled, it matches"
+    unchanged = "" if added.fresh else " unchanged:"
+    text = f"{stored.sub_id}{unchanged} {state} events from sequence number {stored.horizon.highest + 1}"
+    print_result({"subscription": _subscription_document(stored), "changed": added.fresh}, text, as_json=as_json)
 
 
-@subscriptions.command("update")
-@tenant_option
+@tenant_command(subscriptions, "update")
 @_sub_id
 @_subscription_options
 @click.option("--clear", multiple=True, type=click.Choice(list(_EMPTY)), help="Empty this field.")
-@json_option
 @click.pass_context
 def update(ctx: click.Context, /, *, tenant: str, sub_id: str, as_json: bool, **given: Any) -> None:  # noqa: ANN401 - click's options
     """Change a subscription in place, keeping its queued effects.
@@ -161,11 +149,12 @@ def update(ctx: click.Context, /, *, tenant: str, sub_id: str, as_json: bool, **
     \b
     JSON: {"subscription": same as `list`}
     """  # noqa: D301 - click's no-wrap marker
-    allow_unknown_bot, anyway = given.pop("allow_unknown_bot"), given.pop("anyway")
+    allow_unknown_bot = given.pop("allow_unknown_bot")
+    anyway = given.pop("anyway")
     changes: dict[str, Any] = {name: _EMPTY[name] for name in given.pop("clear")}
     changes |= _explicit_options(ctx, given)
     if "pairs" in changes:
-        changes["vars"] = parse_vars(changes.pop("pairs"))
+        changes["vars"] = _parse_vars(changes.pop("pairs"))
     if not changes:
         raise click.UsageError("nothing to update; give an option such as --var or --type")
     with opened() as outbox:
@@ -177,15 +166,11 @@ def update(ctx: click.Context, /, *, tenant: str, sub_id: str, as_json: bool, **
                 _require_bot(outbox, sub)
 
         stored = update_subscription(outbox.store, outbox.runtime, tenant, sub_id, changes, check)
-    if as_json:
-        print_json({"subscription": subscription_document(stored)})
-    else:
-        echo(f"{sub_id} is updated and matches {_describe_filters(stored)}")
+    text = f"{sub_id} is updated and matches {_describe_filters(stored)}"
+    print_result({"subscription": _subscription_document(stored)}, text, as_json=as_json)
 
 
-@subscriptions.command("list")
-@tenant_option
-@json_option
+@tenant_command(subscriptions, "list")
 def list_subscriptions(*, tenant: str, as_json: bool) -> None:
     """List a tenant's subscriptions, ordered by id.
 
@@ -199,29 +184,21 @@ def list_subscriptions(*, tenant: str, as_json: bool) -> None:
         if not subs:
             warn_if_unknown_tenant(outbox, tenant)
     if as_json:
-        print_json({"subscriptions": [subscription_document(sub) for sub in subs]})
+        print_json({"subscriptions": [_subscription_document(sub) for sub in subs]})
         return
-    print_table(
-        ("subscription", "bot", "mode", "enabled", "from seq", "matches"),
-        (
-            (
-                sub.sub_id,
-                sub.bot_id,
-                sub.mode,
-                "no" if not sub.enabled else "paused" if sub.paused else "yes",
-                sub.horizon.highest + 1,
-                _describe_filters(sub),
-            )
-            for sub in subs
-        ),
-        folds=("subscription", "bot", "matches"),
-    )
+    columns = ("subscription", "bot", "mode", "enabled", "from seq", "matches")
+    print_table(columns, map(_table_row, subs), folds=("subscription", "bot", "matches"))
 
 
-@subscriptions.command("disable")
-@tenant_option
+def _table_row(sub: Subscription) -> tuple[object, ...]:
+    enabled = "no"
+    if sub.enabled:
+        enabled = "paused" if sub.paused else "yes"
+    return sub.sub_id, sub.bot_id, sub.mode, enabled, sub.horizon.highest + 1, _describe_filters(sub)
+
+
+@tenant_command(subscriptions, "disable")
 @_sub_id
-@json_option
 def disable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     """Disable a subscription.
 
@@ -236,10 +213,8 @@ def disable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     _print_changed(sub_id, "disabled", changed=changed, as_json=as_json)
 
 
-@subscriptions.command("enable")
-@tenant_option
+@tenant_command(subscriptions, "enable")
 @_sub_id
-@json_option
 def enable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     """Enable a subscription for future events.
 
@@ -251,10 +226,8 @@ def enable(*, tenant: str, sub_id: str, as_json: bool) -> None:
     _print_changed(sub_id, "enabled", changed=changed, as_json=as_json)
 
 
-@subscriptions.command("remove")
-@tenant_option
+@tenant_command(subscriptions, "remove")
 @_sub_id
-@json_option
 def remove(*, tenant: str, sub_id: str, as_json: bool) -> None:
     """Remove a subscription.
 
@@ -269,24 +242,23 @@ def remove(*, tenant: str, sub_id: str, as_json: bool) -> None:
     _print_changed(sub_id, "removed", changed=True, as_json=as_json)
 
 
-def subscription_document(rule: Subscription) -> Mapping[str, Any]:
-    """Return a subscription as `--json` prints it."""
+def _subscription_document(sub: Subscription) -> Mapping[str, Any]:
     return {
-        "id": rule.sub_id,
-        "bot": rule.bot_id,
-        "repo": rule.repo,
-        "match": {name: list(terms) for name, terms in dataclasses.asdict(rule.match).items()},
-        "vars": dict(rule.vars),
-        "args_var": rule.args_var,
-        "mode": rule.mode,
-        "consume_labels": list(rule.consume_labels),
-        "delay": rule.delay.total_seconds(),
-        "enabled": rule.enabled,
-        "paused": rule.paused,
-        "origin": rule.origin,
-        "created_by": rule.created_by,
-        "from_seq": rule.horizon.highest,
-        "created_at": rule.created_at,
+        "id": sub.sub_id,
+        "bot": sub.bot_id,
+        "repo": sub.repo,
+        "match": {name: list(terms) for name, terms in dataclasses.asdict(sub.match).items()},
+        "vars": dict(sub.vars),
+        "args_var": sub.args_var,
+        "mode": sub.mode,
+        "consume_labels": list(sub.consume_labels),
+        "delay": sub.delay.total_seconds(),
+        "enabled": sub.enabled,
+        "paused": sub.paused,
+        "origin": sub.origin,
+        "created_by": sub.created_by,
+        "from_seq": sub.horizon.highest,
+        "created_at": sub.created_at,
     }
 
 
@@ -298,10 +270,10 @@ def _explicit_options(ctx: click.Context, given: Mapping[str, Any]) -> dict[str,
 
 def _from_arguments(ctx: click.Context, tenant: str, file: Path | None, given: dict[str, Any]) -> Subscription:
     if file is None:
-        return from_options(tenant, given)
+        return _from_options(tenant, given)
     if _explicit_options(ctx, given):
         raise click.UsageError("give the subscription either by --file or by ID and options, not both")
-    return from_file(tenant, file)
+    return _from_file(tenant, file)
 
 
 def _require_reachable(sub: Subscription) -> None:
@@ -328,10 +300,8 @@ def _describe_filters(sub: Subscription) -> str:
 
 
 def _print_changed(sub_id: str, state: str, *, changed: bool, as_json: bool) -> None:
-    if as_json:
-        print_json({"sub_id": sub_id, "changed": changed})
-    else:
-        echo(f"{sub_id} {'is' if changed else 'was already'} {state}")
+    text = f"{sub_id} is {state}" if changed else f"{sub_id} was already {state}"
+    print_result({"sub_id": sub_id, "changed": changed}, text, as_json=as_json)
 
 
 class _Input(BaseModel):
@@ -363,7 +333,7 @@ class _SubscriptionInput(_Input):
     created_by: StrictStr = ""
 
 
-def from_options(tenant: str, given: Mapping[str, Any]) -> Subscription:
+def _from_options(tenant: str, given: Mapping[str, Any]) -> Subscription:
     """Build a subscription from the options of `add`, keyed by parameter name.
 
     Raises InvalidInputError, or UsageError if ID or --bot is missing.
@@ -377,7 +347,7 @@ def from_options(tenant: str, given: Mapping[str, Any]) -> Subscription:
             id=given["sub_id"],
             bot=given["bot_id"],
             match=_MatchInput(**match),
-            vars=parse_vars(given["pairs"]),
+            vars=_parse_vars(given["pairs"]),
             consume_labels=given["consume_labels"],
             enabled=not given["disabled"],
             **{name: given[name] for name in ("repo", "args_var", "mode", "delay", "origin", "created_by")},
@@ -385,7 +355,7 @@ def from_options(tenant: str, given: Mapping[str, Any]) -> Subscription:
     )
 
 
-def from_file(tenant: str, file: Path) -> Subscription:
+def _from_file(tenant: str, file: Path) -> Subscription:
     """Read a subscription from a JSON file (`-` for stdin). Raises InvalidInputError."""
     try:
         with sys.stdin.buffer if str(file) == "-" else file.open("rb") as stream:
@@ -404,8 +374,7 @@ def from_file(tenant: str, file: Path) -> Subscription:
     return _subscription(tenant, given)
 
 
-def parse_vars(pairs: Iterable[str]) -> dict[str, Any]:
-    """Parse the values of --var."""
+def _parse_vars(pairs: Iterable[str]) -> dict[str, Any]:
     return _unique_dict([_pair(text) for text in pairs])
 
 

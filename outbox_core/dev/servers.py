@@ -2,28 +2,42 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pwd
+import secrets
 import shutil
 import signal
 import socket
 import subprocess
 import sys
+from abc import ABC, abstractmethod
 from datetime import timedelta
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar, Self
 
 from outbox_core.dev.programs import DEFAULT_MONGODB, check_mongod, find_mongod, find_postgres, find_redis, runnable
-from outbox_core.dev.server import HOST, START_WITHIN, EmbeddedServer, port_is_open
-from outbox_core.dev.supervisor import EmbeddedServerError
+from outbox_core.dev.supervisor import EmbeddedServerError, Process, Supervisor, lock_file
+from outbox_core.errors import OutboxError
 from outbox_core.stores.mongo.replica_set import await_primary
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-    from outbox_core.dev.supervisor import Process, Supervisor
 
+HOST = "127.0.0.1"
+START_WITHIN = timedelta(seconds=60)
+STOP_GRACE = timedelta(seconds=20)
+
+_FOLDER_FREE_WITHIN = timedelta(seconds=10)
+"""How long to wait for a server to exit after its parent was killed."""
+
+_PORT_ATTEMPTS = 5
+
+# Below the ephemeral range, so an outgoing connection cannot take the port between restarts.
+_LOWEST_PORT = 20_000
+_PORTS = 12_000
 
 CACHE_GB = 0.25
 """Without a limit mongod takes half the machine's memory."""
@@ -36,13 +50,9 @@ _PRIMARY_WITHIN = timedelta(seconds=90)
 
 _SERIES_BY_ENGINE = {"WiredTiger 10.0.": "6.0", "WiredTiger 11.2.": "7.0", "WiredTiger 11.3.": "8.0"}
 
-_EXITS = {
-    48: "its port is taken",
-    62: "its data was written by another version of MongoDB; put that version on PATH, or remove mongod from PATH",
-    100: "its folder is in use by another mongod, or contains unreadable data",
-}
 
 _PING_TIMEOUT_S = 0.3
+
 _REPLY_BYTES = 16_384
 
 _AS_USER = (
@@ -51,10 +61,186 @@ _AS_USER = (
 )
 
 
+class EmbeddedServer(ABC):
+    """An embedded server. Use it as a context manager, or call `start` and `stop`.
+
+    The folder keeps its data, port, lock and log across restarts. The server process holds the lock, so it is released
+    exactly when the server exits.
+    """
+
+    name: str
+    _exit_meanings: ClassVar[Mapping[int, str]] = {}
+
+    def __init__(self, folder: Path, supervisor: Supervisor | None) -> None:
+        self.folder = folder.absolute()
+        self._supervisor = supervisor or Supervisor()
+        self._owns_supervisor = supervisor is None
+        self._process: Process | None = None
+        self._port: int | None = None
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.stop()
+
+    @property
+    @abstractmethod
+    def url(self) -> str:
+        """The connection URL. Raises EmbeddedServerError before the first start."""
+
+    @property
+    def port(self) -> int:
+        """The TCP port on 127.0.0.1. Raises EmbeddedServerError before the first start."""
+        if self._port is None:
+            raise EmbeddedServerError(f"{self.name} was not started")
+        return self._port
+
+    @property
+    def pid(self) -> int:
+        """The server's process id. Raises EmbeddedServerError while it is not started."""
+        if self._process is None:
+            raise EmbeddedServerError(f"{self.name} is not started")
+        return self._process.pid
+
+    @property
+    def log(self) -> Path:
+        """The log file, appended to across restarts."""
+        return self.folder / f"{self.name}.log"
+
+    @property
+    def running(self) -> bool:
+        """Whether the server is running."""
+        return self._process is not None and self._process.poll() is None
+
+    def start(self) -> None:
+        """Start the server, unless it is running, and wait until it is ready.
+
+        Raises:
+            EmbeddedServerError: the program is missing, the folder is in use or not writable, or startup failed.
+                No process is left running.
+        """
+        if self.running:
+            return
+        self.kill()  # Clean up after a server that exited unexpectedly.
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            argv = self._prepare()
+            for _ in range(_PORT_ATTEMPTS):
+                if self._started(argv):
+                    return
+        except OSError as error:
+            self.kill()
+            raise EmbeddedServerError(f"{self.name} cannot use {self.folder}: {error}") from error
+        except BaseException:
+            self.kill()
+            raise
+        raise EmbeddedServerError(f"{self.name} found no free port in {_PORT_ATTEMPTS} attempts")
+
+    def stop(self) -> None:
+        """Send SIGTERM, then SIGKILL after the grace period. Keeps the data. Idempotent."""
+        self._end(kill=False)
+
+    def kill(self) -> None:
+        """Send SIGKILL to simulate a crash. `start` reuses the port and data."""
+        self._end(kill=True)
+
+    @abstractmethod
+    def _prepare(self) -> list[str]:
+        """Prepare the folder and return the command line without the port."""
+
+    @abstractmethod
+    def _await_ready(self, process: Process) -> None:
+        """Wait until the server is ready, or raise EmbeddedServerError."""
+
+    def _port_arguments(self, port: int) -> list[str]:
+        return ["--port", str(port)]
+
+    def _started(self, argv: list[str]) -> bool:
+        """Start the server. Return False if another process bound the chosen port first."""
+        lock_fd = lock_file(self.folder / "lock", _FOLDER_FREE_WITHIN)
+        if lock_fd is None:
+            raise EmbeddedServerError(f"{self.folder} is in use by another running server")
+        try:
+            # Choose under the lock, when the folder's previous server has released its port.
+            self._port = self._choose_port()
+            self._process = self._supervisor.spawn(
+                self.name,
+                [*argv, *self._port_arguments(self._port)],
+                log=self.log,
+                stop_grace=STOP_GRACE,
+                pass_fds=(lock_fd,),
+            )
+        finally:
+            os.close(lock_fd)  # The server's inherited descriptor keeps the lock held.
+        try:
+            self._await_ready(self._process)
+        except OutboxError as error:
+            code = self._process.poll()
+            taken = code is not None and not _is_free(self.port)
+            self.kill()
+            if taken:
+                return False
+            meaning = None if code is None else self._exit_meanings.get(code)
+            if meaning is not None:
+                raise EmbeddedServerError(f"{self.name} exited with code {code}: {meaning}; see {self.log}") from error
+            raise EmbeddedServerError(str(error)) from error
+        return True
+
+    def _end(self, *, kill: bool) -> None:
+        process = self._process
+        if process is not None:
+            if kill:
+                process.kill()
+            else:
+                process.stop()
+            self._supervisor.forget(process)
+            self._process = None
+        if self._owns_supervisor:
+            self._supervisor.stop_all()
+
+    def _choose_port(self) -> int:
+        """Return the previous port if it is free; otherwise pick and save a new one."""
+        port_file = self.folder / "port"
+        with contextlib.suppress(OSError, ValueError):
+            port = int(port_file.read_text("ascii"))
+            if 0 < port < 2**16 and _is_free(port):
+                return port
+        port = _LOWEST_PORT + secrets.randbelow(_PORTS)
+        while not _is_free(port):
+            port = _LOWEST_PORT + secrets.randbelow(_PORTS)
+        port_file.write_text(f"{port}\n", "ascii")
+        return port
+
+
+def port_is_open(port: int) -> bool:
+    """Return whether the port accepts connections. Cheaper than connecting with a driver."""
+    with socket.socket() as probe:
+        probe.settimeout(1)
+        return probe.connect_ex((HOST, port)) == 0
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as probe:
+        # Ignore connections in TIME_WAIT, as the servers do.
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((HOST, port))
+        except OSError:
+            return False
+    return True
+
+
 class EmbeddedMongo(EmbeddedServer):
     """A single-member replica set stored in a folder."""
 
     name = "mongod"
+    _exit_meanings: ClassVar[Mapping[int, str]] = {
+        48: "its port is taken",
+        62: "its data was written by another version of MongoDB; put that version on PATH, or remove mongod from PATH",
+        100: "its folder is in use by another mongod, or contains unreadable data",
+    }
 
     def __init__(
         self,
@@ -101,9 +287,6 @@ class EmbeddedMongo(EmbeddedServer):
             *(word for name, value in parameters.items() for word in ("--setParameter", f"{name}={value}")),
         ]
 
-    def _port_arguments(self, port: int) -> list[str]:
-        return ["--port", str(port)]
-
     def _await_ready(self, process: Process) -> None:
         # Wait for the port first: the driver takes 0.5 s to retry a refused connection.
         process.await_ready(lambda: port_is_open(self.port), START_WITHIN)
@@ -115,9 +298,6 @@ class EmbeddedMongo(EmbeddedServer):
             pid=process.pid,
             alive=lambda: process.poll() is None,
         )
-
-    def _explain_exit(self, code: int) -> str | None:
-        return _EXITS.get(code)
 
 
 def _series_of(data: Path) -> str:
@@ -167,14 +347,11 @@ class EmbeddedRedis(EmbeddedServer):
             *("--daemonize", "no"),
         ]
 
-    def _port_arguments(self, port: int) -> list[str]:
-        return ["--port", str(port)]
-
     def _await_ready(self, process: Process) -> None:
-        process.await_ready(lambda: _is_ready(self.port, process.pid), START_WITHIN)
+        process.await_ready(lambda: _redis_is_ready(self.port, process.pid), START_WITHIN)
 
 
-def _is_ready(port: int, pid: int) -> bool:
+def _redis_is_ready(port: int, pid: int) -> bool:
     """Return whether the server on `port` has process id `pid` and has loaded its data."""
     try:
         with socket.create_connection((HOST, port), timeout=_PING_TIMEOUT_S) as connection:
@@ -215,7 +392,9 @@ class EmbeddedPostgres(EmbeddedServer):
         super().stop()
 
     def _prepare(self) -> list[str]:
-        programs, as_user, owner = find_postgres().parent, [], (-1, -1)
+        programs = find_postgres().parent
+        as_user = []
+        owner = (-1, -1)
         if os.geteuid() == 0:
             owner = pwd.getpwnam("nobody")[2:4]
             as_user = [sys.executable, "-I", "-c", _AS_USER, *map(str, owner)]

@@ -19,31 +19,33 @@ from urllib.parse import urlsplit
 
 import outbox_core
 from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, EmbeddedServerError, Supervisor
-from outbox_core.dev import parts as programs
-from outbox_core.dev.parts import PROGRAM_GRACE, Program, locked
-from outbox_core.dev.server import HOST, port_is_open
-from outbox_core.dev.stopping import StopRequested, undisturbed
+from outbox_core.dev import celery_programs as programs
+from outbox_core.dev.celery_programs import PROGRAM_GRACE, Program
+from outbox_core.dev.servers import HOST, port_is_open
+from outbox_core.dev.supervisor import StopRequested, lock_file, undisturbed
 from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
-    from types import TracebackType
 
-    from outbox_core.dev.host_app import HostApp
-    from outbox_core.dev.parts import Part
+    from outbox_core.dev.celery_programs import HostApp
+    from outbox_core.dev.servers import EmbeddedServer
+
+    Part = EmbeddedServer | Program
 
 WORKER_GRACE = timedelta(seconds=75)
 """Long enough for a warm shutdown to finish a running bot, whose time limit is one minute."""
 
-FORMER_WITHIN = WORKER_GRACE + timedelta(seconds=20)
+PREVIOUS_STACK_EXITS_WITHIN = WORKER_GRACE + timedelta(seconds=20)
 """How long to wait for the processes of a killed stack to finish their warm shutdown."""
 
-FIRST_PAUSE_S = 1.0
-LONGEST_PAUSE_S = 30.0
-DEATHS_IN_A_ROW = 5
+FIRST_BACKOFF_S = 1.0
+MAX_BACKOFF_S = 30.0
+MAX_CRASHES = 5
 STEADY_S = 60.0
 """Uptime after which the restart backoff resets."""
 
+_URL_VARIABLES = {"mongod": "OUTBOX_MONGO_URL", "redis": "OUTBOX_BROKER_URL"}
 _FLOWER_PORT = 5555
 _FLOWER_PORTS = 50
 _REDIS_PORT = 6379
@@ -55,12 +57,12 @@ class _Crashes:
     """A process's consecutive crashes and next restart time."""
 
     count: int = 0
-    again_at: float | None = None
+    restart_at: float | None = None
     started_at: float = field(default_factory=time.monotonic)
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Service:
     """A running service, as listed by `outbox dev`."""
 
     what: str
@@ -103,10 +105,10 @@ class Stack:
         self._workers = workers
         self._with_flower = flower
         self._requested_flower_port = flower_port
-        self._report = report or _ignore
+        self._report = report or (lambda _text: None)
         self._supervisor = Supervisor()
         self._locks: list[int] = []
-        self._servers: list[Part] = []
+        self._servers: list[EmbeddedServer] = []
         self._programs: list[Program] = []
         self._crashes: dict[str, _Crashes] = {}
         self._flower_port = 0
@@ -115,12 +117,7 @@ class Stack:
         self.start()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exc: object) -> None:
         self.stop()
 
     @property
@@ -134,20 +131,16 @@ class Stack:
         return f"http://{HOST}:{self._flower_port}/" if self._flower_port else None
 
     @property
-    def places(self) -> list[Place]:
+    def places(self) -> list[Service]:
         """The services, in start order."""
-        addresses = {
-            "mongod": self.environment.get("OUTBOX_MONGO_URL", ""),
-            "redis": self.environment.get("OUTBOX_BROKER_URL", ""),
-            "worker": f"{self._workers} processes",
-            "flower": f"{self.flower_url}outbox",
-        }
+        addresses = {name: self.environment.get(variable, "") for name, variable in _URL_VARIABLES.items()}
+        addresses |= {"worker": f"{self._workers} processes", "flower": f"{self.flower_url}outbox"}
         given = [
-            Place(what, f"{_without_password(self.environment[variable])} (given by {variable})", None, None)
-            for what, variable in (("mongod", "OUTBOX_MONGO_URL"), ("redis", "OUTBOX_BROKER_URL"))
+            Service(what, f"{_without_password(self.environment[variable])} (given by {variable})", None, None)
+            for what, variable in _URL_VARIABLES.items()
             if all(part.name != what for part in self._servers)
         ]
-        return given + [Place(part.name, addresses.get(part.name, ""), part.log, part.pid) for part in self._parts()]
+        return given + [Service(part.name, addresses.get(part.name, ""), part.log, part.pid) for part in self._parts()]
 
     def start(self, before_programs: Callable[[Mapping[str, str]], None] | None = None) -> None:
         """Start all services and wait until they are ready. On error, stop them all.
@@ -184,9 +177,9 @@ class Stack:
             if part.running:
                 if crashes.count and now - crashes.started_at > STEADY_S:
                     crashes.count = 0
-            elif crashes.again_at is None:
+            elif crashes.restart_at is None:
                 self._record_crash(part, crashes, now)
-            elif now >= crashes.again_at:
+            elif now >= crashes.restart_at:
                 self._restart(part, crashes)
 
     def stop(self) -> None:
@@ -216,15 +209,15 @@ class Stack:
     def _lock_folder(self) -> None:
         try:
             (self.folder / "logs").mkdir(parents=True, exist_ok=True)
-            dev_lock = locked(self.folder / "dev.lock", timedelta(0))
+            dev_lock = lock_file(self.folder / "dev.lock", timedelta(0))
             if dev_lock is None:
                 raise EmbeddedServerError(f"{self.folder} is in use by another `outbox dev`: stop it, or give --folder")
             self._locks.append(dev_lock)
             # Inherited by the Celery processes, so after kill -9 it is held until the last one exits.
-            programs_lock = locked(self.folder / "programs.lock", timedelta(0))
+            programs_lock = lock_file(self.folder / "programs.lock", timedelta(0))
             if programs_lock is None:
                 self._report("waiting for the processes of the previous `outbox dev` to exit …")
-                programs_lock = locked(self.folder / "programs.lock", FORMER_WITHIN)
+                programs_lock = lock_file(self.folder / "programs.lock", PREVIOUS_STACK_EXITS_WITHIN)
             if programs_lock is None:
                 raise EmbeddedServerError(f"processes of a previous `outbox dev` are still running in {self.folder}")
             self._locks.append(programs_lock)
@@ -309,14 +302,14 @@ class Stack:
 
     def _record_crash(self, part: Part, crashes: _Crashes, now: float) -> None:
         crashes.count += 1
-        if crashes.count >= DEATHS_IN_A_ROW:
+        if crashes.count >= MAX_CRASHES:
             raise EmbeddedServerError(f"{part.name} exited {crashes.count} times in a row; see {part.log}")
-        delay = min(FIRST_PAUSE_S * 2 ** (crashes.count - 1), LONGEST_PAUSE_S)
-        crashes.again_at = now + delay
+        delay = min(FIRST_BACKOFF_S * 2 ** (crashes.count - 1), MAX_BACKOFF_S)
+        crashes.restart_at = now + delay
         self._report(f"{part.name} exited unexpectedly; restarting in {delay:g} s; see {part.log}")
 
     def _restart(self, part: Part, crashes: _Crashes) -> None:
-        crashes.again_at = None
+        crashes.restart_at = None
         crashes.started_at = time.monotonic()
         try:
             part.start()
@@ -324,9 +317,8 @@ class Stack:
             part.stop()
             self._report(str(error))
             return
-        for server, variable in (("mongod", "OUTBOX_MONGO_URL"), ("redis", "OUTBOX_BROKER_URL")):
-            if part.name == server and getattr(part, "url", None) != self.environment[variable]:
-                raise EmbeddedServerError(f"{server} changed port because its old one is in use: restart `outbox dev`")
+        if not isinstance(part, Program) and part.url != self.environment[_URL_VARIABLES[part.name]]:
+            raise EmbeddedServerError(f"{part.name} changed port because its old one is in use: restart `outbox dev`")
         self._report(f"{part.name} restarted")
 
 
@@ -379,10 +371,6 @@ def _require_broker(url: str) -> None:
 
 def _unset_advice(variable: str) -> str:
     return f"check {variable}, or `unset {variable}` to use an embedded server"
-
-
-def _ignore(text: str) -> None:
-    del text
 
 
 def _worker_is_ready(output: str) -> bool:

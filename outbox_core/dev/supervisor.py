@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import shutil
 import signal
@@ -17,13 +18,15 @@ from typing import TYPE_CHECKING, Self
 from outbox_core.errors import OutboxError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from types import TracebackType
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from types import FrameType
 
 
 STOP_GRACE = timedelta(seconds=10)
 """Default time between SIGTERM and SIGKILL."""
 
+
+_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _POLL_S = 0.02
 _TAIL_LINES = 5
 _TAIL_BYTES = 8_192
@@ -140,12 +143,7 @@ class Supervisor:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exc: object) -> None:
         self.stop_all()
 
     @property
@@ -274,3 +272,52 @@ def wait_for(condition: Callable[[], bool], within: timedelta) -> bool:
             return False
         time.sleep(_POLL_S)
     return True
+
+
+def lock_file(path: Path, within: timedelta) -> int | None:
+    """Lock a file and return its descriptor, or None if it is still locked after `within`."""
+    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+
+    def try_lock() -> bool:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
+
+    if wait_for(try_lock, within):
+        return descriptor
+    os.close(descriptor)
+    return None
+
+
+class StopRequested(BaseException):
+    """A stop signal was received. Not an Exception, so error handlers do not catch it."""
+
+
+@contextlib.contextmanager
+def stop_signals() -> Iterator[None]:
+    """Raise StopRequested on each signal: the first starts a shutdown and the next interrupts it."""
+
+    def on_signal(_number: int, _frame: object) -> None:
+        raise StopRequested
+
+    with _handled_by(on_signal):
+        yield
+
+
+@contextlib.contextmanager
+def undisturbed() -> Iterator[None]:
+    """Ignore stop signals during a short critical section."""
+    with _handled_by(signal.SIG_IGN):
+        yield
+
+
+@contextlib.contextmanager
+def _handled_by(handler: Callable[[int, FrameType | None], object] | signal.Handlers) -> Iterator[None]:
+    previous = {number: signal.signal(number, handler) for number in _SIGNALS}
+    try:
+        yield
+    finally:
+        for number, original in previous.items():
+            signal.signal(number, original)

@@ -1,1 +1,49 @@
 """The Outbox tab in Flower. It reads and changes the outbox only through the public API."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from flower.app import rewrite_handler
+from tornado.template import Loader, Template
+from tornado.web import url
+
+from outbox_core.flower import actions, pages
+from outbox_core.flower.base import Background, StaticPage
+
+_ROUTES = {
+    "": pages.OverviewPage,
+    "/effects": pages.EffectsPage,
+    "/effect": pages.EffectPage,
+    "/dead": pages.DeadLettersPage,
+    "/delivery": pages.DeliveryPage,
+    "/subscriptions": pages.SubscriptionsPage,
+    "/consumers": pages.ConsumersPage,
+    "/pauses": pages.PausesPage,
+    "/action": actions.ActionPage,
+    "/progress": actions.ProgressPage,
+    r"/static/(outbox\.css|outbox\.js)": StaticPage,
+}
+_TEMPLATES = Path(__file__).with_name("templates")
+_LINK = """<li class="nav-item"><a href="{{ reverse_url('main') }}outbox"
+  {% if active_tab == 'outbox' %}class="nav-link active" aria-current="page"{% else %}class="nav-link"{% end %}
+  >Outbox</a></li></ul>"""
+
+
+def add_tab(application: Any) -> None:
+    """Serve the tab under Flower's URL prefix."""
+    prefix = application.options.url_prefix
+    rules = [url(f"/outbox{path}/?", handler) for path, handler in _ROUTES.items()]
+    application.add_handlers(".*", [rewrite_handler(rule, prefix) if prefix else rule for rule in rules])
+    application.settings["template_loader"] = _Loader(application.settings["template_path"])
+    application.outbox_tab = Background()
+
+
+class _Loader(Loader):
+    def _create_template(self, name: str) -> Template:
+        if name.startswith("outbox_"):
+            return Template((_TEMPLATES / name).read_text("utf-8"), name, self, autoescape="as_text")
+        if name == "navbar.html":
+            return Template(Path(self.root, name).read_text("utf-8").replace("</ul>", _LINK, 1), name, self)
+        return super()._create_template(name)

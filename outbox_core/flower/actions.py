@@ -12,8 +12,7 @@ from outbox_core.common.ids import TASKS, split_key
 from outbox_core.effects.dead_letters import DEFAULT_RATE, SettleReport, delivery_of, operator_request, require_rate
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.errors import InvalidInputError
-from outbox_core.flower.background import Job
-from outbox_core.flower.base import Page
+from outbox_core.flower.base import Job, Page
 from outbox_core.flower.pages import DEAD_FILTERS
 from outbox_core.handlers import registry
 
@@ -45,9 +44,9 @@ class ActionPage(Page):
 
     template = "action"
 
-    def read(self) -> dict[str, Any]:
-        """See Page."""
-        action, (verb, _, bulk) = self._action(), self.given("do").partition("-")
+    def _variables(self) -> dict[str, Any]:
+        action = self._action()
+        verb, _, bulk = self.given("do").partition("-")
         preview = None
         if bulk:
             dry_run = partial(
@@ -67,8 +66,8 @@ class ActionPage(Page):
         ):
             return {"warning": "Flower has not loaded a task or bot with this name. Check its spelling."}
         if "id" in target and not delivery_of(target["id"]):
-            for row in self.outbox.find_effects(target["id"]):
-                return {"bot or task": row.get("bot_id") or row.get("kind"), "state": row.get("state")}
+            for effect in self.outbox.find_effects(target["id"]):
+                return {"bot or task": effect.get("bot_id") or effect.get("kind"), "state": effect.get("state")}
         return {}
 
     async def post(self) -> None:
@@ -77,7 +76,8 @@ class ActionPage(Page):
             self.redirect(self.link("progress", job=job_id), status=HTTPStatus.SEE_OTHER)
 
     def _start(self) -> str:
-        action, request = self._action(), operator_request(self.operator, self.given("why"), secrets.token_hex(8))
+        action = self._action()
+        request = operator_request(self.operator, self.given("why"), secrets.token_hex(8))
         if self.given("do").endswith("-all") and "until" not in action.target:
             raise InvalidInputError("until: is required, so that failures after the preview are left alone")
         job = Job(action.title, action.back, self._number("total", 0))
@@ -95,13 +95,15 @@ class ActionPage(Page):
                 return _Action(f"{verb.title()} {noun}", {"id": item}, back, partial(self._change_one, verb, item))
             case "pause" | "resume" if self.given("kind") in tuple(PauseKind):
                 scope = Scope(PauseKind(self.given("kind")), self.given("tenant"), self.given("name"))
-                target, run = self.filters("kind", "tenant", "name"), partial(self._set_paused, verb, scope)
+                target = self.filters("kind", "tenant", "name")
+                run = partial(self._set_paused, verb, scope)
                 return _Action(f"{verb.title()} {scope}", target, self.link("pauses"), run)
             case _:
                 raise InvalidInputError(f"do: {verb!r:.40} is not an action, or its kind is missing")
 
     def _settle_all(self, verb: str) -> _Action:
-        filters, rate = self.filters(*DEAD_FILTERS), require_rate(self._number("rate", DEFAULT_RATE))
+        filters = self.filters(*DEAD_FILTERS)
+        rate = require_rate(self._number("rate", DEFAULT_RATE))
         settle = getattr(self.outbox.dead_letters(**filters), verb)
 
         def run(job: Job, **request: str) -> str:
@@ -145,8 +147,7 @@ class ProgressPage(Page):
 
     template = "progress"
 
-    def read(self) -> dict[str, Any]:
-        """See Page."""
+    def _variables(self) -> dict[str, Any]:
         job = self.background.jobs.get(self.given("job"))
         return {"job": job, "refresh": int(job is not None and not job.result.done())}
 

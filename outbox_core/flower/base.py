@@ -1,10 +1,14 @@
-"""What every page of the tab shares: authentication, permissions, error pages and links."""
+"""What every page of the tab shares: background threads, authentication, permissions, error pages and links."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import threading
+import time
 from base64 import b64decode
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from http import HTTPStatus
 from pathlib import Path
@@ -15,21 +19,115 @@ from flower.views import BaseHandler
 from tornado.web import HTTPError, RequestHandler, authenticated
 
 from outbox_core.common.terminal import login
+from outbox_core.effects.dead_letters import SettleReport
 from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError
 from outbox_core.flower import display
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Hashable
 
-    from outbox_core.flower.background import Background
     from outbox_core.outbox import Outbox
 
+
+_WAIT_S = 0.5
+_FRESH_S = 2.0
+_STALE_S = 60.0
+_COST_FACTOR = 10
+"""A count is reused for this many times as long as it took, which bounds the load on the database."""
+
+_MAX_KEPT = 100
+_MAX_JOBS = 8
+
 _LOOPBACK = frozenset({"127.0.0.1", "::1", "[::1]", "localhost"})
+
 _TIMEOUT_S = 5
 
 
+@dataclass(slots=True)
+class _Count:
+    latest: Future[Any]
+    previous: Future[Any] | None
+    fresh_until: float = float("inf")
+
+
+@dataclass(slots=True)
+class Job:
+    """An operator's action. `result` is its summary, `back` the page to return to, and `total` the previewed count."""
+
+    title: str
+    back: str
+    total: int
+    report: SettleReport = field(default_factory=SettleReport)
+    stopped: bool = False
+    result: Future[str] = field(default_factory=Future)
+
+    def stopping(self) -> bool:
+        """Return whether an operator stopped it or Flower is exiting."""
+        return self.stopped or not threading.main_thread().is_alive()
+
+
+class Background:
+    """The tab's threads, cached counts and recent jobs. They keep the database off Flower's event loop.
+
+    The threads are separate from Flower's, which an outage would fill.
+    """
+
+    def __init__(self) -> None:
+        self.pages = ThreadPoolExecutor(8, "outbox-pages")
+        self.jobs: dict[str, Job] = {}
+        self._counting = ThreadPoolExecutor(3, "outbox-counts")
+        self._counts: dict[Hashable, _Count] = {}
+        self._lock = threading.Lock()
+
+    def count(self, key: Hashable, read: Callable[[], object]) -> Any:
+        """Return a recent result of `read`, or raise its error. Returns None while the first read is in progress."""
+        with self._lock:
+            now = time.monotonic()
+            count = self._counts.pop(key, None)
+            if count is None or now > count.fresh_until:
+                previous = count.latest if count and now < count.fresh_until + _STALE_S else None
+                count = _Count(Future(), previous)
+                count.latest = self._counting.submit(_timed, count, read)
+            self._counts[key] = count
+            if len(self._counts) > _MAX_KEPT:
+                del self._counts[next(iter(self._counts))]
+        usable = count.latest if wait([count.latest], _WAIT_S).done else count.previous
+        return None if usable is None else usable.result()
+
+    def start(self, job_id: str, job: Job, work: Callable[[], str]) -> None:
+        """Run a job in its own thread, and wait briefly for it. Raises InvalidInputError if too many are running."""
+        with self._lock:
+            finished = [key for key, one in self.jobs.items() if one.result.done()]
+            if len(self.jobs) - len(finished) >= _MAX_JOBS:
+                raise InvalidInputError(f"{_MAX_JOBS} actions are running; wait for one, or stop it")
+            for key in finished[:-_MAX_KEPT]:
+                del self.jobs[key]
+            self.jobs[job_id] = job
+        threading.Thread(target=self._run, args=(job, work), name="outbox-action").start()
+        wait([job.result], _WAIT_S)
+
+    def _run(self, job: Job, work: Callable[[], str]) -> None:
+        try:
+            job.result.set_result(work())
+        except Exception as error:  # noqa: BLE001 - shown on the job's page
+            job.result.set_exception(error)
+        with self._lock:
+            self._counts.clear()
+
+
+def _timed(count: _Count, read: Callable[[], object]) -> object:
+    started = time.monotonic()
+    keep_s = _FRESH_S
+    try:
+        result = read()
+        keep_s = max(_FRESH_S, _COST_FACTOR * (time.monotonic() - started))
+        return result
+    finally:
+        count.fresh_until = time.monotonic() + keep_s
+
+
 class Page(BaseHandler):
-    """A page whose `read` runs in a thread and returns the variables of its template."""
+    """A page whose `_variables` runs in a thread and returns the variables of its template."""
 
     template = section = ""
 
@@ -76,13 +174,14 @@ class Page(BaseHandler):
         local = {options.address, self.request.remote_ip, self.request.host_name} <= _LOOPBACK
         return f"{login()} (outbox dev)".strip() if local and os.environ.get("OUTBOX_DEV_FLOWER") else ""
 
-    def read(self) -> dict[str, Any]:
+    def _variables(self) -> dict[str, Any]:
         """Return the template's variables."""
         raise NotImplementedError
 
     async def get(self) -> None:
         """Render the page."""
-        if (variables := await self.in_thread(self.read)) is not None:
+        variables = await self.in_thread(self._variables)
+        if variables is not None:
             self.render(f"outbox_{self.template}.html", **variables)
 
     async def in_thread(self, function: Callable[[], Any]) -> Any:
@@ -90,16 +189,19 @@ class Page(BaseHandler):
         try:
             return await asyncio.wait_for(asyncio.wrap_future(self.background.pages.submit(function)), _TIMEOUT_S)
         except InvalidInputError as error:
-            status, title, text = HTTPStatus.BAD_REQUEST, "Invalid request", str(error)
+            self._render_error(HTTPStatus.BAD_REQUEST, "Invalid request", str(error))
         except (OutboxError, TimeoutError) as error:
             text = str(error) or f"It did not respond within {_TIMEOUT_S} seconds."
-            missing = isinstance(error, DefinitiveError) and type(error).__name__.endswith("NotFoundError")
-            status = HTTPStatus.NOT_FOUND if missing else HTTPStatus.SERVICE_UNAVAILABLE
-            database = "The database" if self.outbox.settings.postgres_url else "MongoDB"
-            title = "Not found" if missing else f"{database} is unavailable"
-        self.set_status(status)
-        self.render("outbox_error.html", title=title, text=text, refresh=5 * (status is HTTPStatus.SERVICE_UNAVAILABLE))
+            if isinstance(error, DefinitiveError) and type(error).__name__.endswith("NotFoundError"):
+                self._render_error(HTTPStatus.NOT_FOUND, "Not found", text)
+            else:
+                database = "The database" if self.outbox.settings.postgres_url else "MongoDB"
+                self._render_error(HTTPStatus.SERVICE_UNAVAILABLE, f"{database} is unavailable", text, refresh=5)
         return None
+
+    def _render_error(self, status: HTTPStatus, title: str, text: str, refresh: int = 0) -> None:
+        self.set_status(status)
+        self.render("outbox_error.html", title=title, text=text, refresh=refresh)
 
     def get_template_namespace(self) -> dict[str, Any]:
         """Add the helpers of the tab's templates. `refresh` is in seconds."""
@@ -109,7 +211,9 @@ class Page(BaseHandler):
     def link(self, page: str = "", /, **query: object) -> str:
         """Return the URL of a page of the tab, without the empty parameters."""
         encoded = urlencode({name: value for name, value in query.items() if value}, errors="replace")
-        return f"{self.reverse_url('main')}outbox{'/' * bool(page)}{page}{'?' * bool(encoded)}{encoded}"
+        path = f"outbox/{page}" if page else "outbox"
+        url = f"{self.reverse_url('main')}{path}"
+        return f"{url}?{encoded}" if encoded else url
 
     def given(self, name: str) -> str:
         """Return a parameter, or "". Flower's `get_argument` would escape it."""

@@ -43,19 +43,21 @@ class OverviewPage(Page):
         else:
             self.redirect(self.link("consumers"))
 
-    def read(self) -> dict[str, Any]:
-        """See Page."""
-        activity, limits = self.outbox.activity(), self.outbox.settings.limits
+    def _variables(self) -> dict[str, Any]:
+        activity = self.outbox.activity()
+        limits = self.outbox.settings.limits
         overview: Overview | None = self.background.count("overview", self.outbox.overview)
         if overview is None:
             return {"overview": None, "refresh": 1}
-        totals, backlog = Counter[str](), Counter[str]()
+        totals = Counter[str]()
+        backlog = Counter[str]()
         for (state, tenant), count in overview.rows.items():
             totals[state] += count
             backlog[tenant] += count if state in (*LIVE, State.BLOCKED) else 0
         backlog.update(overview.undrained)
         backlog.pop(REST, None)
-        overdue, hours = overview.ticks_overdue.get("sweep"), 24 if self.given("hours") == "24" else 1
+        overdue = overview.ticks_overdue.get("sweep")
+        hours = 24 if self.given("hours") == "24" else 1
         failures = {failure.effect_id: (one.minute, failure) for one in activity for failure in one.failures}
         return {
             "overview": overview,
@@ -66,13 +68,14 @@ class OverviewPage(Page):
             "hours": hours,
             "bars": _bars(activity, max([overview.now, *(one.minute for one in activity[-1:])]), hours),
             "failures": sorted(failures.values(), reverse=True)[:_TOP],
-            "refresh": 3 * bool(self.application.options.auto_refresh),
+            "refresh": 3 if self.application.options.auto_refresh else 0,
         }
 
 
 def _bars(activity: Sequence[Activity], now: datetime, minutes: int) -> dict[datetime, Counter[str]]:
     """Sum the activity into equal periods that end with the current minute."""
-    width, end = timedelta(minutes=minutes), now.replace(second=0, microsecond=0) + timedelta(minutes=1)
+    width = timedelta(minutes=minutes)
+    end = now.replace(second=0, microsecond=0) + timedelta(minutes=1)
     bars = {end - (_BARS - index) * width: Counter[str]() for index in range(_BARS)}
     for one in activity:
         bars.get(end + (one.minute - end) // width * width, Counter()).update(done=one.done, failed=one.failed)
@@ -84,9 +87,9 @@ class EffectsPage(Page):
 
     template = section = "effects"
 
-    def read(self) -> dict[str, Any]:
-        """See Page."""
-        state, filters = self.given("state") or State.PENDING, self.filters("tenant", "bot", "since", "until")
+    def _variables(self) -> dict[str, Any]:
+        state = self.given("state") or State.PENDING
+        filters = self.filters("tenant", "bot", "since", "until")
         variables = {"state": state, "states": list(State), "filters": filters, "time_fields": FINISHED_AT}
         if wanted := self.given("id"):
             return {**variables, "rows": self.outbox.find_effects(wanted, filters.get("tenant")), "page": None}
@@ -97,23 +100,31 @@ class EffectsPage(Page):
 class EffectPage(Page):
     """One effect, from its event to its last attempt."""
 
-    template, section = "effect", "effects"
+    template = "effect"
+    section = "effects"
 
-    def read(self) -> dict[str, Any]:
-        """See Page."""
-        effect_id, row = self.given("id"), dict[str, Any]()
+    def _variables(self) -> dict[str, Any]:
+        effect_id = self.given("id")
+        effect: dict[str, Any] = {}
         with suppress(EffectNotFoundError):  # Its run record may remain.
-            row.update(self.outbox.effect(effect_id))
-        story: Any = self.outbox.explain(split_key(effect_id)[0], effect=effect_id, data=True)
-        if "message" in row:
-            arguments: object = {name: read_message(row["message"]).get(name) for name in ("args", "kwargs")}
-        elif row.get("run"):
-            arguments = row["run"].get("args")
+            effect.update(self.outbox.effect(effect_id))
+        explanation: Any = self.outbox.explain(split_key(effect_id)[0], effect=effect_id, data=True)
+        if "message" in effect:
+            arguments: object = {name: read_message(effect["message"]).get(name) for name in ("args", "kwargs")}
+        elif effect.get("run"):
+            arguments = effect["run"].get("args")
         else:
-            subscriptions = self.outbox.subscriptions(story.tenant_id)
-            arguments = next((one.vars for one in subscriptions if one.sub_id == row.get("sub_id")), None)
-        queue, refresh = broker_queue(str(row.get("queue") or "")), 2 * (row.get("state") in (*LIVE, State.BLOCKED))
-        return {"row": row, "story": story, "arguments": arguments, "queue": queue, "refresh": refresh}
+            subscriptions = self.outbox.subscriptions(explanation.tenant_id)
+            arguments = next((one.vars for one in subscriptions if one.sub_id == effect.get("sub_id")), None)
+        queue = broker_queue(str(effect.get("queue") or ""))
+        refresh = 2 if effect.get("state") in (*LIVE, State.BLOCKED) else 0
+        return {
+            "effect": effect,
+            "explanation": explanation,
+            "arguments": arguments,
+            "queue": queue,
+            "refresh": refresh,
+        }
 
 
 class DeadLettersPage(Page):
@@ -121,8 +132,7 @@ class DeadLettersPage(Page):
 
     template = section = "dead"
 
-    def read(self) -> dict[str, Any]:
-        """See Page."""
+    def _variables(self) -> dict[str, Any]:
         filters = self.filters(*DEAD_FILTERS)
         letters = self.outbox.dead_letters(**filters)
         page = letters.page(after=self.given("after"), limit=_ROWS)
@@ -136,10 +146,10 @@ class DeadLettersPage(Page):
 class DeliveryPage(Page):
     """A lifecycle delivery that failed."""
 
-    template, section = "delivery", "dead"
+    template = "delivery"
+    section = "dead"
 
-    def read(self) -> dict[str, Any]:
-        """See Page."""
+    def _variables(self) -> dict[str, Any]:
         whole = self.outbox.dead_letter(self.given("id"))
         if whole.delivery is None:
             raise LetterNotFoundError(f"{whole.letter.letter_id} is not a lifecycle delivery")
@@ -172,8 +182,7 @@ class SubscriptionsPage(_PerTenantPage):
 
     template = section = "subscriptions"
 
-    def read(self) -> dict[str, Any]:
-        """See Page."""
+    def _variables(self) -> dict[str, Any]:
         paused = {(one.scope.kind, one.scope.tenant_id, one.scope.name) for one in self.outbox.paused()}
         listing = self.listing(lambda tenant: ((one.sub_id, one) for one in self.outbox.subscriptions(tenant)))
         return {**listing, "paused": paused}
@@ -184,8 +193,7 @@ class ConsumersPage(_PerTenantPage):
 
     template = section = "consumers"
 
-    def read(self) -> dict[str, Any]:
-        """See Page."""
+    def _variables(self) -> dict[str, Any]:
         return self.listing(self._consumers)
 
     def _consumers(self, tenant: str) -> list[tuple[str, Any]]:
@@ -199,7 +207,6 @@ class PausesPage(Page):
 
     template = section = "pauses"
 
-    def read(self) -> dict[str, Any]:
-        """See Page."""
+    def _variables(self) -> dict[str, Any]:
         pauses = [pause for pause in self.outbox.paused() if pause.scope.key > self.given("after")]
         return {"pauses": pauses[:_ROWS], "after": pauses[_ROWS - 1].scope.key if len(pauses) > _ROWS else ""}

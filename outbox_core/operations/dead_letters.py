@@ -26,11 +26,7 @@ from outbox_core.effects.dead_letters import (
     tenant_of,
 )
 from outbox_core.effects.states import EDGES, State
-from outbox_core.errors import (
-    EffectNotFoundError,
-    InvalidInputError,
-    LetterNotFoundError,
-)
+from outbox_core.errors import EffectNotFoundError, InvalidInputError, LetterNotFoundError
 from outbox_core.lifecycle.consumers import LetterState, letter_of_delivery
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.lifecycle.store import LifecycleDatabase

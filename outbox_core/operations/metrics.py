@@ -1,14 +1,19 @@
-"""Prometheus metric definitions, shared by the exporter, the documentation and the alert rules."""
+"""Prometheus metrics: their definitions, and the collector that serves them."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import logging
+import threading
+import time
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.registry import Collector
 
 from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.errors import OutboxError
 from outbox_core.telemetry.meters import Alarm, Count
 from outbox_core.telemetry.metrics import REST
 
@@ -21,6 +26,10 @@ if TYPE_CHECKING:
     from outbox_core.telemetry.metrics import Overview
 
     Samples = Mapping[tuple[str, ...], float]
+
+_log = logging.getLogger("outbox.metrics")
+_BUSY_SHARE = 10
+"""Wait at least this multiple of the last read's duration, to limit load on a large database."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,11 +50,11 @@ def _counts(counts: Mapping[str, int]) -> Samples:
     return {(name,): float(count) for name, count in counts.items()}
 
 
-def _rows(overview: Overview) -> Samples:
+def _effect_counts(overview: Overview) -> Samples:
     """Include zero counts, because a missing series looks like an exporter outage."""
     states = (*UNFINISHED, State.FAILED)
     present = {state for state, _ in overview.rows}
-    samples: dict[tuple[str, ...], float] = {key: float(rows) for key, rows in overview.rows.items()}
+    samples: dict[tuple[str, ...], float] = {key: float(count) for key, count in overview.rows.items()}
     return samples | {(state.value, REST): 0.0 for state in states if state.value not in present}
 
 
@@ -54,7 +63,7 @@ GAUGES = (
         "outbox_rows",
         "Effects that are not done, by state and tenant. Tenants beyond --top are grouped as _other.",
         ("state", "tenant"),
-        _rows,
+        _effect_counts,
     ),
     Gauge(
         "outbox_oldest_due_seconds",
@@ -158,18 +167,82 @@ COUNTERS: dict[Count, tuple[str, str, str]] = {
 """Metric name (without `_total`), help text and label name of each worker counter."""
 
 
-def families(seen: Overview) -> Iterator[Metric]:
+def families(overview: Overview) -> Iterator[Metric]:
     """Yield every metric family, including those without samples."""
     for gauge in GAUGES:
         family = GaugeMetricFamily(gauge.name, gauge.documentation, labels=gauge.labels)
-        for labels, value in gauge.samples(seen).items():
+        for labels, value in gauge.samples(overview).items():
             family.add_metric(labels, value)
         yield family
     for count, (name, documentation, label) in COUNTERS.items():
         counter = CounterMetricFamily(name, documentation, labels=(label,) if label else ())
         found = {
-            label_value: value for (count_name, label_value), value in seen.counts.items() if count_name == count.value
+            label_value: value
+            for (count_name, label_value), value in overview.counts.items()
+            if count_name == count.value
         }
         for label_value, value in (found or ({} if label else {"": 0.0})).items():
             counter.add_metric((label_value,) if label else (), value)
         yield counter
+
+
+class Snapshots(Collector):
+    """Serve the latest overview as metrics, so a scrape never queries the store.
+
+    A failed read keeps the previous snapshot and sets `outbox_up` to 0. Counters never decrease, even after a database
+    restore, because Prometheus would treat that as a reset and count the whole value again.
+    """
+
+    def __init__(self, read: Callable[[], Overview], clock: Callable[[], float] = time.monotonic) -> None:
+        self._read = read
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._overview: Overview | None = None
+        self._read_at = 0.0
+        self._duration = 0.0
+        self._up = False
+
+    def read(self) -> None:
+        """Take a new snapshot, propagating any error."""
+        started = self._clock()
+        overview = self._read()
+        with self._lock:
+            before = {} if self._overview is None else self._overview.counts
+            counts = {key: max(value, before.get(key, value)) for key, value in overview.counts.items()}
+            self._overview = replace(overview, counts={**before, **counts})
+            self._read_at = self._clock()
+            self._up = True
+            self._duration = self._read_at - started
+
+    def refresh(self, interval: float) -> float:
+        """Take a new snapshot, catching errors, and return the seconds until the next refresh."""
+        try:
+            self.read()
+        except Exception as error:  # noqa: BLE001 - the exporter must survive any failed read
+            if self._up or self._overview is None:
+                expected = isinstance(error, OutboxError)
+                _log.warning(
+                    "could not read the database: %s", error if expected else repr(error), exc_info=not expected
+                )
+            with self._lock:
+                self._up = False
+            return interval
+        return max(interval, _BUSY_SHARE * self._duration)
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metrics of the latest snapshot."""
+        with self._lock:
+            overview = self._overview
+            up = self._up
+            duration = self._duration
+            age = self._clock() - self._read_at
+        yield GaugeMetricFamily("outbox_up", "Whether the last database read succeeded.", value=float(up))
+        if overview is None:
+            return
+        yield GaugeMetricFamily(
+            "outbox_snapshot_age_seconds", "Time since the last successful database read.", value=age
+        )
+        yield GaugeMetricFamily(
+            "outbox_snapshot_seconds", "Duration of the last successful database read.", value=duration
+        )
+        yield from families(overview)

@@ -263,7 +263,7 @@ def extend_flower() -> None:
     def create(self: Any, *args: Any, **options: Any) -> None:
         original(self, *args, **options)
         if hasattr(self.capp, "outbox"):
-            symbol_by_name("outbox_core.flower.routes:add_tab")(self)  # Every celery command imports Flower.
+            symbol_by_name("outbox_core.flower:add_tab")(self)  # Every celery command imports Flower.
 
     flower.__init__ = create
     flower.outbox_tab = None

@@ -7,7 +7,7 @@ import pytest
 import redis
 
 from outbox_core.dev import EmbeddedRedis
-from outbox_core.dev.server import START_WITHIN, port_is_open
+from outbox_core.dev.servers import START_WITHIN, port_is_open
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long

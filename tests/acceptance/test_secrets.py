@@ -23,7 +23,7 @@ from click.testing import CliRunner
 from pymongo import MongoClient
 
 from outbox_core.cli import outbox as commands
-from outbox_core.dev.server import HOST
+from outbox_core.dev.servers import HOST
 from outbox_core.events.subscribing import add_subscription
 from tests.acceptance.collector import Collector, collecting
 from tests.acceptance.stack import ROOT, children, running_stack

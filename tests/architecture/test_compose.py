@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from outbox_core.dev import parts as programs
+from outbox_core.dev import celery_programs as programs
 from outbox_core.settings import variable_names
 
 ROOT = Path(__file__).parents[2]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import outbox_core
-from outbox_core.cli.group import outbox
+from outbox_core.cli import outbox
 from outbox_core.common.limits import Limits, parse_duration
 from outbox_core.effects.states import diagram
 from outbox_core.settings import Settings, parse_count, variable_names

@@ -18,7 +18,7 @@ from pymongo.errors import PyMongoError
 from outbox_core.cli import outbox
 from outbox_core.dev import EmbeddedMongo, Supervisor, find_mongod
 from outbox_core.dev.programs import runnable
-from outbox_core.dev.server import port_is_open
+from outbox_core.dev.servers import port_is_open
 from outbox_core.stores.mongo.client import connect
 from tests.deliveries import issue_payload
 from tests.waiting import wait_until

@@ -12,8 +12,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from outbox_core.cli import outbox
-from outbox_core.cli.group import LazyGroup
+from outbox_core.cli import LazyGroup, outbox
 from outbox_core.cli.output import print_json, table_text
 from outbox_core.common.terminal import exit_code
 from outbox_core.dev import EmbeddedServerError

@@ -19,12 +19,12 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from outbox_core.cli import outbox
-from outbox_core.cli.metrics import Snapshots, _registered
+from outbox_core.cli.monitoring import _registered
 from outbox_core.common.limits import Limits
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.errors import TransientError
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.operations.metrics import COUNTERS, families
+from outbox_core.operations.metrics import COUNTERS, Snapshots, families
 from outbox_core.stores.mongo.client import connect
 from outbox_core.telemetry.meters import Count
 from outbox_core.telemetry.metrics import Overview, Raised
@@ -231,7 +231,7 @@ def test_a_store_that_was_never_there_shows_as_down(caplog: pytest.LogCaptureFix
 
     snapshots = Snapshots(away, clock=lambda: 0.0)
     for _ in range(3):
-        assert snapshots.look(15) == 15
+        assert snapshots.refresh(15) == 15
     (only,) = snapshots.collect()
     assert (only.name, only.samples[0].value) == ("outbox_up", 0.0)
     assert "nobody answers" in caplog.text
@@ -258,19 +258,19 @@ class Looking:
 
 def test_a_large_store_is_looked_at_for_a_tenth_of_the_time_and_one_that_was_away_soon_again() -> None:
     looking = Looking()
-    assert looking.snapshots.look(15) == 15
+    assert looking.snapshots.refresh(15) == 15
     looking.takes = 10.0
-    assert looking.snapshots.look(15) == 100
+    assert looking.snapshots.refresh(15) == 100
     assert looking.shown()["outbox_snapshot_seconds{}"] == 10
     looking.finds = TransientError("nobody answers")
-    assert looking.snapshots.look(15) == 15
+    assert looking.snapshots.refresh(15) == 15
 
 
 def test_a_look_that_meets_what_nobody_thought_of_ends_nothing(caplog: pytest.LogCaptureFixture) -> None:
     looking = Looking()
-    looking.snapshots.look(15)
+    looking.snapshots.refresh(15)
     looking.finds = ValueError("cannot convert float NaN to integer")
-    assert looking.snapshots.look(15) == 15
+    assert looking.snapshots.refresh(15) == 15
     assert looking.shown()["outbox_up{}"] == 0
     assert "NaN" in caplog.text
 
@@ -282,7 +282,7 @@ def test_no_counter_goes_back_while_an_exporter_lives() -> None:
     shown = []
     for counts in ({key: 7.0}, {key: 3.0}, {}, {key: 9.0}):
         looking.finds = Overview(now=datetime.now(UTC), counts=counts)
-        looking.snapshots.look(15)
+        looking.snapshots.refresh(15)
         shown.append(looking.shown()["outbox_fenced_out_total{}"])
     assert shown == [7, 7, 7, 9]
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from outbox_core.dev.server import HOST
+from outbox_core.dev.servers import HOST
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator

@@ -16,7 +16,7 @@ from pymongo import MongoClient
 from pymongo.errors import AutoReconnect, OperationFailure, PyMongoError
 
 from outbox_core.dev import EmbeddedMongo, Process, Supervisor
-from outbox_core.dev.server import HOST, START_WITHIN, port_is_open
+from outbox_core.dev.servers import HOST, START_WITHIN, port_is_open
 from tests.cluster.failpoints import fail_point, turn_off
 from tests.cluster.proxy import Proxy, ProxyThread
 from tests.waiting import wait_until

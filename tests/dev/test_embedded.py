@@ -26,7 +26,7 @@ from outbox_core.dev import (
     find_mongod,
     find_redis,
     programs,
-    server,
+    servers,
 )
 from outbox_core.dev.watchdog import _Child
 from outbox_core.dev.watchdog import main as watchdog_main
@@ -166,7 +166,7 @@ def test_another_server_on_the_port_is_left_alone(mongo_server: EmbeddedMongo) -
 def test_a_folder_in_use_is_one_clear_error(
     kind: type[EmbeddedMongo | EmbeddedRedis], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(server, "_FOLDER_FREE_WITHIN", timedelta(seconds=0.1))
+    monkeypatch.setattr(servers, "_FOLDER_FREE_WITHIN", timedelta(seconds=0.1))
     with kind(tmp_path) as first:
         second = kind(tmp_path)
         with pytest.raises(EmbeddedServerError, match="in use by another running server"):

@@ -26,7 +26,7 @@ from werkzeug.datastructures import EnvironHeaders
 
 from outbox_core import InvalidInputError, Outbox
 from outbox_core.cli import outbox as cli
-from outbox_core.cli.output import parse_time
+from outbox_core.cli.options import parse_time
 from outbox_core.errors import SubscriptionNotFoundError
 from outbox_core.events.bots import Bot
 from outbox_core.handlers import registry

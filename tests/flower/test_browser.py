@@ -6,7 +6,7 @@ import shutil
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from outbox_core.dev.server import port_is_open
+from outbox_core.dev.servers import port_is_open
 from tests.acceptance.conftest import stack  # noqa: F401 - a fixture
 from tests.flower.test_routes import PAGES
 from tests.tasks.deployment import free_ports

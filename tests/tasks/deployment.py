@@ -14,7 +14,7 @@ import pytest
 from pymongo import MongoClient
 
 from outbox_core.dev import EmbeddedRedis, Supervisor
-from outbox_core.dev.server import port_is_open
+from outbox_core.dev.servers import port_is_open
 from outbox_core.settings import Settings
 from tests.acceptance.stack import READY_WITHIN, ROOT, SHORT
 from tests.tasks.shop import build

@@ -12,7 +12,7 @@ from outbox_core.dev import EmbeddedMongo
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.dev.server import EmbeddedServer
+    from outbox_core.dev.servers import EmbeddedServer
 
 _HOME = Path(__file__).parent
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from types import TracebackType
 
-    from outbox_core.dev.server import EmbeddedServer
+    from outbox_core.dev.servers import EmbeddedServer
 
 _HERE = Path(__file__).parent
 _OLDEST_NODE = 20

@@ -12,7 +12,7 @@ from pymongo.errors import BulkWriteError
 from outbox_core import Outbox, TransientError
 from outbox_core.cli import outbox as cli
 from outbox_core.dev import EmbeddedMongo
-from outbox_core.dev.server import START_WITHIN
+from outbox_core.dev.servers import START_WITHIN
 from outbox_core.errors import AccessDeniedError
 from outbox_core.events.append import append_events
 from outbox_core.events.bots import Bot

@@ -24,7 +24,7 @@ from pymongo.errors import (
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.limits import Limits
-from outbox_core.dev.server import HOST
+from outbox_core.dev.servers import HOST
 from outbox_core.errors import AccessDeniedError, ContentionError, TransientError, UnreachableError, UnstorableRowError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.stores.mongo.client import connect

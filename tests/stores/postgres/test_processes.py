@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from outbox_core.dev import Supervisor
-from outbox_core.dev.server import port_is_open
+from outbox_core.dev.servers import port_is_open
 from tests.stores.postgres.deployment import ROOT, Deployment, postgres_server
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until

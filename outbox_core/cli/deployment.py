@@ -1,16 +1,23 @@
-"""`outbox schema` and `outbox restored`: prepare a new, upgraded or restored database."""
+"""`outbox schema`, `outbox restored` and `outbox doctor`: prepare a database, and check a deployment."""
 
 from __future__ import annotations
 
+from contextlib import closing
+from functools import partial
+
 import click
 
-from outbox_core.cli.opening import load_handlers, mongo_database, opened
-from outbox_core.cli.output import echo, json_option, print_json
-from outbox_core.common.terminal import Exit, login, say
+from outbox_core.cli.opening import celery_app, load_handlers, mongo_database, opened
+from outbox_core.cli.options import json_option, required_audit_options
+from outbox_core.cli.output import echo, print_json
+from outbox_core.common.redaction import redact
+from outbox_core.common.terminal import Exit, say
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.model import RESTORED
+from outbox_core.handlers import import_from_here
+from outbox_core.operations.doctor import Doctor
 from outbox_core.operations.restore import declare_restore
-from outbox_core.stores.mongo.admin import MongoRestore, ensure_roles, require_router, shard_by_tenant
+from outbox_core.stores.mongo.admin import ROLES, MongoRestore, ensure_roles, require_router, shard_by_tenant
 
 
 @click.command(short_help="Create or update collections, tables and indexes.")
@@ -39,8 +46,11 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
             require_router(mongo_database(outbox))
         applied = [] if check else list(outbox.ensure_schema())
         pending = list(outbox.pending_schema()) if check else []
-        extra = {"sharded": shard_by_tenant(mongo_database(outbox))} if shard else {}
-        extra |= {"roles": ensure_roles(mongo_database(outbox))} if roles else {}
+        extra = {}
+        if shard:
+            extra["sharded"] = shard_by_tenant(mongo_database(outbox))
+        if roles:
+            extra["roles"] = ensure_roles(mongo_database(outbox))
     if as_json:
         print_json({"applied": applied, "pending": pending, **extra})
     elif check:
@@ -53,8 +63,7 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
 
 
 @click.command(short_help="Hold a restored backup's unfinished work for review.")
-@click.option("--why", required=True, metavar="TEXT", help="Reason for the audit log.")
-@click.option("--by", default="", metavar="WHO", help="Your name for the audit log.  [default: login name]")
+@required_audit_options
 @json_option
 def restored(*, why: str, by: str, as_json: bool) -> None:
     """Declare that MongoDB was restored from a backup. Run this before starting any worker or application.
@@ -66,7 +75,7 @@ def restored(*, why: str, by: str, as_json: bool) -> None:
     JSON: {"effects": N, "counters": N, "consumers": N}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        request = operator_request(by or login(), why, outbox.runtime.entropy.token())
+        request = operator_request(by, why, outbox.runtime.entropy.token())
         load_handlers(outbox)
         writer = MongoRestore(mongo_database(outbox))
         counts = declare_restore(outbox.store, writer, outbox.runtime, request)
@@ -75,3 +84,37 @@ def restored(*, why: str, by: str, as_json: bool) -> None:
         return
     echo("effects held: {effects}; counters raised: {counters}; consumers to reconcile: {consumers}".format(**counts))
     echo(f"review them with: outbox dead list --error-class {RESTORED}")
+
+
+@click.command(short_help="Check the deployment and suggest fixes.")
+@click.option("--role", type=click.Choice(list(ROLES)), default="worker", show_default=True, help="Role to check.")
+@json_option
+@click.pass_context
+def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
+    """Check connections, replica set, privileges, schema, beat, queues, bots and alarms. Changes no stored data.
+
+    Run it with a worker's settings and code. For your own app, use `celery -A APP outbox doctor`. Exits with 1 if any
+    check is an error.
+
+    \b
+    JSON: {"ok": BOOL, "checks": [{"check", "status", "text", "fix"}]}
+    """  # noqa: D301 - click's no-wrap marker
+    from outbox_core.dev.celery_programs import READY_MADE, import_app  # noqa: PLC0415 - only doctor needs Celery
+
+    import_from_here()
+    app = celery_app() or import_app(READY_MADE)
+    app.loader.import_default_modules()
+    checks = Doctor(app.outbox, role, partial(app.outbox_installation.without_workers, own=True))
+    with closing(app.outbox):
+        results = {name: result._replace(text=redact(result.text)) for name, result in checks.results()}
+    healthy = all(result.status != "error" for result in results.values())
+    if as_json:
+        print_json({"ok": healthy, "checks": [{"check": name, **result._asdict()} for name, result in results.items()]})
+    else:
+        for name, result in results.items():
+            echo(f"{result.status:8} {name}: {result.text}")
+            if result.fix:
+                echo(f"{'':8} fix: {result.fix}")
+    if not healthy and not celery_app():
+        say("if you use install(app), check that app instead: celery -A APP outbox doctor")
+    ctx.exit(Exit.OK if healthy else Exit.REFUSED)

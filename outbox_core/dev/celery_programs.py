@@ -1,4 +1,4 @@
-"""The parts of the development stack: its Celery processes, their arguments, and the lock on its folder.
+"""The Celery app and processes that the development stack runs.
 
 Settings are passed in the environment, so secrets never appear in a process list.
 """
@@ -6,26 +6,28 @@ Settings are passed in the environment, so secrets never appear in a process lis
 from __future__ import annotations
 
 import contextlib
-import fcntl
-import os
 import signal
-import time
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any
 
-from outbox_core.dev import EmbeddedServerError, Process, Supervisor
+from celery.app.utils import find_app
+
+from outbox_core.dev.supervisor import EmbeddedServerError, Process, Supervisor
+from outbox_core.errors import ConfigurationError
+from outbox_core.handlers import load_bots, registry
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
 
 READY_MADE = "tasks"
 
-READY_WITHIN = timedelta(seconds=60)
+_READY_WITHIN = timedelta(seconds=60)
 PROGRAM_GRACE = timedelta(seconds=10)
-QUIET = timedelta(seconds=4)
+_LONG_STOP = timedelta(seconds=4)
 """A shutdown that takes longer than this calls `on_long_stop`."""
 _LOG_BYTES = 64 * 1024
 
@@ -45,25 +47,6 @@ def flower(address: str, port: int, app: str = READY_MADE) -> tuple[str, ...]:
     return ("-A", app, "flower", f"--address={address}", f"--port={port}")
 
 
-class Part(Protocol):
-    """A server or a program of the stack."""
-
-    name: str
-
-    @property
-    def log(self) -> Path: ...  # noqa: D102 - the log file
-
-    @property
-    def pid(self) -> int: ...  # noqa: D102 - of the program itself
-
-    @property
-    def running(self) -> bool: ...  # noqa: D102 - started and not yet exited
-
-    def start(self) -> None: ...  # noqa: D102 - returns when ready, or raises EmbeddedServerError
-
-    def stop(self) -> None: ...  # noqa: D102 - graceful and idempotent
-
-
 @dataclass(slots=True)
 class Program:
     """A Celery process in the stack. `is_ready` receives its log output since launch."""
@@ -74,8 +57,8 @@ class Program:
     env: Mapping[str, str]
     supervisor: Supervisor
     is_ready: Callable[[str], bool]
-    grace: timedelta = PROGRAM_GRACE
-    lock_fd: int = -1
+    grace: timedelta
+    lock_fd: int
     on_long_stop: Callable[[], None] | None = None
     _process: Process | None = None
     _log_offset: int = 0
@@ -102,13 +85,13 @@ class Program:
             log=self.log,
             env=self.env,
             stop_grace=self.grace,
-            pass_fds=[self.lock_fd] if self.lock_fd >= 0 else [],
+            pass_fds=[self.lock_fd],
         )
 
     def await_ready(self) -> None:
         """Wait until ready. Raises EmbeddedServerError on exit or timeout."""
         if self._process is not None:
-            self._process.await_ready(lambda: self.is_ready(self._read_log()), READY_WITHIN)
+            self._process.await_ready(lambda: self.is_ready(self._read_log()), _READY_WITHIN)
 
     def start(self) -> None:
         """Start the process and wait until it is ready."""
@@ -121,7 +104,7 @@ class Program:
             return
         # Send SIGTERM only once: a second would turn a warm shutdown into a cold one.
         self._process.signal(signal.SIGTERM)
-        if not self._process.ended_within(min(QUIET, self.grace)):
+        if not self._process.ended_within(min(_LONG_STOP, self.grace)):
             if self.on_long_stop is not None:
                 self.on_long_stop()
             if not self._process.ended_within(self.grace):
@@ -140,20 +123,47 @@ class Program:
         return ""
 
 
-def locked(path: Path, within: timedelta) -> int | None:
-    """Lock a file and return its descriptor, or None if it is still locked after `within`."""
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
-    for _ in _attempts(within):
-        with contextlib.suppress(BlockingIOError):
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return descriptor
-    os.close(descriptor)
-    return None
+@dataclass(frozen=True, slots=True)
+class HostApp:
+    """An app's `celery -A` argument, the queues that its configuration names, and whether it keeps results in Redis."""
+
+    name: str
+    queues: tuple[str, ...]
+    redis_results: bool
+
+    def environment(self, stack: Mapping[str, str]) -> dict[str, str]:
+        """Rename the stack's broker variable to those that override an app's configuration."""
+        variables = dict(stack)
+        url = variables.pop("OUTBOX_BROKER_URL")
+        variables["CELERY_BROKER_URL"] = url
+        if self.redis_results:
+            variables["CELERY_RESULT_BACKEND"] = url
+        return variables
 
 
-def _attempts(within: timedelta) -> Iterator[None]:
-    deadline = time.monotonic() + within.total_seconds()
-    yield
-    while time.monotonic() < deadline:
-        time.sleep(0.05)
-        yield
+def import_app(name: str) -> Any:  # noqa: ANN401 - Celery has no type annotations
+    """Import an app as `celery -A` does. Raises ConfigurationError if that fails or it has no outbox."""
+    try:
+        app = find_app(name)
+        app.loader.import_default_modules()
+        app.amqp.flush_routes()
+        app.finalize()
+    except Exception as error:
+        raise ConfigurationError(f"--app {name} does not load: {type(error).__name__}: {error}") from error
+    if not hasattr(app, "outbox"):
+        raise ConfigurationError(f"--app {name} has no outbox; call install(app) where the app is created")
+    return app
+
+
+def load_app(name: str) -> HostApp:
+    """Import an app and find its queues. Raises ConfigurationError."""
+    app = import_app(name)
+    load_bots(app.outbox.settings.bots)
+    tables = [table for table in app.amqp.routes if hasattr(table, "patterns")]
+    routes = [route for table in tables for route in (*table.map.values(), *table.patterns.values())]
+    named = [route.get("queue") if isinstance(route, Mapping) else route for route in routes]
+    named += [getattr(task, "queue", None) for task in app.tasks.values()]
+    named += [bot.flow.queue or None for bot in registry]
+    queues = {queue.alias or queue.name for queue in app.amqp.queues.values()}
+    queues |= {queue for queue in named if isinstance(queue, str)}
+    return HostApp(name, tuple(sorted(queues)), str(app.conf.result_backend).startswith("redis"))

@@ -1,0 +1,154 @@
+"""Check a deployment, and give a fix for each finding."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from functools import cached_property
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.errors import OutboxError
+from outbox_core.handlers import load_bots, registry
+from outbox_core.stores.mongo.admin import bots_in_use, data_members, missing_privileges
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from outbox_core.operations.api import OperatorMethods
+    from outbox_core.stores.mongo.store import MongoStore
+    from outbox_core.telemetry.metrics import Overview
+
+_SAFE_MEMBERS = 3
+_LATE = timedelta(minutes=1)
+_MAX_LISTED = 5
+
+
+class CheckResult(NamedTuple):
+    """The result of a check. `status` is ok, warning or error."""
+
+    status: str
+    text: str
+    fix: str = ""
+
+
+class _InUse(NamedTuple):
+    """The bots and tasks that stored work refers to, and their named queues."""
+
+    bots: Sequence[str]
+    queues: Sequence[str]
+
+
+class Doctor:
+    """Checks an outbox for a database role.
+
+    `without_workers` takes the named queues in use, and returns the queues that no worker consumes, or None if unknown.
+    """
+
+    def __init__(
+        self, outbox: OperatorMethods, role: str, without_workers: Callable[[Sequence[str]], list[str] | None]
+    ) -> None:
+        self._outbox = outbox
+        self._role = role
+        self._without_workers = without_workers
+
+    def results(self) -> Iterator[tuple[str, CheckResult]]:
+        """Run the checks. A database that fails or has an outdated schema is not read any further."""
+        mongo = self._outbox.settings.uses_mongo
+        basics = {"replica set": self._replica_set, "privileges": self._privileges} if mongo else {}
+        others = {"bots": self._bots, "ticks": self._ticks} if mongo else {}
+        load_bots(self._outbox.settings.bots)
+        named_queues: Sequence[str] = ()
+        for name, check in {**basics, "schema": self._schema, **others, "alarms": self._alarms}.items():
+            try:
+                result = check()
+            except OutboxError as error:
+                yield (
+                    name,
+                    CheckResult("error", str(error), f"check the server, and the address and user in {self._urls}"),
+                )
+                break
+            yield name, result
+            if name == "schema" and result.fix:
+                break
+        else:
+            named_queues = self._in_use.queues if mongo else ()
+        yield "queues", self._queues(named_queues)
+
+    @property
+    def _urls(self) -> str:
+        settings = self._outbox.settings
+        configured = {"OUTBOX_MONGO_URL": settings.uses_mongo, "OUTBOX_POSTGRES_URL": settings.postgres_url}
+        return " or ".join(name for name, is_set in configured.items() if is_set)
+
+    @property
+    def _mongo(self) -> MongoStore:
+        return cast("MongoStore", self._outbox.store)
+
+    @cached_property
+    def _in_use(self) -> _InUse:
+        bots = bots_in_use(self._mongo.database)
+        queues = {*map(broker_queue, self._outbox.store.maintenance.due_queues())}
+        queues |= {bot.flow.queue for bot in registry if bot.bot_id in bots}
+        return _InUse(bots, sorted(queues - {""}))
+
+    @cached_property
+    def _overview(self) -> Overview:
+        return self._outbox.overview()
+
+    def _replica_set(self) -> CheckResult:
+        members = data_members(self._mongo.database)
+        if members is None or members >= _SAFE_MEMBERS:
+            return CheckResult("ok", f"connected to {members} members" if members else "connected to a sharded cluster")
+        return CheckResult("warning", f"connected, but only {members} member(s) hold data", "use three in production")
+
+    def _privileges(self) -> CheckResult:
+        missing = missing_privileges(self._mongo.database, self._role)
+        fix = f"run `outbox schema --roles`, and use a user with the role {self._outbox.settings.mongo_db}-{self._role}"
+        if missing is None:
+            return CheckResult("warning", "no MongoDB user is logged in", fix)
+        return _finding(missing, "the user may not", fix) or CheckResult("ok", f"sufficient for the {self._role} role")
+
+    def _schema(self) -> CheckResult:
+        pending = list(self._outbox.pending_schema())
+        return _finding(pending, "missing steps:", "run `outbox schema`") or CheckResult("ok", "up to date")
+
+    def _bots(self) -> CheckResult:
+        runtime = self._outbox.runtime
+        used = self._in_use.bots
+        unknown = [name for name in used if not (runtime.bots.get(name) or runtime.tasks.get(name))]
+        fix = "add their modules to OUTBOX_BOTS or to the app, on every worker"
+        return _finding(unknown, "unknown bots or tasks:", fix) or CheckResult(
+            "ok", f"all {len(used)} in use are known"
+        )
+
+    def _ticks(self) -> CheckResult:
+        overdue = self._overview.ticks_overdue
+        late = [
+            f"{name} is {overdue[name].total_seconds():.0f} s overdue" if name in overdue else f"{name} has never run"
+            for name in ("drain", "sweep")
+            if overdue.get(name, _LATE) >= _LATE
+        ]
+        fix = "start a worker"
+        return _finding(late, "the outbox's beat tasks:", fix) or CheckResult(
+            "ok", "the outbox's beat tasks run on time"
+        )
+
+    def _alarms(self) -> CheckResult:
+        active = [f"{condition.alarm} ({condition.subject})" for condition in self._overview.conditions]
+        fix = "see docs/runbook.md; an alarm ends 15 minutes after its cause"
+        return _finding(active, "active:", fix, "warning") or CheckResult("ok", "none")
+
+    def _queues(self, named: Sequence[str]) -> CheckResult:
+        try:
+            missing = self._without_workers(named)
+        except OutboxError as error:
+            return CheckResult("error", str(error), "start the broker, or correct its URL")
+        if missing is None:
+            return CheckResult("warning", "workers cannot be asked", "set worker_enable_remote_control")
+        fix = f"start a worker with --queues={','.join(missing)}"
+        return _finding(missing, "no worker consumes", fix) or CheckResult("ok", "each queue has a worker")
+
+
+def _finding(items: list[str], text: str, fix: str, status: str = "error") -> CheckResult | None:
+    more = f" and {len(items) - _MAX_LISTED} more" if len(items) > _MAX_LISTED else ""
+    return CheckResult(status, f"{text} {', '.join(items[:_MAX_LISTED])}{more}", fix) if items else None
