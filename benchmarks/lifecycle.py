@@ -36,13 +36,11 @@ from outbox_core import LifecycleConsumer, Outbox
 from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, Supervisor
 from outbox_core.dev import celery_programs as programs
 from outbox_core.lifecycle.consumers import Start
-from outbox_core.lifecycle.events import CARD_DELETED, LifecycleEvent, Standing
+from outbox_core.lifecycle.events import CARD_DELETED, LifecycleEvent, PriorStatus
 from outbox_core.lifecycle.observers import Observer
 from outbox_core.settings import load_settings
+from outbox_core.stores.codec.lifecycle import CURSORS, OUTBOX, SEQUENCES, event_document
 from outbox_core.stores.mongo.client import DURABLE, connect
-from outbox_core.stores.mongo.lifecycle.documents import event_document
-from outbox_core.stores.mongo.lifecycle.rows import CURSORS
-from outbox_core.stores.mongo.lifecycle.stream import OUTBOX, SEQUENCES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -87,7 +85,7 @@ def fill(database: Mongo, events: int) -> None:
                 task_id=f"card-{number}",
                 deleted_at=deleted_at,
                 prior_column="todo",
-                prior_status=Standing.ACTIVE,
+                prior_status=PriorStatus.ACTIVE,
                 writer_process_id="writer",
                 occurred_at=deleted_at,
             )

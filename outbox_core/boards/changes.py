@@ -11,7 +11,7 @@ from outbox_core.effects.model import BOARD, Attributes, Snapshot
 from outbox_core.errors import CardNotFoundError, InvalidInputError
 from outbox_core.events.model import Event, NewEvent
 from outbox_core.events.transaction import run_once
-from outbox_core.lifecycle.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, Standing
+from outbox_core.lifecycle.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, PriorStatus
 from outbox_core.lifecycle.observers import forbid_in_observer
 
 if TYPE_CHECKING:
@@ -202,10 +202,10 @@ class LifecycleRecorder:
         )
 
 
-def _status(card: Card) -> Standing:
+def _status(card: Card) -> PriorStatus:
     if card.gone:
-        return Standing.DELETED
-    return Standing.ACTIVE if card.archived_at is None else Standing.ARCHIVED
+        return PriorStatus.DELETED
+    return PriorStatus.ACTIVE if card.archived_at is None else PriorStatus.ARCHIVED
 
 
 def deletion_time(card: Card, now: datetime) -> datetime:

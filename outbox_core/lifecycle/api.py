@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import Id, as_id, require_id
-from outbox_core.errors import ConsumerNotFoundError, InvalidInputError
+from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.consumers import (
     Consumer,
     DeliveryLetter,
@@ -17,6 +17,7 @@ from outbox_core.lifecycle.consumers import (
     Start,
     floor_of,
     require_consumer_id,
+    require_registered,
 )
 from outbox_core.lifecycle.events import CARD_DELETED, CARD_RESTORED
 from outbox_core.lifecycle.observers import forbid_in_observer
@@ -64,8 +65,7 @@ class Consumers:
         `start` is "beginning" or "latest". An existing consumer is unchanged, including its start. A retired one is
         reactivated and reconciles first. The id must be stable across restarts (see `require_consumer_id`).
         """
-        host, process_id = socket.gethostname(), os.getpid()
-        wanted = require_consumer_id(consumer_id, host=host, process_id=process_id)
+        wanted = require_consumer_id(consumer_id, host=socket.gethostname(), process_id=os.getpid())
         if start not in set(Start):
             raise InvalidInputError(f"start: {start!r} must be one of {', '.join(Start)}")
         forbid_in_observer("register a consumer")
@@ -78,9 +78,7 @@ class Consumers:
     def get(self, consumer_id: str) -> Consumer:
         """Return a consumer. Raises ConsumerNotFoundError if it is not registered."""
         found = self._store.consumers.look(consumer_id).consumer
-        if found is None:
-            raise ConsumerNotFoundError(f"tenant {self._store.tenant_id} has no consumer {consumer_id!r}")
-        return found
+        return require_registered(found, self._store.tenant_id, consumer_id)
 
     def state(self) -> StreamState:
         """Return the stream's position, its pruning limit and the consumers that hold back pruning."""

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from datetime import datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import require_id
 from outbox_core.common.payload import stored_count, stored_text
-from outbox_core.effects.dead_letters import NEVER, DeadLetter, LetterKind, delivery_letter_id
-from outbox_core.errors import InvalidInputError
+from outbox_core.effects.dead_letters import DeadLetter, LetterKind, delivery_letter_id
+from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
-    from datetime import timedelta
+    from datetime import datetime, timedelta
 
     from outbox_core.lifecycle.events import LifecycleEvent
 
@@ -41,7 +40,7 @@ class LetterState(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Failing:
+class FailedAttempts:
     """The failed attempts at a consumer's next event. The count restarts for each event (L09)."""
 
     event_id: str
@@ -73,7 +72,7 @@ class Consumer:
     lease_until: datetime | None = None
     heartbeat_at: datetime | None = None
     fence: int = 0
-    failing: Failing | None = None
+    failing: FailedAttempts | None = None
     idle_polls: int = 0
     next_poll_at: datetime | None = None
 
@@ -101,6 +100,11 @@ class Lease:
     consumer: Consumer
     fence: int
     taken_at: datetime
+
+    @property
+    def consumer_id(self) -> str:
+        """The leased consumer's id."""
+        return self.consumer.consumer_id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -169,17 +173,11 @@ class PollReport:
 
 
 _HEX = re.compile(r"(?=.*\d)[0-9a-f]{8,}")
-
 _MANY_DIGITS = 5
-
 _TOKEN_CHARS = 16
-
 _TOKEN_NUMBERS = 3
-
 _PROCESS_IDS_FROM = 100
-
 _PART = re.compile(r"[._-]")
-
 _DIGITS = re.compile(r"\d+")
 
 
@@ -191,6 +189,19 @@ def resume_after(cursor: int | None) -> int:
 def lag(cursor: int | None, head: int) -> int:
     """Return how many events a consumer has not acknowledged."""
     return max(0, head - resume_after(cursor))
+
+
+def require_registered(consumer: Consumer | None, tenant_id: str, consumer_id: str) -> Consumer:
+    """Return a consumer that was looked up, or raise ConsumerNotFoundError if there was none."""
+    if consumer is None:
+        raise ConsumerNotFoundError(f"tenant {tenant_id} has no consumer {consumer_id!r}")
+    return consumer
+
+
+def require_active(consumer: Consumer | None, tenant_id: str, consumer_id: str) -> None:
+    """Raise ConsumerNotFoundError or ConsumerRetiredError unless the consumer that was looked up is active."""
+    if require_registered(consumer, tenant_id, consumer_id).retired_at is not None:
+        raise ConsumerRetiredError(f"consumer {consumer_id!r} is retired; register it again to bring it back")
 
 
 def require_consumer_id(text: object, *, host: str, process_id: int) -> str:
@@ -268,7 +279,8 @@ def _valid(cursor: int | None, head: int) -> bool:
 
 def letter_of_delivery(tenant_id: str, letter: Mapping[str, Any]) -> DeadLetter:
     """Return the dead letter for a stored delivery, whose `parked_at` must be a datetime."""
-    consumer_id, event_id = stored_text(letter, "consumer_id"), stored_text(letter, "event_id")
+    consumer_id = stored_text(letter, "consumer_id")
+    event_id = stored_text(letter, "event_id")
     return DeadLetter(
         kind=LetterKind.DELIVERY,
         tenant_id=tenant_id,
@@ -282,24 +294,4 @@ def letter_of_delivery(tenant_id: str, letter: Mapping[str, Any]) -> DeadLetter:
         consumer_id=consumer_id,
         replays=stored_count(letter, "replays"),
         key=letter.get("_id"),
-    )
-
-
-def damaged_delivery(tenant_id: str, consumer_id: str, event_id: str, letter: Mapping[str, Any]) -> DeliveryLetter:
-    """Return the readable fields of a damaged dead-lettered delivery. An invalid `parked_at` becomes NEVER."""
-    parked_at, settled_at, state = (letter.get(name) for name in ("parked_at", "settled_at", "state"))
-    return DeliveryLetter(
-        tenant_id=tenant_id,
-        consumer_id=consumer_id,
-        event_id=event_id,
-        sequence=stored_count(letter, "sequence"),
-        event=None,
-        attempts=stored_count(letter, "attempts"),
-        failure_class=stored_text(letter, "failure_class"),
-        parked_at=parked_at if isinstance(parked_at, datetime) else NEVER,
-        state=LetterState(state) if state in set(LetterState) else LetterState.UNRESOLVED,
-        replays=stored_count(letter, "replays"),
-        settled_at=settled_at if isinstance(settled_at, datetime) else None,
-        settled_by=stored_text(letter, "settled_by"),
-        settled_why=stored_text(letter, "settled_why"),
     )

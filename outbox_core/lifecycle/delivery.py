@@ -96,14 +96,14 @@ class ConsumerPoll:
             if not self._deliver_page(page) or self._after >= page.head:
                 return
 
-    def rest(self) -> None:
+    def release(self) -> None:
         """Release the lease and schedule the next poll, unless the lease was lost."""
         if self.report.poll is Poll.LOST:
             return
         interval = self.runtime.limits.consumer_poll * self.runtime.entropy.jitter()
         delay = _NOW if self.report.more else interval if self.report.wait is None else self.report.wait
         try:
-            self.store.consumers.rest(self.lease, idle=False, delay=delay)
+            self.store.consumers.release(self.lease, idle=False, delay=delay)
         except TransientError as error:
             _log.warning("%s: could not release the lease, which will expire instead: %s", self.named, error)
 
@@ -298,7 +298,7 @@ class ConsumerPoll:
             )
             self.ended(Poll.RETRYING if recorded else Poll.LOST, wait=delay if recorded else None)
             return False
-        if not self.store.consumers.park(
+        if not self.store.consumers.dead_letter(
             self.lease,
             entry,
             read=self._cursor,

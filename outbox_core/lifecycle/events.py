@@ -6,7 +6,7 @@ free text (L03). See docs/decisions/0002.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
@@ -21,7 +21,7 @@ CARD_DELETED = "task:deleted"
 CARD_RESTORED = "task:restored"
 
 
-class Standing(StrEnum):
+class PriorStatus(StrEnum):
     """A card's status before the change. Archived cards can be deleted too."""
 
     ACTIVE = "active"
@@ -63,7 +63,7 @@ class LifecycleChange:
     task_id: str
     deleted_at: datetime
     prior_column: str
-    prior_status: Standing
+    prior_status: PriorStatus
     writer_process_id: str
 
     @property
@@ -83,6 +83,12 @@ class LifecycleEvent(LifecycleChange):
     sequence: int
     occurred_at: datetime
     payload_version: int = PAYLOAD_VERSION
+
+
+def numbered(change: LifecycleChange, tenant_id: str, sequence: int, occurred_at: datetime) -> LifecycleEvent:
+    """Return the event that records a change."""
+    values = {field.name: getattr(change, field.name) for field in fields(LifecycleChange)}
+    return LifecycleEvent(tenant_id=tenant_id, sequence=sequence, occurred_at=occurred_at, **values)
 
 
 @dataclass(frozen=True, slots=True)

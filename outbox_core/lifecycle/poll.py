@@ -75,7 +75,7 @@ def _poll(store: LifecycleStore, runtime: Runtime, observer: Observer) -> PollRe
             if replay_letters(turn):
                 turn.work()
         finally:
-            turn.rest()
+            turn.release()
     return turn.report
 
 

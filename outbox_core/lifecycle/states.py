@@ -66,8 +66,8 @@ class DeliveryEdge:
     """One write to a consumer's record.
 
     All edges except `register` require that the consumer is not retired. Moving the cursor to an event requires that it
-    is unchanged since it was read (L07). `audit` is the code of the audit record committed with the write. `voids`
-    releases the lease, so late writes under it are rejected even if the fence is unchanged.
+    is unchanged since it was read (L07). `audit` is the code of the audit record committed with the write. After an
+    edge that `releases_lease`, late writes under that lease are rejected even if the fence is unchanged.
     """
 
     name: str
@@ -75,7 +75,7 @@ class DeliveryEdge:
     cursor: CursorChange = CursorChange.KEEP
     failing: FailureChange = FailureChange.KEEP
     audit: str = ""
-    voids: bool = False
+    releases_lease: bool = False
     promise: str
 
 
@@ -84,7 +84,7 @@ REGISTER = DeliveryEdge(
     fence=DeliveryFence.NONE,
     failing=FailureChange.CLEAR,
     audit=AUDIT_REGISTERED,
-    voids=True,
+    releases_lease=True,
     promise="L05",
 )
 LEASE = DeliveryEdge(name="lease", fence=DeliveryFence.MINT, promise="L07")
@@ -102,7 +102,7 @@ SUPERSEDE = DeliveryEdge(
     promise="L18",
 )
 FAIL = DeliveryEdge(name="fail", fence=DeliveryFence.HOLD, failing=FailureChange.COUNT, promise="L09")
-PARK = DeliveryEdge(
+DEAD_LETTER = DeliveryEdge(
     name="park",
     fence=DeliveryFence.HOLD,
     cursor=CursorChange.EVENT,
@@ -119,13 +119,13 @@ RECONCILE = DeliveryEdge(
     promise="L12",
 )
 STOP = DeliveryEdge(name="stop", fence=DeliveryFence.HOLD, promise="L12")
-REST = DeliveryEdge(name="rest", fence=DeliveryFence.HOLD, voids=True, promise="L15")
+RELEASE = DeliveryEdge(name="rest", fence=DeliveryFence.HOLD, releases_lease=True, promise="L15")
 ASK_RECONCILE = DeliveryEdge(
     name="ask_reconcile",
     fence=DeliveryFence.MINT,
     failing=FailureChange.CLEAR,
     audit=AUDIT_RECONCILE_ASKED,
-    voids=True,
+    releases_lease=True,
     promise="L12",
 )
 SKIP = DeliveryEdge(
@@ -134,12 +134,17 @@ SKIP = DeliveryEdge(
     cursor=CursorChange.HEAD,
     failing=FailureChange.CLEAR,
     audit=AUDIT_SKIPPED,
-    voids=True,
+    releases_lease=True,
     promise="L12",
 )
 ASK_REPLAY = DeliveryEdge(name="ask_replay", fence=DeliveryFence.NONE, audit=AUDIT_REPLAYED, promise="L11")
 RETIRE = DeliveryEdge(
-    name="retire", fence=DeliveryFence.MINT, failing=FailureChange.CLEAR, audit=AUDIT_RETIRED, voids=True, promise="L14"
+    name="retire",
+    fence=DeliveryFence.MINT,
+    failing=FailureChange.CLEAR,
+    audit=AUDIT_RETIRED,
+    releases_lease=True,
+    promise="L14",
 )
 
 EDGES = (
@@ -150,10 +155,10 @@ EDGES = (
     ACK,
     SUPERSEDE,
     FAIL,
-    PARK,
+    DEAD_LETTER,
     RECONCILE,
     STOP,
-    REST,
+    RELEASE,
     ASK_RECONCILE,
     SKIP,
     ASK_REPLAY,

@@ -182,7 +182,7 @@ class ConsumerStore(Protocol):
     def fail(self, lease: Lease, *, event_id: str, attempts: int, delay: timedelta, failure_class: str) -> bool:
         """Record the failed attempts at the next event and schedule its retry (L09)."""
 
-    def park(
+    def dead_letter(
         self,
         lease: Lease,
         entry: StreamEntry,
@@ -206,7 +206,7 @@ class ConsumerStore(Protocol):
     def stop(self, lease: Lease, why: str) -> bool:
         """Stop the consumer, with a reason, until an operator requests `reconcile` or `skip`."""
 
-    def rest(self, lease: Lease, *, idle: bool, delay: timedelta) -> bool:
+    def release(self, lease: Lease, *, idle: bool, delay: timedelta) -> bool:
         """Release the lease and schedule a poll after `delay`. Increment idle polls if `idle`, else reset them (L15).
 
         The fence is unchanged, and late writes under this lease are rejected.
@@ -236,7 +236,9 @@ class ConsumerStore(Protocol):
         Resolves its dead letters and revokes any lease. Returns False if already retired. Raises ConsumerNotFoundError.
         """
 
-    def set_paused(self, consumer_ids: Iterable[str] | None, said: OperatorRequest, *, paused: bool) -> Sequence[str]:
+    def set_paused(
+        self, consumer_ids: Iterable[str] | None, request: OperatorRequest, *, paused: bool
+    ) -> Sequence[str]:
         """Pause or resume these consumers (None for all) and return the ids this operation changed (O09). Audited.
 
         Retired consumers are skipped. `Pauses.all` lists each pause.
@@ -251,7 +253,7 @@ class ConsumerStore(Protocol):
         """Return a dead letter, or raise LetterNotFoundError."""
 
     def dead(
-        self, asked: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
+        self, criteria: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
     ) -> Sequence[Mapping[str, Any]]:
         """Return raw unresolved dead letters after `after`, sorted by `parked_at` and key.
 
@@ -259,7 +261,7 @@ class ConsumerStore(Protocol):
         matches. Reads only the documents it returns.
         """
 
-    def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
+    def dead_counts(self, criteria: DeadFilter) -> Mapping[LetterGroup, int]:
         """Count what `dead` would return, by consumer and error class, using only the index."""
 
     def ask_replay(

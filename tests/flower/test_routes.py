@@ -127,7 +127,7 @@ def test_every_page_renders_when_empty_and_flower_links_to_the_tab(flower):
 def test_every_link_keeps_the_prefix_and_every_value_is_redacted_text(flower, app, fail, mongo_harness):
     fail("acme")
     store, message = mongo_harness.acme, '{"args": ["hunter2"], "argsrepr": "hidden", "kwargs": {"odd": "\\ud800"}}'
-    store.consumers.park(begun(store), tell_many(store, 2)[0], read=0, attempts=10, failure_class="KeyError")
+    store.consumers.dead_letter(begun(store), tell_many(store, 2)[0], read=0, attempts=10, failure_class="KeyError")
     app.outbox.enqueue(NewTask(tenant_id="acme", task_id="t", bot_id="task", message=message))
     app.outbox.pause_subscription("acme", "s", by=MARKUP, why=MARKUP)
     client, waiting, seen = flower(url_prefix="ops/flower", **BASIC), {"/ops/flower/outbox"}, {}

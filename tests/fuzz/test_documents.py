@@ -98,8 +98,8 @@ class World:
             lease = store.consumers.lease("cache", "worker", timedelta(seconds=15))
             assert lease is not None
             (entry,) = store.stream.read_after(0, 1).entries
-            assert store.consumers.park(lease, entry, read=None, attempts=10, failure_class="ValueError")
-            assert store.consumers.rest(lease, idle=False, delay=timedelta(0))
+            assert store.consumers.dead_letter(lease, entry, read=None, attempts=10, failure_class="ValueError")
+            assert store.consumers.release(lease, idle=False, delay=timedelta(0))
         for bot_id in ("idle", "resting"):
             harness.store.pauses.pause(Scope(PauseKind.BOT, ACME, bot_id), said())
         harness.store.pauses.resume(Scope(PauseKind.BOT, ACME, "resting"), said())

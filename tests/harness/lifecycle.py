@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.errors import ContentionError
 from outbox_core.lifecycle.consumers import Start
-from outbox_core.lifecycle.events import CARD_DELETED, LifecycleChange, LifecycleEvent, Standing
+from outbox_core.lifecycle.events import CARD_DELETED, LifecycleChange, LifecycleEvent, PriorStatus
 
 if TYPE_CHECKING:
     from outbox_core.lifecycle.consumers import Consumer, Lease
@@ -25,7 +25,7 @@ def deletion(number: int = 1, **more: Any) -> LifecycleChange:
         "task_id": f"c{number}",
         "deleted_at": FIRST_DELETION + timedelta(milliseconds=number),
         "prior_column": "todo",
-        "prior_status": Standing.ACTIVE,
+        "prior_status": PriorStatus.ACTIVE,
         "writer_process_id": "writer-1",
         **more,
     }

@@ -11,7 +11,7 @@ import pytest
 
 from outbox_core.errors import ObserverActedError
 from outbox_core.lifecycle.consumers import Poll, PollReport, Start
-from outbox_core.lifecycle.events import CARD_DELETED, LifecycleEvent, Standing
+from outbox_core.lifecycle.events import CARD_DELETED, LifecycleEvent, PriorStatus
 from outbox_core.lifecycle.listeners import ProcessListeners
 from outbox_core.lifecycle.observers import observing
 from outbox_core.lifecycle.poll import observe_lifecycle
@@ -34,7 +34,7 @@ def event(number: int = 1) -> LifecycleEvent:
         task_id=f"c{number}",
         deleted_at=at,
         prior_column="todo",
-        prior_status=Standing.ACTIVE,
+        prior_status=PriorStatus.ACTIVE,
         writer_process_id="writer",
         tenant_id="acme",
         sequence=number,

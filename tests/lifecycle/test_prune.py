@@ -54,7 +54,7 @@ def level(store: TenantStore, *consumers: str, at: int | None = None) -> None:
     for name in consumers:
         taken = begun(store, name)
         assert store.consumers.acknowledge(taken, read=0, sequence=store.stream.head() if at is None else at)
-        assert store.consumers.rest(taken, idle=False, delay=timedelta(0))
+        assert store.consumers.release(taken, idle=False, delay=timedelta(0))
 
 
 @pytest.mark.promise("L13")
@@ -199,7 +199,7 @@ def test_resolved_letters_go_after_the_retention_and_unresolved_ones_stay_with_t
     taken = begun(store)
     first, second = tell_many(store, 2)
     for event in (first, second):
-        assert store.consumers.park(taken, event, read=event.sequence - 1, attempts=10, failure_class="KeyError")
+        assert store.consumers.dead_letter(taken, event, read=event.sequence - 1, attempts=10, failure_class="KeyError")
     harness.advance(LONG)
     assert store.consumers.resolve("cache", first.event_id, "ann", "seen to")
     # It is its resolution that has to be old, not the letter.

@@ -139,7 +139,7 @@ class LifecycleLockstep(TwoStores):
         def call(one: Harness) -> object:
             consumers, lease = one.store.tenant(tenant).consumers, leases[one.name]
             if what in {"rest", "idle"}:
-                return consumers.rest(lease, idle=what == "idle", delay=delay)
+                return consumers.release(lease, idle=what == "idle", delay=delay)
             if what == "fail":
                 return consumers.fail(lease, event_id="e1", attempts=2, delay=delay, failure_class="ValueError")
             if what == "renew":
@@ -186,7 +186,7 @@ class LifecycleLockstep(TwoStores):
             entry = _entry(store, max(0, read or 0), unreadable=unreadable)
             if entry is None:
                 return None
-            return store.consumers.park(lease, entry, read=read, attempts=10, failure_class="ValueError")
+            return store.consumers.dead_letter(lease, entry, read=read, attempts=10, failure_class="ValueError")
 
         self.both(call)
 

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
+from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS
 from outbox_core.stores.memory.documents import storable_document
 from outbox_core.stores.memory.effects.rows import due_time
-from outbox_core.stores.memory.lifecycle.rows import CURSORS, LETTERS, active, leased
+from outbox_core.stores.memory.lifecycle.consumers import is_pollable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -168,8 +169,6 @@ def _is_due(document: Document, consumer_ids: Sequence[str], now: datetime, limi
     due = document.get("next_poll_at")
     return (
         document.get("consumer_id") in consumer_ids
-        and active(document)
-        and not document.get("stopped_for")
-        and not leased(document, now, limits.longest_consumer_lease + limits.op_timeout)
+        and is_pollable(document, now, limits)
         and (not isinstance(due, datetime) or due <= now)
     )

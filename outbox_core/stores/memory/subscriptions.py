@@ -16,7 +16,7 @@ from outbox_core.stores.codec.events import (
     subscription_or_error,
 )
 from outbox_core.stores.memory.documents import require_storable, storable_document
-from outbox_core.stores.memory.pauses import mark_rule, pauses_of_rules
+from outbox_core.stores.memory.pauses import mark_subscription, pauses_of_tenant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -42,7 +42,7 @@ class MemorySubscriptions:
         document = require_storable(encode_subscription(subscription), f"subscription {subscription.sub_id}")
         with self._database.lock:
             added = self._database.insert(_SUBSCRIPTIONS, document) is None
-            mark_rule(self._database, subscription)
+            mark_subscription(self._database, subscription)
             return added
 
     def enabled(self, unreadable: Callable[[str], object] | None = None) -> Sequence[Subscription]:
@@ -65,7 +65,7 @@ class MemorySubscriptions:
             document = encode_subscription(changed)
             kept = {name: value for name, value in stored.items() if name not in BOT_MARKS}
             self._database.put(_SUBSCRIPTIONS, storable_document(kept | {name: document[name] for name in EDITABLE}))
-            mark_rule(self._database, changed)
+            mark_subscription(self._database, changed)
             return require_readable(self.get([sub_id]).get(sub_id), self._tenant_id, sub_id)
 
     def set_enabled(self, sub_id: str, *, enabled: bool, horizon: Horizon | None = None) -> bool:
@@ -112,7 +112,7 @@ class MemorySubscriptions:
         return readable_subscriptions(_subscription(one["rule"]) for one in versions if one["sub_id"] == sub_id)
 
     def pauses(self) -> frozenset[Scope]:
-        return pauses_of_rules(self._database, self._tenant_id)
+        return pauses_of_tenant(self._database, self._tenant_id)
 
     def remove(self, sub_id: str) -> bool:
         with self._database.lock:

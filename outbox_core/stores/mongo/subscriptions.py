@@ -132,7 +132,7 @@ class MongoSubscriptions:
         return self._history.versions(self._tenant, sub_id)
 
     def pauses(self) -> frozenset[Scope]:
-        return self._pauses.of_rules(self._tenant)
+        return self._pauses.of_tenant(self._tenant)
 
     def remove(self, sub_id: str) -> bool:
         with translated():

@@ -89,9 +89,9 @@ class PostgresConsumers(DeadLetters):
                 delivery.RETIRE, consumer_id, "retired_at = now()", transaction, by=by, why=why, detail=detail
             )
 
-    def set_paused(self, consumer_ids: Iterable[str] | None, said: OperatorRequest, *, paused: bool) -> list[str]:
+    def set_paused(self, consumer_ids: Iterable[str] | None, request: OperatorRequest, *, paused: bool) -> list[str]:
         ids = {one.consumer_id for one in self.all()} if consumer_ids is None else set(consumer_ids)
-        code, detail = AUDIT_PAUSED if paused else AUDIT_RESUMED, {"kind": "consumer", "operation": said.operation}
+        code, detail = AUDIT_PAUSED if paused else AUDIT_RESUMED, {"kind": "consumer", "operation": request.operation}
         statement = f"""UPDATE OUTBOX.consumers
             SET paused_at = CASE WHEN %(paused)s THEN now() END, paused_by = %(by)s, paused_why = %(why)s, {DUE_NOW}
             WHERE {ONE} AND retired_at IS NULL AND (paused_at IS NULL) = %(paused)s RETURNING 1"""
@@ -100,7 +100,9 @@ class PostgresConsumers(DeadLetters):
                 one
                 for one in sorted(ids)
                 if self._was_audited(transaction, code, one, detail)
-                or self._audited(statement, transaction, code, one, detail, by=said.by, why=said.why, paused=paused)
+                or self._audited(
+                    statement, transaction, code, one, detail, by=request.by, why=request.why, paused=paused
+                )
             ]
 
     def lags(self) -> dict[str, int]:

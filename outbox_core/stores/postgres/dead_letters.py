@@ -42,7 +42,7 @@ _DEAD = """FROM OUTBOX.dead_letters WHERE tenant_id = %(tenant)s AND state = 'un
 class DeadLetters(Leasing):
     """The part of ports.consumers.Consumers that handles dead letters."""
 
-    def park(
+    def dead_letter(
         self,
         lease: Lease,
         entry: StreamEntry,
@@ -54,7 +54,9 @@ class DeadLetters(Leasing):
     ) -> bool:
         detail = {"event_id": entry.event_id, "attempts": attempts}
         with self._query.atomic() as transaction:
-            if self._apply(delivery.PARK, lease, "", transaction, read=read, sequence=entry.sequence, detail=detail):
+            if self._apply(
+                delivery.DEAD_LETTER, lease, "", transaction, read=read, sequence=entry.sequence, detail=detail
+            ):
                 self._query(
                     f"""INSERT INTO OUTBOX.dead_letters
                         (tenant_id, consumer_id, event_id, sequence, event, attempts, failure_class, traceback)
@@ -62,7 +64,7 @@ class DeadLetters(Leasing):
                         %(traceback)s)
                     ON CONFLICT (tenant_id, consumer_id, event_id) DO UPDATE SET {_FAILED}""",
                     transaction,
-                    consumer=lease.consumer.consumer_id,
+                    consumer=lease.consumer_id,
                     sequence=entry.sequence,
                     event=json.dumps(asdict(entry), default=str) if isinstance(entry, LifecycleEvent) else None,
                     kind=failure_class,
@@ -89,21 +91,21 @@ class DeadLetters(Leasing):
             raise LetterNotFoundError(f"consumer {consumer_id!r} has no dead letter {event_id!r}")
         return _letter_of(rows[0])
 
-    def dead(self, asked: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100) -> list[Row]:
+    def dead(self, criteria: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100) -> list[Row]:
         later = f"AND (parked_at, {_ID}) > (%(at)s, %(key)s)" if after else ""
         return self._query(
             f"SELECT *, {_ID} AS _id {_DEAD} {later} ORDER BY parked_at, _id LIMIT %(limit)s",
-            **asdict(asked),
+            **asdict(criteria),
             **({"at": after.parked_at, "key": str(after.key)} if after else {}),
-            wanted=asked.asks_for(LetterKind.DELIVERY),
+            wanted=criteria.asks_for(LetterKind.DELIVERY),
             limit=limit,
         )
 
-    def dead_counts(self, asked: DeadFilter) -> dict[LetterGroup, int]:
+    def dead_counts(self, criteria: DeadFilter) -> dict[LetterGroup, int]:
         statement, kind = f"SELECT consumer_id, failure_class, count(*) {_DEAD} GROUP BY 1, 2", LetterKind.DELIVERY
         return {
             LetterGroup(kind=kind, name=row["consumer_id"], error_class=row["failure_class"]): row["count"]
-            for row in self._query(statement, **asdict(asked), wanted=asked.asks_for(kind))
+            for row in self._query(statement, **asdict(criteria), wanted=criteria.asks_for(kind))
         }
 
     def ask_replay(
@@ -128,7 +130,7 @@ class DeadLetters(Leasing):
 
     def replayed_in(self, transaction: Transaction, lease: Lease, event_id: str, *, why: str) -> None:
         if not self._end_replay(transaction, lease, RESOLVE, event_id=event_id, why=why):
-            raise LeaseLostError(f"consumer {lease.consumer.consumer_id}: the lease was lost or the replay has ended")
+            raise LeaseLostError(f"consumer {lease.consumer_id}: the lease was lost or the replay has ended")
 
     def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
         failure = {"event_id": event_id, "kind": failure_class, "traceback": traceback}
@@ -140,7 +142,7 @@ class DeadLetters(Leasing):
         if not self._apply(delivery.RENEW, lease, "heartbeat_at = now()", transaction):
             return None
         statement = f"UPDATE OUTBOX.dead_letters SET {assignments} WHERE {_LETTER} AND state = 'replaying' RETURNING 1"
-        consumer_id = lease.consumer.consumer_id
+        consumer_id = lease.consumer_id
         return bool(self._query(statement, transaction, consumer=consumer_id, by=consumer_id, **values))
 
     def resolve(

@@ -9,7 +9,7 @@ from psycopg.types.json import Jsonb
 
 from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, LeaseLostError
 from outbox_core.lifecycle import states as delivery
-from outbox_core.lifecycle.consumers import Consumer, Failing, Lease, Start
+from outbox_core.lifecycle.consumers import Consumer, FailedAttempts, Lease, Start
 from outbox_core.lifecycle.states import CursorChange, DeliveryEdge, DeliveryFence
 from outbox_core.stores.postgres.stream import HEAD
 
@@ -36,7 +36,7 @@ def consumer_of(row: Row) -> Consumer:
         start=Start(row["start"]),
         cursor=None if cursor is None else max(cursor, -1),
         failing=row["next_attempt_at"]
-        and Failing(event_id=row["failing_event_id"], **{name: row[name] for name in failure}),
+        and FailedAttempts(event_id=row["failing_event_id"], **{name: row[name] for name in failure}),
     )
 
 
@@ -75,7 +75,7 @@ class Leasing:
         self, transaction: Transaction, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()
     ) -> None:
         if not self._acknowledge(transaction, lease, read, sequence, superseded):
-            raise LeaseLostError(f"consumer {lease.consumer.consumer_id}: the lease was lost or the cursor has moved")
+            raise LeaseLostError(f"consumer {lease.consumer_id}: the lease was lost or the cursor has moved")
 
     def fail(self, lease: Lease, *, event_id: str, attempts: int, delay: timedelta, failure_class: str) -> bool:
         failure = """failing_event_id = %(event)s, attempts = %(attempts)s, failure_class = %(kind)s,
@@ -94,9 +94,9 @@ class Leasing:
     def stop(self, lease: Lease, why: str) -> bool:
         return self._apply(delivery.STOP, lease, "stopped_for = %(why)s", why=why)
 
-    def rest(self, lease: Lease, *, idle: bool, delay: timedelta) -> bool:
+    def release(self, lease: Lease, *, idle: bool, delay: timedelta) -> bool:
         later = f"idle_polls = {'idle_polls + 1' if idle else 0}, next_poll_at = now() + %(delay)s"
-        return self._apply(delivery.REST, lease, later, delay=delay) or self._matches(lease, "lease_owner = ''")
+        return self._apply(delivery.RELEASE, lease, later, delay=delay) or self._matches(lease, "lease_owner = ''")
 
     def _acknowledge(
         self, transaction: Transaction | None, lease: Lease, read: int | None, sequence: int, superseded: Sequence[str]
@@ -121,7 +121,7 @@ class Leasing:
             "fence = fence + 1": edge.fence is DeliveryFence.MINT,
             "last_acked_sequence = %(sequence)s": edge.cursor is not CursorChange.KEEP,
             "next_attempt_at = NULL": edge.failing is delivery.FailureChange.CLEAR,
-            "lease_owner = '', lease_until = NULL": edge.voids,
+            "lease_owner = '', lease_until = NULL": edge.releases_lease,
         }
         where = f"{ONE} AND retired_at IS NULL"
         if isinstance(target, Lease):
@@ -166,7 +166,7 @@ class Leasing:
         statement = (
             f"SELECT 1 FROM OUTBOX.consumers WHERE {ONE} AND retired_at IS NULL AND fence = %(fence)s AND {condition}"
         )
-        return bool(self._query(statement, consumer=lease.consumer.consumer_id, fence=lease.fence, **values))
+        return bool(self._query(statement, consumer=lease.consumer_id, fence=lease.fence, **values))
 
     def _lock(self, transaction: Transaction, consumer_id: str, *, even_retired: bool = False) -> Row:
         """Return a consumer's row and the `head`. Every transaction locks the consumer before its dead letters."""

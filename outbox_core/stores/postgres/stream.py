@@ -9,7 +9,7 @@ from __future__ import annotations
 from datetime import UTC
 from typing import TYPE_CHECKING
 
-from outbox_core.lifecycle.events import EVENT_TYPES, PAYLOAD_VERSION, LifecycleEvent, Standing, UnreadableEvent
+from outbox_core.lifecycle.events import EVENT_TYPES, PAYLOAD_VERSION, LifecycleEvent, PriorStatus, UnreadableEvent
 from outbox_core.lifecycle.store import StreamPage
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def event_of(row: Row) -> LifecycleEvent:
         task_id=row["task_id"],
         deleted_at=row["deleted_at"].astimezone(UTC),
         prior_column=row["prior_column"],
-        prior_status=Standing(row["prior_status"]),
+        prior_status=PriorStatus(row["prior_status"]),
         writer_process_id=row["writer_process_id"],
         occurred_at=row["occurred_at"].astimezone(UTC),
     )

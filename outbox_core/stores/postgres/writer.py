@@ -21,7 +21,7 @@ from outbox_core.errors import (
     InvalidInputError,
     RowNotFoundError,
 )
-from outbox_core.lifecycle.events import CARD_DELETED, EVENT_TYPES, Standing
+from outbox_core.lifecycle.events import CARD_DELETED, EVENT_TYPES, PriorStatus
 from outbox_core.stores.postgres.database import translated
 from outbox_core.stores.postgres.stream import APPEND, event_of
 from outbox_core.stores.postgres.table import OBSERVED
@@ -90,7 +90,7 @@ class PostgresWriter:
             **dict.fromkeys(("task_id", "row_id"), row_id),
             "id_prefix": EVENT_TYPES[change.event_type].id_prefix,
             "prior_column": "",
-            "prior_status": (Standing.ACTIVE if deleting else Standing.DELETED).value,
+            "prior_status": (PriorStatus.ACTIVE if deleting else PriorStatus.DELETED).value,
         }
         column, zone = table.deleted_at.sql, " AT TIME ZONE 'UTC'" if table.deleted_at.type == "timestamp" else ""
         stored = f"(SELECT max(t.{column}){zone} FROM {table.sql} t WHERE {row} AND t.{column} >= 'epoch')"

@@ -131,7 +131,7 @@ _OF_EVERY_USE = {
     "consumers.look",
     "consumers.lease",
     "consumers.letters",
-    "consumers.rest",
+    "consumers.release",
     "stream.read_after",
 }
 _FOREIGN = {RUN, OBSERVE, REBUILD}

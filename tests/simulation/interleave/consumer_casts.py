@@ -465,8 +465,8 @@ def _replayed(stage: Stage, *fails: str) -> Judge:
         taken = consumers.lease("cache", "first:1", timedelta(seconds=15))
         assert taken is not None
         (entry, _) = first.store.stream.read_after(0, 10).entries
-        assert consumers.park(taken, entry, read=None, attempts=10, failure_class="ValueError")
-        assert consumers.rest(taken, idle=False, delay=timedelta(0))
+        assert consumers.dead_letter(taken, entry, read=None, attempts=10, failure_class="ValueError")
+        assert consumers.release(taken, idle=False, delay=timedelta(0))
 
     def deleted_before(first: Stage) -> None:
         put_cards(first.store, "c1", "c2")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, LeaseLostError
-from outbox_core.lifecycle.consumers import Failing, LetterState, Start, floor_of
+from outbox_core.lifecycle.consumers import FailedAttempts, LetterState, Start, floor_of
 from tests.harness.examples import said
 from tests.harness.lifecycle import CURSORS, LEASE, begun, codes, lease, register, row, tell_many
 
@@ -155,13 +155,13 @@ LATE_WRITES: dict[str, Callable[[TenantStore, Lease], object]] = {
     "fail": lambda store, late: store.consumers.fail(
         late, event_id="e", attempts=1, delay=SECOND, failure_class="ValueError"
     ),
-    "park": lambda store, late: store.consumers.park(
+    "park": lambda store, late: store.consumers.dead_letter(
         late, store.stream.read_after(0, 1).entries[0], read=0, attempts=10, failure_class="ValueError"
     ),
     "reconciled": lambda store, late: store.consumers.reconciled(late, head=2, why="late"),
     "begin": lambda store, late: store.consumers.begin(late),
     "stop": lambda store, late: store.consumers.stop(late, "late"),
-    "rest": lambda store, late: store.consumers.rest(late, idle=True, delay=DAY),
+    "rest": lambda store, late: store.consumers.release(late, idle=True, delay=DAY),
     "replayed": lambda store, late: store.consumers.replayed(late, "e", why="late"),
     "replay_failed": lambda store, late: store.consumers.replay_failed(late, "e", failure_class="ValueError"),
 }
@@ -186,7 +186,7 @@ def _marked_retired(store: TenantStore, harness: Harness, taken: Lease) -> None:
 
 def _given_back(store: TenantStore, harness: Harness, taken: Lease) -> None:
     del harness
-    assert store.consumers.rest(taken, idle=False, delay=DAY)
+    assert store.consumers.release(taken, idle=False, delay=DAY)
 
 
 def _skipped(store: TenantStore, harness: Harness, taken: Lease) -> None:
@@ -346,12 +346,12 @@ def test_resting_gives_the_lease_back_and_counts_idle_polls(harness: Harness) ->
     register(harness.acme)
     consumers = harness.acme.consumers
     for polls in (1, 2):
-        assert consumers.rest(lease(harness.acme, owner=f"w{polls}"), idle=True, delay=timedelta(minutes=1))
+        assert consumers.release(lease(harness.acme, owner=f"w{polls}"), idle=True, delay=timedelta(minutes=1))
         found = row(harness.acme)
         assert (found.lease_owner, found.lease_until, found.idle_polls) == ("", None, polls)
         assert found.next_poll_at is not None
         assert timedelta(seconds=30) < found.next_poll_at - harness.now() <= timedelta(minutes=1)
-    assert consumers.rest(lease(harness.acme), idle=False, delay=SECOND)
+    assert consumers.release(lease(harness.acme), idle=False, delay=SECOND)
     assert row(harness.acme).idle_polls == 0
 
 
@@ -367,7 +367,7 @@ def test_waking_lets_those_be_due_that_lag_and_wait_in_idleness(harness: Harness
         if name == "failed":
             assert consumers.fail(taken, event_id="e", attempts=1, delay=DAY, failure_class="KeyError")
         if name != "leased":
-            assert consumers.rest(taken, idle=True, delay=DAY)
+            assert consumers.release(taken, idle=True, delay=DAY)
     harness.change(CURSORS, "acme|new", last_acked_sequence=None)
     consumers.set_paused(["paused"], said(), paused=True)
     consumers.retire("retired", "ann", "")
@@ -492,18 +492,18 @@ def test_what_a_row_lacks_has_its_default_and_what_is_not_known_of_it_survives(h
     taken = lease(store)
     assert consumers.begin(taken)
     assert consumers.fail(taken, event_id="e", attempts=1, delay=SECOND, failure_class="KeyError")
-    assert row(store).failing == Failing(
+    assert row(store).failing == FailedAttempts(
         event_id="e",
         attempts=1,
         next_attempt_at=row(store).failing.next_attempt_at,
         failure_class="KeyError",
     )
     assert consumers.acknowledge(taken, read=0, sequence=1)
-    assert consumers.park(
+    assert consumers.dead_letter(
         taken, store.stream.read_after(1, 1).entries[0], read=1, attempts=10, failure_class="KeyError"
     )
     assert consumers.renew(taken, LEASE)
-    assert consumers.rest(taken, idle=True, delay=SECOND)
+    assert consumers.release(taken, idle=True, delay=SECOND)
     consumers.set_paused(None, said(), paused=True)
     consumers.set_paused(None, said(), paused=False)
     consumers.skip("cache", "ann", "")

@@ -29,7 +29,7 @@ def parked(store: TenantStore, count: int = 1, consumer_id: str = "cache") -> tu
     taken = begun(store, consumer_id)
     entries = store.stream.read_after(0, count).entries
     for entry in entries:
-        assert store.consumers.park(
+        assert store.consumers.dead_letter(
             taken, entry, read=entry.sequence - 1, attempts=10, failure_class="ConnectionRefusedError"
         )
     return taken, [entry.event_id for entry in entries]
@@ -48,7 +48,7 @@ def test_parking_stores_the_letter_audits_and_moves_the_cursor_together(harness:
         taken, event_id=event.event_id, attempts=9, delay=timedelta(0), failure_class="KeyError"
     )
     for _ in range(2):
-        assert store.consumers.park(taken, event, read=0, attempts=10, failure_class="KeyError") is True
+        assert store.consumers.dead_letter(taken, event, read=0, attempts=10, failure_class="KeyError") is True
     (letter,) = store.consumers.letters()
     assert (letter.consumer_id, letter.event_id, letter.sequence, letter.event) == ("cache", event.event_id, 1, event)
     assert (letter.attempts, letter.failure_class, letter.state, letter.replays) == (10, "KeyError", UNRESOLVED, 0)
@@ -67,7 +67,7 @@ def test_nothing_is_parked_from_where_the_cursor_does_not_stand(harness: Harness
     taken = begun(harness.acme)
     assert harness.acme.consumers.acknowledge(taken, read=0, sequence=1)
     for entry, read in ((first, 0), (second, 0), (second, None)):
-        parks = harness.acme.consumers.park(taken, entry, read=read, attempts=10, failure_class="KeyError")
+        parks = harness.acme.consumers.dead_letter(taken, entry, read=read, attempts=10, failure_class="KeyError")
         # To have acknowledged it looks as to have parked it: the cursor stands where it was to go.
         assert parks is (entry is first)
     assert list(harness.acme.consumers.letters()) == []
@@ -78,7 +78,7 @@ def test_nothing_is_parked_from_where_the_cursor_does_not_stand(harness: Harness
 def test_a_row_that_does_not_decode_is_parked_without_a_copy(harness: Harness) -> None:
     taken = begun(harness.acme)
     broken = UnreadableEvent(sequence=1, event_id="#sequence.1", why="it is broken", unknown=False)
-    assert harness.acme.consumers.park(taken, broken, read=0, attempts=10, failure_class="UnreadableEventError")
+    assert harness.acme.consumers.dead_letter(taken, broken, read=0, attempts=10, failure_class="UnreadableEventError")
     letter = harness.acme.consumers.letter("cache", "#sequence.1")
     assert (letter.event, letter.sequence) == (None, 1)
 
@@ -126,7 +126,7 @@ def test_letters_are_listed_in_pages_by_consumer_and_by_state(harness: Harness) 
 def test_a_replay_is_asked_for_once_and_audited(harness: Harness) -> None:
     store, consumers = harness.acme, harness.acme.consumers
     taken, (event_id,) = parked(store)
-    assert consumers.rest(taken, idle=True, delay=timedelta(days=1))
+    assert consumers.release(taken, idle=True, delay=timedelta(days=1))
     assert store.consumers.look("cache").replays is False
     assert [consumers.ask_replay("cache", event_id, "ann", "mended") for _ in range(2)] == [True, False]
     assert (state(store, event_id), consumers.letter("cache", event_id).replays) == (REPLAYING, 1)

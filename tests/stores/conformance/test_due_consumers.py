@@ -28,7 +28,7 @@ def level(harness: Harness, name: str = "cache") -> None:
     store = harness.acme
     taken = begun(store, name)
     assert store.consumers.acknowledge(taken, read=0, sequence=store.stream.head())
-    assert store.consumers.rest(taken, idle=True, delay=timedelta(0))
+    assert store.consumers.release(taken, idle=True, delay=timedelta(0))
 
 
 @pytest.mark.promise("L15")
@@ -110,7 +110,7 @@ def test_one_that_failed_is_put_off_to_its_next_try_and_is_not_idle(harness: Har
     taken = begun(harness.acme)
     consumers = harness.acme.consumers
     assert consumers.fail(taken, event_id="e", attempts=4, delay=timedelta(minutes=5), failure_class="KeyError")
-    assert consumers.rest(taken, idle=False, delay=timedelta(0))
+    assert consumers.release(taken, idle=False, delay=timedelta(0))
     assert due(harness) == []
     found = row(harness.acme)
     assert found.failing is not None
@@ -123,8 +123,8 @@ def test_one_that_failed_is_put_off_to_its_next_try_and_is_not_idle(harness: Har
 def test_one_with_a_letter_to_replay_is_due_although_nothing_else_is_to_do(harness: Harness) -> None:
     (event,) = tell_many(harness.acme, 1)
     taken, consumers = begun(harness.acme), harness.acme.consumers
-    assert consumers.park(taken, event, read=0, attempts=10, failure_class="KeyError")
-    assert consumers.rest(taken, idle=False, delay=timedelta(0))
+    assert consumers.dead_letter(taken, event, read=0, attempts=10, failure_class="KeyError")
+    assert consumers.release(taken, idle=False, delay=timedelta(0))
     assert due(harness) == []
     assert consumers.ask_replay("cache", event.event_id, "ann", "")
     assert due(harness) == [("acme", "cache")]
@@ -139,7 +139,7 @@ def test_what_is_retired_paused_stopped_leased_or_not_asked_for_is_left_alone(ha
         register(harness.acme, name)
     taken = lease(harness.acme, "stopped")
     assert consumers.stop(taken, "no function")
-    assert consumers.rest(taken, idle=False, delay=timedelta(0))
+    assert consumers.release(taken, idle=False, delay=timedelta(0))
     consumers.set_paused(["paused"], said(), paused=True)
     consumers.retire("retired", "ann", "")
     lease(harness.acme, "leased")

@@ -77,7 +77,7 @@ def test_rows_are_counted_by_state_and_dead_letters_by_kind_and_class(harness: H
     (told,) = tell_many(store, 1, first=2)
     lease = begun(store)
     assert store.consumers.acknowledge(lease, read=0, sequence=1)
-    assert store.consumers.park(lease, told, read=1, attempts=10, failure_class="KeyError")
+    assert store.consumers.dead_letter(lease, told, read=1, attempts=10, failure_class="KeyError")
     seen = harness.store.metrics.read(TOP)
     assert seen.rows == {
         ("pending", "acme"): 2,

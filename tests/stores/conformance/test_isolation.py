@@ -126,9 +126,9 @@ class Victim:
             transaction.commit()
         self.lease = begun(store, "theirs")
         assert store.consumers.acknowledge(self.lease, read=0, sequence=1)
-        assert store.consumers.park(self.lease, self.parked, read=1, attempts=10, failure_class="KeyError")
+        assert store.consumers.dead_letter(self.lease, self.parked, read=1, attempts=10, failure_class="KeyError")
         assert store.consumers.ask_replay("theirs", self.parked.event_id, "ann", "")
-        assert store.consumers.park(
+        assert store.consumers.dead_letter(
             begun(store, "unresolved"), self.event, read=0, attempts=10, failure_class="KeyError"
         )
 
@@ -374,14 +374,14 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, v: acme.consumers.fail(v.lease, event_id="e", attempts=1, delay=HOLD, failure_class="KeyError"),
         False,
     ),
-    "consumers.park": (
-        lambda acme, v: acme.consumers.park(v.lease, v.parked, read=2, attempts=10, failure_class="KeyError"),
+    "consumers.dead_letter": (
+        lambda acme, v: acme.consumers.dead_letter(v.lease, v.parked, read=2, attempts=10, failure_class="KeyError"),
         False,
     ),
     "consumers.reconciled": (lambda acme, v: acme.consumers.reconciled(v.lease, head=9, why=""), False),
     "consumers.begin": (lambda acme, v: acme.consumers.begin(v.lease), False),
     "consumers.stop": (lambda acme, v: acme.consumers.stop(v.lease, "why"), False),
-    "consumers.rest": (lambda acme, v: acme.consumers.rest(v.lease, idle=True, delay=HOLD), False),
+    "consumers.release": (lambda acme, v: acme.consumers.release(v.lease, idle=True, delay=HOLD), False),
     "consumers.wake": (lambda acme, _: list(acme.consumers.wake(["theirs"])), []),
     "consumers.require_reconcile": (
         lambda acme, _: _raises(ConsumerNotFoundError, lambda: acme.consumers.require_reconcile("theirs", "", "")),

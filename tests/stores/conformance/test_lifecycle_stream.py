@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.errors import ContentionError, EventConflictError, InvalidInputError
-from outbox_core.lifecycle.events import CARD_RESTORED, LifecycleEvent, Standing, UnreadableEvent
+from outbox_core.lifecycle.events import CARD_RESTORED, LifecycleEvent, PriorStatus, UnreadableEvent
 from tests.harness.lifecycle import deletion, tell, tell_many
 
 if TYPE_CHECKING:
@@ -29,8 +29,8 @@ def sequences(page: StreamPage) -> list[int]:
 def test_events_are_numbered_from_one_and_read_back_as_they_were_written(harness: Harness) -> None:
     told = tell(
         harness.acme,
-        deletion(1, prior_status=Standing.ARCHIVED),
-        deletion(1, event_type=CARD_RESTORED, prior_status=Standing.DELETED),
+        deletion(1, prior_status=PriorStatus.ARCHIVED),
+        deletion(1, event_type=CARD_RESTORED, prior_status=PriorStatus.DELETED),
         deletion(2, prior_column=""),
     )
     page = harness.acme.stream.read_after(0, 10)

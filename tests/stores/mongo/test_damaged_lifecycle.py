@@ -85,7 +85,7 @@ def test_a_letter_of_broken_bytes_hides_no_other(mongo_harness: MongoHarness) ->
     store = mongo_harness.acme
     taken = begun(store)
     for event in tell_many(store, 3):
-        assert store.consumers.park(taken, event, read=event.sequence - 1, attempts=10, failure_class="KeyError")
+        assert store.consumers.dead_letter(taken, event, read=event.sequence - 1, attempts=10, failure_class="KeyError")
     put_broken_text(mongo_harness, LETTERS, mongo_harness.raw(LETTERS)[1], "failure_class")
     assert [letter.sequence for letter in store.consumers.letters(state=LetterState.UNRESOLVED)] == [1, 3]
     assert store.consumers.retire("cache", "ann", "")

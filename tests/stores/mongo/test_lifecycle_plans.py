@@ -52,7 +52,7 @@ def crowded(harness: MongoHarness) -> TenantStore:
     )
     harness.change("lifecycle_sequences", ACME, last_sequence=3_000)
     taken = begun(store)
-    assert store.consumers.park(taken, told[0], read=0, attempts=10, failure_class="KeyError")
+    assert store.consumers.dead_letter(taken, told[0], read=0, attempts=10, failure_class="KeyError")
     assert store.consumers.ask_replay("cache", told[0].event_id, "ann", "")
     (consumer,) = harness.raw(CURSORS)
     idle = {**consumer, "lease_owner": "", "lease_until": None, "last_acked_sequence": 3_000}
@@ -100,7 +100,7 @@ def test_each_call_examines_what_is_its_own_and_not_its_tenants_others(mongo_har
         "prune_letters": (lambda: consumers.prune_letters(-LEASE, 10), 4),
         "wake": (lambda: consumers.wake(["cache", "crowd-000007"]), 3),
         "reconcile": (lambda: consumers.reconciled(lease(store), head=9, why=""), 2),
-        "rest": (lambda: consumers.rest(lease(store), idle=True, delay=LEASE), 2),
+        "rest": (lambda: consumers.release(lease(store), idle=True, delay=LEASE), 2),
         "skip": (lambda: consumers.skip("cache", "ann", ""), 3),
         "audit": (lambda: audit.rows(limit=10), 10),
         "audit of a code": (lambda: audit.rows(code="lifecycle-observation:consumer-skipped", limit=10), 1),
@@ -125,7 +125,7 @@ def test_idle_consumers_cost_the_tick_two_reads_and_a_write_however_many_there_a
     tell_many(store, 1)
     taken = begun(store)
     assert store.consumers.acknowledge(taken, read=0, sequence=1)
-    assert store.consumers.rest(taken, idle=True, delay=timedelta(0))
+    assert store.consumers.release(taken, idle=True, delay=timedelta(0))
     (consumer,) = counting_harness.raw(CURSORS)
     crowd(counting_harness, CURSORS, consumer, 500, consumer_id="crowd-{:06d}")
     names = [one["consumer_id"] for one in counting_harness.raw(CURSORS)]
@@ -201,11 +201,11 @@ def _call(store: TenantStore, name: str) -> object:
         case "supersede":
             return consumers.acknowledge(taken, read=0, sequence=1, superseded=[entry.event_id])
         case "park":
-            return consumers.park(taken, entry, read=0, attempts=10, failure_class="KeyError")
+            return consumers.dead_letter(taken, entry, read=0, attempts=10, failure_class="KeyError")
         case "reconciled":
             return consumers.reconciled(taken, head=1, why="")
         case "rest":
-            return consumers.rest(taken, idle=False, delay=LEASE)
+            return consumers.release(taken, idle=False, delay=LEASE)
         case _:
             raise AssertionError(name)
 
@@ -220,7 +220,7 @@ def test_a_connection_that_breaks_in_a_write_leaves_it_done_once_or_undone(
     store = mongo_harness.acme
     tell_many(store, 2)
     taken = begun(store)
-    assert store.consumers.rest(taken, idle=False, delay=timedelta(0))
+    assert store.consumers.release(taken, idle=False, delay=timedelta(0))
     with failing(mongo_harness, failCommands=[command], closeConnection=True):
         assert _call(store, name) is True
     found = row(store)
@@ -246,7 +246,7 @@ def test_a_commit_whose_answer_stays_lost_is_found_by_the_next_call(mongo_harnes
             case "supersede":
                 return consumers.acknowledge(taken, read=0, sequence=1, superseded=[entry.event_id])
             case "park":
-                return consumers.park(taken, entry, read=0, attempts=10, failure_class="KeyError")
+                return consumers.dead_letter(taken, entry, read=0, attempts=10, failure_class="KeyError")
             case _:
                 return consumers.reconciled(taken, head=1, why="")
 

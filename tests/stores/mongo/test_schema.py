@@ -223,7 +223,7 @@ def test_running_everything_makes_nothing_that_no_step_made(mongo_harness: Mongo
         tick(mongo_harness.store, runtime)
     mongo_harness.advance(timedelta(minutes=1))
     (told,) = tell_many(store, 1)
-    assert store.consumers.park(begun(store), told, read=0, attempts=10, failure_class="KeyError")
+    assert store.consumers.dead_letter(begun(store), told, read=0, attempts=10, failure_class="KeyError")
     mongo_harness.store.pauses.pause(Scope(PauseKind.TENANT, "acme"), said())
     mongo_harness.store.maintenance.remember_revoked(["*|#task|t"])
     mongo_harness.store.metrics.add_activity(1, 0, [])

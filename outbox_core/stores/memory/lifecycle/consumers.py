@@ -1,171 +1,347 @@
-"""A tenant's in-memory consumers: registration, status and operator actions."""
+"""The in-memory reads and writes for a tenant's consumers and their dead letters."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections import Counter
+from contextlib import contextmanager
+from copy import deepcopy
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from outbox_core.common.ids import is_id
-from outbox_core.effects.pauses import AUDIT_PAUSED, AUDIT_RESUMED, PauseKind, Scope
-from outbox_core.lifecycle import states as delivery
-from outbox_core.lifecycle.consumers import Consumer, ConsumerSnapshot, LetterState, Start, lag, resume_after
+from outbox_core.common.ids import join_key
+from outbox_core.effects.dead_letters import LetterGroup, LetterKind, order_of
+from outbox_core.errors import LeaseLostError
+from outbox_core.lifecycle.consumers import ConsumerSnapshot, LetterState
+from outbox_core.stores.codec.consumer_writes import DUE_NOW, Computed, FromNow
+from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, consumer_of, cursor_of
+from outbox_core.stores.codec.pauses import PAUSES
+from outbox_core.stores.consumers import OPEN_STATES, DocumentConsumers
+from outbox_core.stores.memory.audit import MemoryAuditLog
+from outbox_core.stores.memory.database import Document
 from outbox_core.stores.memory.documents import storable_document
-from outbox_core.stores.memory.lifecycle.dead_letters import LetterRows
-from outbox_core.stores.memory.lifecycle.documents import consumer_of, cursor_of
-from outbox_core.stores.memory.lifecycle.leasing import LeasedRows
-from outbox_core.stores.memory.lifecycle.rows import CURSORS, FREE, active, leased
-from outbox_core.stores.memory.pauses import PAUSES, was_audited, write_pause, write_resumption
+from outbox_core.stores.memory.lifecycle.stream import MemoryLifecycleStream
+from outbox_core.stores.memory.pauses import write_pause, write_resumption
+from outbox_core.stores.memory.transactions import inside
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-    from datetime import datetime
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from datetime import timedelta
 
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.common.limits import Limits
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
+    from outbox_core.effects.pauses import Scope
+    from outbox_core.lifecycle.consumers import Consumer, Lease
+    from outbox_core.stores.codec.consumer_writes import Changes, Condition
+    from outbox_core.stores.consumers import ConsumerAudit
+    from outbox_core.stores.memory.database import MemoryDatabase, MemoryTransaction
+
+_T = TypeVar("_T")
 
 
-class MemoryConsumers(LeasedRows, LetterRows):
-    """Implements ports.consumers.Consumers."""
+class _Locked:
+    """The store's own transaction: its writes apply at once, and the database lock makes them atomic."""
 
-    def register(self, consumer_id: str, start: Start, by: str) -> Consumer:
+    session = None
+    database = None
+
+    def commit(self) -> None:
+        pass
+
+
+class MemoryConsumers(DocumentConsumers[Document]):
+    """Implements `ConsumerStore`."""
+
+    def __init__(self, database: MemoryDatabase, tenant_id: str, limits: Limits) -> None:
+        super().__init__(tenant_id, limits)
+        self._database = database
+        self._audit_log = MemoryAuditLog(database, tenant_id)
+        self._stream = MemoryLifecycleStream(database, tenant_id)
+
+    # Transactions.
+
+    def acknowledge_in(
+        self, transaction: Transaction, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()
+    ) -> None:
+        with self._joining(transaction):
+            super().acknowledge_in(transaction, lease, read=read, sequence=sequence, superseded=superseded)
+
+    def replayed_in(self, transaction: Transaction, lease: Lease, event_id: str, *, why: str) -> None:
+        with self._joining(transaction):
+            super().replayed_in(transaction, lease, event_id, why=why)
+
+    @contextmanager
+    def _joining(self, transaction: Transaction) -> Iterator[None]:
+        """Hold the lock for writes in an observer's transaction, and abort it if the lease was lost."""
+        opened = _opened(transaction)
         with self._database.lock:
-            now, found = self._now(), self._find(consumer_id)
-            if found is not None and found.get("retired_at") is None:
-                return consumer_of(found)
-            document = {
-                **(found or {}),
-                "_id": self._key(consumer_id),
-                "tenant_id": self._tenant_id,
-                "consumer_id": consumer_id,
-                "start": start.value,
-                "last_acked_sequence": None,
-                "must_reconcile": found is not None,
-                "registered_at": now,
-                "retired_at": None,
-                "paused_at": None,
-                "stopped_for": "",
-                "heartbeat_at": None,
-                "fence": (found or {}).get("fence", 0),
-                "failing": None,
-                "idle_polls": 0,
-                "next_poll_at": now,
-                **FREE,
-            }
-            self._database.put(CURSORS, storable_document(document))
-            self._told(delivery.REGISTER, document, by, "", {"start": start.value})
-            return consumer_of(document)
+            try:
+                yield
+            except LeaseLostError:
+                if opened is not None:
+                    opened.undo()
+                raise
+
+    def _transact(self, write: Callable[[Transaction], _T]) -> _T:
+        with self._database.lock:
+            return write(_Locked())
+
+    # Reading consumers and their stream.
 
     def look(self, consumer_id: str) -> ConsumerSnapshot:
         with self._database.lock:
-            found = self._find(consumer_id)
-            replays = any(letter["state"] == LetterState.REPLAYING for letter in self._letters(consumer_id))
             return ConsumerSnapshot(
-                consumer=None if found is None else consumer_of(found),
-                head=self._stream.head(),
-                now=self._now(),
-                replays=replays,
+                consumer=self._find(consumer_id),
+                head=self._head(),
+                now=self._database.clock.now(),
+                replays=bool(self._letters(consumer_id, LetterState.REPLAYING)),
             )
 
     def all(self) -> Sequence[Consumer]:
-        with self._database.lock:
-            return [consumer_of(document) for document in self._documents()]
+        return [consumer_of(document) for document in self._consumers()]
 
-    def retire(self, consumer_id: str, by: str, why: str) -> bool:
-        with self._database.lock:
-            found = self._found(consumer_id)
-            if found.get("retired_at") is not None:
-                return False
-            now = self._now()
-            for letter in self._letters(consumer_id):
-                if letter["state"] != LetterState.RESOLVED:
-                    self._settle(letter, by=by, why="its consumer was retired")
-            retired = {**found, **self._minted(found), "retired_at": now, "failing": None, **FREE}
-            self._database.put(CURSORS, storable_document(retired))
-            # A consumer that is registered again starts unpaused.
-            self._database.delete(PAUSES, self._scope(consumer_id).key)
-            self._told(delivery.RETIRE, retired, by, why, {"cursor": str(consumer_of(found).cursor)})
-            return True
+    def _find(self, consumer_id: str, transaction: Transaction | None = None) -> Consumer | None:
+        found = self._get(CURSORS, self._key(consumer_id), transaction)
+        return None if found is None else consumer_of(found)
 
-    def set_paused(self, consumer_ids: Iterable[str] | None, said: OperatorRequest, *, paused: bool) -> Sequence[str]:
-        write, code = (write_pause, AUDIT_PAUSED) if paused else (write_resumption, AUDIT_RESUMED)
-        with self._database.lock:
-            asked = [self._scope(one) for one in consumer_ids or () if is_id(one)]
-            # Include changes from an earlier attempt of this operation whose response was lost.
-            changed = {scope.name for scope in asked if was_audited(self._database, scope, code, said)}
-            now, wanted = self._now(), None if consumer_ids is None else set(consumer_ids)
-            for document in self._documents():
-                consumer_id = document["consumer_id"]
-                is_other = document.get("retired_at") is None and (document.get("paused_at") is None) is paused
-                if not is_other or consumer_id in changed or (wanted is not None and consumer_id not in wanted):
-                    continue
-                moved = {"paused_at": now if paused else None, "idle_polls": 0, "next_poll_at": now}
-                self._database.put(CURSORS, {**document, **moved})
-                write(self._database, self._scope(consumer_id), said)
-                changed.add(consumer_id)
-        return sorted(changed)
+    def _consumers(self) -> list[Document]:
+        return sorted(self._own(CURSORS), key=lambda document: str(document["consumer_id"]))
 
-    def _scope(self, consumer_id: str) -> Scope:
-        return Scope(PauseKind.CONSUMER, self._tenant_id, consumer_id)
+    def _head(self, transaction: Transaction | None = None) -> int:  # noqa: ARG002 - only operators read it, under the lock
+        return self._stream.head()
 
-    def require_reconcile(self, consumer_id: str, by: str, why: str) -> None:
+    def _event_times(self, sequences: list[int]) -> Mapping[int, object]:
         with self._database.lock:
-            found = self._active(consumer_id)
-            asked = {
-                **found,
-                **self._minted(found),
-                **FREE,
-                "must_reconcile": True,
-                "failing": None,
-                "stopped_for": "",
-            }
-            self._database.put(CURSORS, {**asked, "idle_polls": 0, "next_poll_at": self._now()})
-            self._audit_once(delivery.AUDIT_RECONCILE_ASKED, consumer_id, by, why, {})
+            events = self._stream.documents_after(min(sequences) - 1)
+        return {event["sequence"]: event.get("occurred_at") for event in events}
 
-    def skip(self, consumer_id: str, by: str, why: str) -> int:
-        with self._database.lock:
-            found, head = self._active(consumer_id), self._stream.head()
-            skipped = {
-                **found,
-                **self._moved(delivery.SKIP, head),
-                **self._minted(found),
-                "must_reconcile": False,
-                "stopped_for": "",
-                "idle_polls": 0,
-                "next_poll_at": self._now(),
-                **FREE,
-            }
-            self._database.put(CURSORS, skipped)
-            self._audit_once(delivery.AUDIT_SKIPPED, consumer_id, by, why, {"head": head})
-            return head
+    # Writing consumers.
 
     def wake(self, consumer_ids: Iterable[str]) -> Sequence[str]:
         wanted = set(consumer_ids)
+        woken = []
         with self._database.lock:
-            now, head = self._now(), self._stream.head()
-            woken = [
-                document
-                for document in self._documents()
-                if document["consumer_id"] in wanted
-                and active(document)
-                and not document.get("stopped_for")
-                and not leased(document, now, self._limits.longest_consumer_lease + self._limits.op_timeout)
-                and document.get("failing") is None
-                and ((cursor := cursor_of(document.get("last_acked_sequence"))) is None or cursor < head)
-            ]
-            for document in woken:
-                self._database.put(CURSORS, {**document, "next_poll_at": now, "idle_polls": 0})
-        return sorted(document["consumer_id"] for document in woken)
+            now = self._database.clock.now()
+            head = self._head()
+            for document in self._consumers():
+                cursor = cursor_of(document.get("last_acked_sequence"))
+                has_work = document.get("failing") is None and (cursor is None or cursor < head)
+                if document["consumer_id"] in wanted and has_work and is_pollable(document, now, self._limits):
+                    self._write(CURSORS, document, DUE_NOW)
+                    woken.append(document["consumer_id"])
+        return woken
 
-    def lags(self) -> Mapping[str, int]:
-        with self._database.lock:
-            head = self._stream.head()
-            waiting = [one for one in self.all() if one.retired_at is None]
-        return {one.consumer_id: lag(one.cursor, head) for one in waiting}
+    def _upsert(self, transaction: Transaction, consumer_id: str, changes: Changes) -> tuple[Consumer, datetime]:
+        key = self._key(consumer_id)
+        before = self._get(CURSORS, key, transaction) or {"_id": key}
+        written, at = self._write(CURSORS, before, changes, transaction)
+        return consumer_of(written), at
 
-    def oldest_unacknowledged(self) -> Mapping[str, datetime]:
-        found: dict[str, datetime] = {}
+    def _update(self, consumer_id: str, condition: Condition, changes: Changes) -> bool:
+        return self._transact(lambda locked: self._update_in(locked, consumer_id, condition, changes)) is not None
+
+    def _update_in(
+        self, transaction: Transaction, consumer_id: str, condition: Condition, changes: Changes
+    ) -> datetime | None:
+        found = self._matching(consumer_id, condition, transaction)
+        if found is None:
+            return None
+        _, at = self._write(CURSORS, found, changes, transaction)
+        return at
+
+    def _update_if_free(
+        self, consumer_id: str, owner: str, longest: timedelta, condition: Condition, changes: Changes
+    ) -> tuple[Consumer, datetime] | None:
         with self._database.lock:
-            for consumer_id, behind in self.lags().items():
-                cursor = consumer_of(self._found(consumer_id)).cursor
-                rows = self._stream.rows_after(resume_after(cursor)) if behind else []
-                if rows:
-                    found[consumer_id] = rows[0]["occurred_at"]
+            found = self._matching(consumer_id, condition)
+            if found is None:
+                return None
+            if _is_leased(found, self._database.clock.now(), longest) and found.get("lease_owner") != owner:
+                return None
+            written, at = self._write(CURSORS, found, changes)
+        return consumer_of(written), at
+
+    def _matching(
+        self, consumer_id: str, condition: Condition, transaction: Transaction | None = None
+    ) -> Document | None:
+        found = self._get(CURSORS, self._key(consumer_id), transaction)
+        if found is None or any(found.get(field) != value for field, value in condition.items()):
+            return None
         return found
+
+    # Pauses.
+
+    def _find_by_pause(
+        self,
+        transaction: Transaction,  # noqa: ARG002 - the lock is held
+        consumer_ids: list[str] | None,
+        *,
+        paused: bool,
+    ) -> Sequence[Document]:
+        return [
+            document
+            for document in self._consumers()
+            if (consumer_ids is None or document["consumer_id"] in consumer_ids)
+            and document.get("retired_at") is None
+            and (document.get("paused_at") is not None) is paused
+        ]
+
+    def _write_paused(
+        self, transaction: Transaction, document: Mapping[str, Any], request: OperatorRequest, *, paused: bool
+    ) -> None:
+        self._write(CURSORS, document, {"paused_at": Computed.NOW if paused else None, **DUE_NOW}, transaction)
+        write = write_pause if paused else write_resumption
+        write(self._database, self._scope(document["consumer_id"]), request)
+
+    def _delete_pause(self, transaction: Transaction, scope: Scope) -> None:  # noqa: ARG002 - the lock is held
+        self._database.delete(PAUSES, scope.key)
+
+    # Dead letters.
+
+    def dead(
+        self, criteria: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
+    ) -> Sequence[Mapping[str, Any]]:
+        found = sorted(self._dead(criteria), key=lambda letter: order_of(letter["parked_at"], letter["_id"]))
+        if after is not None:
+            start = order_of(after.parked_at, after.key)
+            found = [letter for letter in found if order_of(letter["parked_at"], letter["_id"]) > start]
+        return deepcopy(found[:limit])
+
+    def dead_counts(self, criteria: DeadFilter) -> Mapping[LetterGroup, int]:
+        kind = LetterKind.DELIVERY
+        return Counter(
+            LetterGroup(kind=kind, name=letter["consumer_id"], error_class=letter.get("failure_class", ""))
+            for letter in self._dead(criteria)
+        )
+
+    def _dead(self, criteria: DeadFilter) -> list[Document]:
+        if not criteria.asks_for(LetterKind.DELIVERY):
+            return []
+        return [
+            letter
+            for letter in self._letters(criteria.consumer_id or None, LetterState.UNRESOLVED)
+            if isinstance(letter.get("parked_at"), datetime)
+            and criteria.covers(letter["parked_at"])
+            and criteria.error_class in {"", letter.get("failure_class")}
+        ]
+
+    def prune_letters(self, older_than: timedelta, limit: int) -> int:
+        with self._database.lock:
+            before = self._database.clock.now() - older_than
+            old = [letter for letter in self._letters(None, LetterState.RESOLVED) if letter["settled_at"] < before]
+            return sum(self._database.delete(LETTERS, letter["_id"]) for letter in old[:limit])
+
+    def _find_letter(self, key: str, transaction: Transaction | None) -> Document | None:
+        return self._get(LETTERS, key, transaction)
+
+    def _list_letters(
+        self, consumer_id: str | None, state: LetterState | None, after: str, limit: int
+    ) -> Sequence[Document]:
+        later = [letter for letter in self._letters(consumer_id, state) if str(letter["_id"]) > self._key(after)]
+        return sorted(later, key=lambda letter: str(letter["_id"]))[:limit]
+
+    def _letters(self, consumer_id: str | None, state: LetterState | None = None) -> list[Document]:
+        return [
+            letter
+            for letter in self._own(LETTERS)
+            if consumer_id in (None, letter["consumer_id"]) and state in (None, letter["state"])
+        ]
+
+    def _put_letter(self, transaction: Transaction, key: str, constants: Changes) -> None:
+        self._write(LETTERS, {"_id": key}, constants, transaction)
+
+    def _update_letter(
+        self, transaction: Transaction, key: str, among: list[str], changes: Changes, *, upto: datetime | None = None
+    ) -> datetime | None:
+        letter = self._find_letter(key, transaction)
+        if letter is None or letter["state"] not in among:
+            return None
+        parked_at = letter.get("parked_at")
+        if upto is not None and isinstance(parked_at, datetime) and parked_at > upto:
+            return None
+        _, at = self._write(LETTERS, letter, changes, transaction)
+        return at
+
+    def _update_open_letters(self, transaction: Transaction, consumer_id: str, constants: Changes) -> None:
+        for letter in self._letters(consumer_id):
+            self._update_letter(transaction, letter["_id"], OPEN_STATES, constants)
+
+    # Audit records.
+
+    def _audit(self, transaction: Transaction, record: ConsumerAudit) -> bool:
+        unique = join_key(record.consumer_id, str(len(self._database.documents("run_audit"))))
+        what = record.key.removeprefix(join_key(record.code, "")) or unique
+        detail = {"consumer_id": record.consumer_id, **record.detail}
+        opened = _opened(transaction)
+        return self._audit_log.write(record.code, record.consumer_id, what, record.by, record.why, detail, opened)
+
+    def _was_audited(self, transaction: Transaction, key: str) -> bool:
+        return self._get("run_audit", self._key(key), transaction) is not None
+
+    # Documents.
+
+    def _decode(self, stored: Document) -> Document:
+        return stored
+
+    def _readable(self, stored: Document) -> Document:
+        return stored
+
+    def _get(self, collection: str, key: str, transaction: Transaction | None) -> Document | None:
+        with self._database.lock:
+            return self._database.get(collection, key, _opened(transaction))
+
+    def _own(self, collection: str) -> list[Document]:
+        with self._database.lock:
+            return [one for one in self._database.documents(collection).values() if one["tenant_id"] == self._tenant_id]
+
+    def _write(
+        self, collection: str, before: Mapping[str, Any], changes: Changes, transaction: Transaction | None = None
+    ) -> tuple[Document, datetime]:
+        """Store a changed document. Return it and the server time."""
+        now = self._database.clock.now()
+        written = {**before, **storable_document(_computed(changes, before, now))}
+        self._database.put(collection, written, _opened(transaction))
+        return written, now
+
+
+def _opened(transaction: Transaction | None) -> MemoryTransaction | None:
+    return None if isinstance(transaction, _Locked) else inside(transaction)
+
+
+def _computed(changes: Changes, before: Mapping[str, Any], now: datetime) -> Document:
+    """Return the changes with a constant for each computed value."""
+    values: Document = {}
+    for field, value in changes.items():
+        stored = before.get(field)
+        match value:
+            case Computed.NOW:
+                values[field] = now
+            case Computed.INCREMENT:
+                values[field] = stored + 1 if isinstance(stored, int) else 1
+            case Computed.STORED_OR_ZERO:
+                values[field] = 0 if stored is None else stored
+            case FromNow(delay, keep_later=True):
+                values[field] = max(stored or now, now + delay)
+            case FromNow(delay):
+                values[field] = now + delay
+            case dict():
+                values[field] = _computed(value, {}, now)
+            case _:
+                values[field] = value
+    return values
+
+
+def is_pollable(document: Document, now: datetime, limits: Limits) -> bool:
+    """Return whether a consumer is not retired, paused, stopped or leased."""
+    return (
+        document.get("retired_at") is None
+        and document.get("paused_at") is None
+        and not document.get("stopped_for")
+        and not _is_leased(document, now, limits.longest_consumer_lease + limits.op_timeout)
+    )
+
+
+def _is_leased(document: Document, now: datetime, longest: timedelta) -> bool:
+    """Return whether the consumer is leased. A lease that ends more than `longest` ahead is invalid."""
+    until = document.get("lease_until")
+    return until is not None and now < until <= now + longest

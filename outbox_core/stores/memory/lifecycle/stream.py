@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
 from datetime import datetime
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key
-from outbox_core.errors import EventConflictError, InvariantError
-from outbox_core.lifecycle.events import LifecycleChange, LifecycleEvent, event_type
+from outbox_core.errors import EventConflictError
+from outbox_core.lifecycle.events import LifecycleChange, LifecycleEvent, event_type, numbered
 from outbox_core.lifecycle.store import StreamPage
-from outbox_core.stores.memory.lifecycle.documents import entry_of, event_document
+from outbox_core.stores.codec.lifecycle import OUTBOX, SEQUENCES, damaged_counter, entry_of, event_document
+from outbox_core.stores.memory.documents import storable_document
 from outbox_core.stores.memory.transactions import inside
 
 if TYPE_CHECKING:
@@ -19,12 +19,9 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.stores.memory.database import Document, MemoryDatabase
 
-_SEQUENCES = "lifecycle_sequences"
-_OUTBOX = "lifecycle_outbox"
-
 
 class MemoryLifecycleStream:
-    """Implements ports.lifecycle_stream.LifecycleStream."""
+    """Implements `LifecycleStream`."""
 
     def __init__(self, database: MemoryDatabase, tenant_id: str) -> None:
         self._database = database
@@ -34,20 +31,12 @@ class MemoryLifecycleStream:
         event_type(change.event_type)
         opened = inside(transaction)
         with self._database.lock:
-            counter = self._database.get(_SEQUENCES, self._tenant_id, opened) or {"last_sequence": 0}
-            event = LifecycleEvent(
-                tenant_id=self._tenant_id,
-                sequence=counter["last_sequence"] + 1,
-                occurred_at=self._database.clock.now(),
-                **{one.name: getattr(change, one.name) for one in fields(LifecycleChange)},
-            )
-            self._database.put(
-                _SEQUENCES,
-                {**counter, "_id": self._tenant_id, "tenant_id": self._tenant_id, "last_sequence": event.sequence},
-                opened,
-            )
-            key = join_key(self._tenant_id, event.event_id)
-            if self._database.insert(_OUTBOX, {"_id": key, **event_document(event)}, opened) is not None:
+            counter = self._database.get(SEQUENCES, self._tenant_id, opened) or {"last_sequence": 0}
+            event = numbered(change, self._tenant_id, counter["last_sequence"] + 1, self._database.clock.now())
+            counter = {**counter, "_id": self._tenant_id, "tenant_id": self._tenant_id, "last_sequence": event.sequence}
+            self._database.put(SEQUENCES, counter, opened)
+            document = storable_document({"_id": join_key(self._tenant_id, event.event_id), **event_document(event)})
+            if self._database.insert(OUTBOX, document, opened) is not None:
                 if opened is not None:
                     opened.undo()
                 raise EventConflictError(duplicates=[event.event_id])
@@ -55,38 +44,38 @@ class MemoryLifecycleStream:
 
     def head(self) -> int:
         with self._database.lock:
-            counter = self._database.get(_SEQUENCES, self._tenant_id)
+            counter = self._database.get(SEQUENCES, self._tenant_id)
         head = 0 if counter is None else counter["last_sequence"]
         if not isinstance(head, int):
-            raise InvariantError(f"the lifecycle counter of tenant {self._tenant_id} is damaged: not an integer")
+            raise damaged_counter(self._tenant_id)
         return head
 
     def read_after(self, sequence: int, limit: int) -> StreamPage:
         with self._database.lock:
             head = self.head()
-            found = [one for one in self.rows_after(sequence) if one["sequence"] <= head]
-        return StreamPage(head, tuple(entry_of(document) for document in found[:limit]))
+            found = [one for one in self.documents_after(sequence) if one["sequence"] <= head]
+        return StreamPage(head, tuple(entry_of(document, document["sequence"]) for document in found[:limit]))
 
     def floor(self) -> int:
         with self._database.lock:
-            rows = self.rows_after(0)
-            return int(rows[0]["sequence"]) if rows else self.head() + 1
+            events = self.documents_after(0)
+            return int(events[0]["sequence"]) if events else self.head() + 1
 
     def prune(self, up_to: int, older_than: timedelta, limit: int) -> int:
         with self._database.lock:
             before = self._database.clock.now() - older_than
             removed = 0
-            for document in self.rows_after(0)[:limit]:
+            for document in self.documents_after(0)[:limit]:
                 occurred_at = document["occurred_at"]
                 # An event without a date counts as old. Every consumer has already passed it.
                 if document["sequence"] > up_to or (isinstance(occurred_at, datetime) and occurred_at >= before):
                     break
-                self._database.delete(_OUTBOX, document["_id"])
+                self._database.delete(OUTBOX, document["_id"])
                 removed += 1
         return removed
 
-    def rows_after(self, sequence: int) -> list[Document]:
+    def documents_after(self, sequence: int) -> list[Document]:
         """Return the documents after a sequence number, in ascending order."""
-        found = self._database.documents(_OUTBOX).values()
+        found = self._database.documents(OUTBOX).values()
         own = [one for one in found if one["tenant_id"] == self._tenant_id and one["sequence"] > sequence]
         return sorted(own, key=lambda document: document["sequence"])

@@ -1,260 +1,346 @@
-"""A tenant's consumers: registration, status and operator actions."""
+"""The MongoDB commands for a tenant's consumers and their dead letters."""
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from collections import Counter
+from datetime import UTC
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from bson.codec_options import CodecOptions
 from bson.raw_bson import RawBSONDocument
+from pymongo import ReturnDocument
 
-from outbox_core.common.ids import is_id, require_id
-from outbox_core.effects.pauses import AUDIT_PAUSED, AUDIT_RESUMED, PauseKind, Scope
+from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.errors import InvariantError
-from outbox_core.lifecycle import states as delivery
-from outbox_core.lifecycle.consumers import Consumer, ConsumerSnapshot, LetterState, Start, lag, resume_after
-from outbox_core.stores.mongo.documents import raw
+from outbox_core.lifecycle.consumers import ConsumerSnapshot, LetterState
+from outbox_core.stores.codec.consumer_writes import DUE_NOW, NO_VALUE, Computed
+from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
+from outbox_core.stores.codec.pauses import PAUSES
+from outbox_core.stores.consumers import OPEN_STATES, DocumentConsumers
+from outbox_core.stores.mongo.audit import audited, fresh_key, write_audit
+from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
+from outbox_core.stores.mongo.documents import decode, raw, readable
 from outbox_core.stores.mongo.effects.transitions import NOW
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_log import whole_number
-from outbox_core.stores.mongo.lifecycle.dead_letters import DeadLetterRows, LetterRows
-from outbox_core.stores.mongo.lifecycle.documents import consumer_of
-from outbox_core.stores.mongo.lifecycle.leasing import LeasedRows
-from outbox_core.stores.mongo.lifecycle.rows import BY_ID, CURSORS, LETTERS, end_of, written_at
-from outbox_core.stores.mongo.lifecycle.stream import OUTBOX, SEQUENCES
-from outbox_core.stores.mongo.lifecycle.transitions import RUNNING, STANDING, edge_update, lease_expired, literal
-from outbox_core.stores.mongo.pauses import PAUSES, done_before, write_pause, write_resumption
-from outbox_core.stores.mongo.transactions import session_of
+from outbox_core.stores.mongo.lifecycle.documents import (
+    BY_ID,
+    POLLABLE,
+    before_now,
+    decode_consumer,
+    lease_expired,
+    update_pipeline,
+    written_at,
+)
+from outbox_core.stores.mongo.lifecycle.stream import head_of, read_head
+from outbox_core.stores.mongo.pauses import write_pause, write_resumption
+from outbox_core.stores.mongo.transactions import session_of, transacted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from datetime import datetime, timedelta
 
+    from pymongo.collection import Collection
+    from pymongo.database import Database
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
+    from outbox_core.effects.pauses import Scope
+    from outbox_core.lifecycle.consumers import Consumer
+    from outbox_core.stores.codec.consumer_writes import Changes, Condition
+    from outbox_core.stores.consumers import ConsumerAudit
+    from outbox_core.stores.mongo.transactions import MongoTransactions
+
+_T = TypeVar("_T")
 
 _RAW = CodecOptions(document_class=RawBSONDocument)
-_ROWS_AT_ONCE = 1_000
-_DUE_NOW = {"next_poll_at": NOW, "idle_polls": 0, "updated_at": NOW}
+_BATCH = 1_000
 
 
-class MongoConsumers(LeasedRows, LetterRows, DeadLetterRows):
-    """Implements ports.consumers.Consumers."""
+class MongoConsumers(DocumentConsumers[RawBSONDocument]):
+    """Implements `ConsumerStore` over lifecycle_consumer_cursors and lifecycle_dead_letters."""
 
-    def register(self, consumer_id: str, start: Start, by: str) -> Consumer:
-        require_id(consumer_id, "consumer id")
+    def __init__(
+        self,
+        database: Database[dict[str, Any]],
+        tenant_id: str,
+        limits: Limits,
+        clock: Clock,
+        entropy: Entropy,
+        transactions: MongoTransactions,
+    ) -> None:
+        super().__init__(tenant_id, limits)
+        self._database = database
+        self._clock = clock
+        self._entropy = entropy
+        self._transactions = transactions
+        self._cursors = database[CURSORS]
+        self._letters = database[LETTERS]
 
-        def write(transaction: Transaction) -> Consumer:
-            before = self._read(consumer_id, transaction)
-            if before is not None and before.retired_at is None:
-                return before
-            update = edge_update(
-                delivery.REGISTER,
-                tenant_id=literal(self._tenant),
-                consumer_id=literal(consumer_id),
-                last_acked_sequence=None,
-                start=start.value,
-                registered_at=NOW,
-                retired_at=None,
-                paused_at=None,
-                must_reconcile=before is not None,
-                stopped_for="",
-                fence={"$ifNull": ["$fence", 0]},
-                heartbeat_at=None,
-                idle_polls=0,
-                next_poll_at=NOW,
-            )
-            stored = self._change_in(transaction, delivery.REGISTER, consumer_id, update, upsert=True)
-            if stored is None:
-                raise InvariantError(f"the registration of {consumer_id} was not stored")
-            at, detail = written_at(stored), {"start": start.value}
-            self._audit(transaction, delivery.REGISTER.audit, consumer_id, at, detail, by=by)
-            return consumer_of(stored)
+    def _transact(self, write: Callable[[Transaction], _T]) -> _T:
+        return transacted(self._transactions, self._clock, self._entropy, self._limits, write)
 
-        return self._transact(write)
+    def _collection(self, name: str, transaction: Transaction | None) -> Collection[dict[str, Any]]:
+        database: Database[dict[str, Any]] = self._database if transaction is None else transaction.database
+        return database[name]
+
+    def _decode(self, stored: RawBSONDocument) -> Mapping[str, Any]:
+        return decode(stored)
+
+    def _readable(self, stored: RawBSONDocument) -> Mapping[str, Any]:
+        return readable(stored)
+
+    # Reading consumers and their stream.
 
     def look(self, consumer_id: str) -> ConsumerSnapshot:
         """Reads the consumer before the head, so an advancing cursor never appears beyond the head."""
-        key, prefix = self._key(consumer_id), f"{self._key(consumer_id)}|"
-        asked = {"tenant_id": self._tenant, "state": LetterState.REPLAYING.value}
+        replaying = {"tenant_id": self._tenant_id, "state": LetterState.REPLAYING.value}
         pipeline: list[dict[str, Any]] = [
             {"$documents": [{"now": NOW}]},
-            _joined(CURSORS, "rows", {"_id": key, "tenant_id": self._tenant}),
-            _joined(SEQUENCES, "heads", {"_id": self._tenant}),
-            _joined(LETTERS, "replays", {**asked, "_id": {"$gt": prefix, "$lt": end_of(prefix)}}),
+            _join_one(CURSORS, "rows", self._filter(consumer_id, {})),
+            _join_one(SEQUENCES, "heads", {"_id": self._tenant_id}),
+            _join_one(LETTERS, "replays", {**replaying, "_id": _keys_under(self._key(consumer_id))}),
         ]
         with translated():
             (found,) = self._database.with_options(codec_options=_RAW).aggregate(pipeline)
-            rows: list[RawBSONDocument] = list(found["rows"])
-            heads = [head.get("last_sequence") for head in found["heads"]]
+            consumers = [decode_consumer(document) for document in found["rows"]]
             return ConsumerSnapshot(
-                consumer=consumer_of(rows[0]) if rows else None,
-                head=self._head_of(heads[0]) if heads else 0,
+                consumer=consumers[0] if consumers else None,
+                head=head_of(next(iter(found["heads"]), None), self._tenant_id),
                 now=found["now"].replace(tzinfo=UTC),
                 replays=bool(list(found["replays"])),
             )
 
     def all(self) -> Sequence[Consumer]:
-        """Includes malformed registrations, which block pruning of the stream."""
         with translated():
-            found = raw(self._cursors).find({"tenant_id": self._tenant}).sort("consumer_id", 1)
-            return [consumer_of(document) for document in found.batch_size(_ROWS_AT_ONCE)]
+            found = raw(self._cursors).find({"tenant_id": self._tenant_id}).sort("consumer_id", 1)
+            return [decode_consumer(document) for document in found.batch_size(_BATCH)]
 
-    def wake(self, consumer_ids: Iterable[str]) -> Sequence[str]:
+    def _find(self, consumer_id: str, transaction: Transaction | None = None) -> Consumer | None:
+        cursors = raw(self._collection(CURSORS, transaction))
         with translated():
-            head = self._head()
-            waiting = {
-                "_id": {"$in": [self._key(consumer_id) for consumer_id in consumer_ids]},
-                "tenant_id": self._tenant,
-                **RUNNING,
-                "failing": None,
-                "$expr": {
-                    "$and": [
-                        lease_expired(self._limits.longest_consumer_lease + self._limits.op_timeout),
-                        {
-                            "$or": [
-                                {"$not": {"$isNumber": "$last_acked_sequence"}},
-                                {"$lt": ["$last_acked_sequence", head]},
-                            ]
-                        },
-                    ]
-                },
-            }
-            woken = {
-                row["_id"]: row["consumer_id"] for row in self._cursors.find(waiting, {"consumer_id": 1}, hint=BY_ID)
-            }
-            if woken:
-                again = {**waiting, "_id": {"$in": list(woken)}}
-                self._cursors.update_many(again, [{"$set": _DUE_NOW}], hint=BY_ID)
-        return sorted(woken.values())
-
-    def require_reconcile(self, consumer_id: str, by: str, why: str) -> None:
-        """Revokes the lease, so a reconciliation already in progress cannot satisfy this request."""
-        update = edge_update(
-            delivery.ASK_RECONCILE, must_reconcile=True, stopped_for="", idle_polls=0, next_poll_at=NOW
-        )
-
-        def write(transaction: Transaction) -> None:
-            self._require_standing(consumer_id, transaction)
-            at = self._written(self._move_in(transaction, delivery.ASK_RECONCILE, consumer_id, update))
-            self._audit(transaction, delivery.ASK_RECONCILE.audit, consumer_id, at, {}, by=by, why=why)
-
-        self._transact(write)
-
-    def skip(self, consumer_id: str, by: str, why: str) -> int:
-        """See the port."""
-
-        def write(transaction: Transaction) -> int:
-            self._require_standing(consumer_id, transaction)
-            head = self._head(transaction)
-            update = edge_update(
-                delivery.SKIP, number=head, must_reconcile=False, stopped_for="", idle_polls=0, next_poll_at=NOW
-            )
-            at = self._written(self._move_in(transaction, delivery.SKIP, consumer_id, update))
-            self._audit(transaction, delivery.SKIP.audit, consumer_id, at, {"head": head}, by=by, why=why)
-            return head
-
-        return self._transact(write)
-
-    def retire(self, consumer_id: str, by: str, why: str) -> bool:
-        update = edge_update(delivery.RETIRE, retired_at=NOW)
-
-        def write(transaction: Transaction) -> bool:
-            before = self._require(consumer_id, transaction)
-            if before.retired_at is not None:
-                return False
-            at = self._written(self._move_in(transaction, delivery.RETIRE, consumer_id, update))
-            self._resolve_all(transaction, consumer_id, at, by)
-            # A consumer that is registered again starts unpaused.
-            with translated():
-                pauses, key = transaction.database[PAUSES], self._scope(consumer_id).key
-                pauses.delete_one({"_id": key}, hint=BY_ID, session=session_of(transaction))
-            detail = {"cursor": str(before.cursor)}
-            self._audit(transaction, delivery.RETIRE.audit, consumer_id, at, detail, by=by, why=why)
-            return True
-
-        return self._transact(write)
-
-    def set_paused(self, consumer_ids: Iterable[str] | None, said: OperatorRequest, *, paused: bool) -> Sequence[str]:
-        """All consumers are updated in one transaction."""
-        named = {} if consumer_ids is None else {"consumer_id": {"$in": list(consumer_ids)}}
-        other = {"paused_at": None} if paused else {"paused_at": {"$ne": None}}
-        query = {"tenant_id": self._tenant, **named, **STANDING, **other}
-        change = [{"$set": {"paused_at": NOW if paused else None, **_DUE_NOW}}]
-        code = AUDIT_PAUSED if paused else AUDIT_RESUMED
-
-        def write(transaction: Transaction) -> set[str]:
-            cursors, session = transaction.database[CURSORS], session_of(transaction)
-            changed = set(filter(lambda one: self._did(transaction, one, code, said), consumer_ids or ()))
-            with translated():
-                found = list(cursors.find(query, {"consumer_id": 1, "now": NOW}, session=session))
-                for row in found:
-                    consumer_id = row["consumer_id"]
-                    if consumer_id in changed:
-                        continue
-                    changed.add(consumer_id)
-                    cursors.update_one({"_id": row["_id"]}, change, hint=BY_ID, session=session)
-                    if paused:
-                        write_pause(transaction, self._scope(consumer_id), said)
-                    else:
-                        write_resumption(transaction, self._scope(consumer_id), said, row["now"])
-            return changed
-
-        return sorted(self._transact(write))
-
-    def _did(self, transaction: Transaction, consumer_id: str, code: str, said: OperatorRequest) -> bool:
-        return is_id(consumer_id) and done_before(transaction, self._scope(consumer_id), code, said)
-
-    def _scope(self, consumer_id: str) -> Scope:
-        return Scope(PauseKind.CONSUMER, self._tenant, consumer_id)
-
-    def lags(self) -> Mapping[str, int]:
-        """Reads the consumers before the head."""
-        rows = self.all()
-        with translated():
-            head = self._head()
-        return {row.consumer_id: lag(row.cursor, head) for row in rows if row.retired_at is None}
-
-    def oldest_unacknowledged(self) -> Mapping[str, datetime]:
-        """If the event after a cursor was pruned, uses the oldest remaining event."""
-        rows = {row.consumer_id: resume_after(row.cursor) for row in self.all() if row.retired_at is None}
-        with translated():
-            head = self._head()
-            lagging = {consumer_id: cursor for consumer_id, cursor in rows.items() if cursor < head}
-            if not lagging:
-                return {}
-            outbox, wanted = self._database[OUTBOX], {"_id": 0, "sequence": 1, "occurred_at": 1}
-            nexts = sorted({cursor + 1 for cursor in lagging.values()})
-            first = (
-                outbox.find({"tenant_id": self._tenant, "sequence": {"$gt": 0}}, wanted).sort("sequence", 1).limit(1)
-            )
-            exact = outbox.find({"tenant_id": self._tenant, "sequence": {"$in": nexts}}, wanted)
-            found = {whole_number(row["sequence"]): row.get("occurred_at") for row in chain(first, exact)}
-        known = sorted(number for number in found if number is not None)
-        oldest = {
-            consumer_id: found[after]
-            for consumer_id, cursor in lagging.items()
-            if (after := next((number for number in known if number > cursor), None)) is not None
-        }
-        return {consumer_id: at for consumer_id, at in oldest.items() if isinstance(at, datetime)}
+            found = cursors.find_one(self._filter(consumer_id, {}), session=session_of(transaction), hint=BY_ID)
+        return None if found is None else decode_consumer(found)
 
     def _head(self, transaction: Transaction | None = None) -> int:
-        sequences = self._database[SEQUENCES] if transaction is None else transaction.database[SEQUENCES]
-        found = sequences.find_one({"_id": self._tenant}, {"last_sequence": 1}, session=session_of(transaction))
-        return 0 if found is None else self._head_of(found.get("last_sequence"))
+        with translated():
+            return read_head(self._collection(SEQUENCES, transaction), self._tenant_id, session_of(transaction))
 
-    def _head_of(self, stored: object) -> int:
-        head = whole_number(stored)
-        if head is None:
-            raise InvariantError(f"the lifecycle counter of tenant {self._tenant} is damaged: not an integer")
-        return head
+    def _event_times(self, sequences: list[int]) -> Mapping[int, object]:
+        outbox = self._database[OUTBOX]
+        wanted = {"_id": 0, "sequence": 1, "occurred_at": 1}
+        with translated():
+            events = outbox.find({"tenant_id": self._tenant_id, "sequence": {"$gt": 0}}, wanted)
+            oldest = events.sort("sequence", 1).limit(1)
+            exact = outbox.find({"tenant_id": self._tenant_id, "sequence": {"$in": sequences}}, wanted)
+            times = {whole_number(event["sequence"]): event.get("occurred_at") for event in chain(oldest, exact)}
+        return {sequence: at for sequence, at in times.items() if sequence is not None}
 
-    def _written(self, at: datetime | None) -> datetime:
-        if at is None:
-            raise InvariantError("a consumer document disappeared during the transaction")
-        return at
+    # Writing consumers.
+
+    def wake(self, consumer_ids: Iterable[str]) -> Sequence[str]:
+        unleased = lease_expired(self._limits.longest_consumer_lease + self._limits.op_timeout)
+        no_cursor = {"$not": {"$isNumber": "$last_acked_sequence"}}
+        behind = {"$lt": ["$last_acked_sequence", self._head()]}
+        waiting = {
+            "_id": {"$in": [self._key(consumer_id) for consumer_id in consumer_ids]},
+            "tenant_id": self._tenant_id,
+            **POLLABLE,
+            "failing": None,
+            "$expr": {"$and": [unleased, {"$or": [no_cursor, behind]}]},
+        }
+        with translated():
+            found = self._cursors.find(waiting, {"consumer_id": 1}, hint=BY_ID)
+            woken = {document["_id"]: document["consumer_id"] for document in found}
+            if woken:
+                still_waiting = {**waiting, "_id": {"$in": list(woken)}}
+                self._cursors.update_many(still_waiting, update_pipeline(DUE_NOW), hint=BY_ID)
+        return sorted(woken.values())
+
+    def _upsert(self, transaction: Transaction, consumer_id: str, changes: Changes) -> tuple[Consumer, datetime]:
+        found = self._modify(self._filter(consumer_id, {}), changes, transaction, upsert=True)
+        if found is None:
+            raise InvariantError(f"the registration of {consumer_id} was not stored")
+        return decode_consumer(found), written_at(found)
+
+    def _update(self, consumer_id: str, condition: Condition, changes: Changes) -> bool:
+        query = self._filter(consumer_id, condition)
+        with translated():
+            return bool(self._cursors.update_one(query, update_pipeline(changes), hint=BY_ID).matched_count)
+
+    def _update_in(
+        self, transaction: Transaction, consumer_id: str, condition: Condition, changes: Changes
+    ) -> datetime | None:
+        found = self._modify(self._filter(consumer_id, condition), changes, transaction)
+        return None if found is None else written_at(found)
+
+    def _update_if_free(
+        self, consumer_id: str, owner: str, longest: timedelta, condition: Condition, changes: Changes
+    ) -> tuple[Consumer, datetime] | None:
+        free = {"$or": [{"$eq": ["$lease_owner", {"$literal": owner}]}, lease_expired(longest)]}
+        found = self._modify({**self._filter(consumer_id, condition), "$expr": free}, changes)
+        return None if found is None else (decode_consumer(found), written_at(found))
+
+    def _modify(
+        self, query: dict[str, Any], changes: Changes, transaction: Transaction | None = None, *, upsert: bool = False
+    ) -> RawBSONDocument | None:
+        with translated():
+            return raw(self._collection(CURSORS, transaction)).find_one_and_update(
+                query,
+                update_pipeline(changes),
+                upsert=upsert,
+                return_document=ReturnDocument.AFTER,
+                hint=BY_ID,
+                session=session_of(transaction),
+            )
+
+    def _filter(self, consumer_id: str, condition: Condition) -> dict[str, Any]:
+        terms = {field: {"$in": []} if value is NO_VALUE else value for field, value in condition.items()}
+        return {"_id": self._key(consumer_id), "tenant_id": self._tenant_id, **terms}
+
+    # Pauses.
+
+    def _find_by_pause(
+        self, transaction: Transaction, consumer_ids: list[str] | None, *, paused: bool
+    ) -> Sequence[Mapping[str, Any]]:
+        query: dict[str, Any] = {"tenant_id": self._tenant_id}
+        if consumer_ids is not None:
+            query["consumer_id"] = {"$in": consumer_ids}
+        query |= {"retired_at": None, "paused_at": {"$ne": None} if paused else None}
+        cursors = self._collection(CURSORS, transaction)
+        with translated():
+            return list(cursors.find(query, {"consumer_id": 1, "now": NOW}, session=session_of(transaction)))
+
+    def _write_paused(
+        self, transaction: Transaction, document: Mapping[str, Any], request: OperatorRequest, *, paused: bool
+    ) -> None:
+        update = update_pipeline({"paused_at": Computed.NOW if paused else None, **DUE_NOW})
+        cursors = self._collection(CURSORS, transaction)
+        scope = self._scope(document["consumer_id"])
+        with translated():
+            cursors.update_one({"_id": document["_id"]}, update, hint=BY_ID, session=session_of(transaction))
+            if paused:
+                write_pause(transaction, scope, request)
+            else:
+                write_resumption(transaction, scope, request, document["now"])
+
+    def _delete_pause(self, transaction: Transaction, scope: Scope) -> None:
+        with translated():
+            transaction.database[PAUSES].delete_one({"_id": scope.key}, hint=BY_ID, session=session_of(transaction))
+
+    # Dead letters.
+
+    def dead(
+        self, criteria: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
+    ) -> Sequence[Mapping[str, Any]]:
+        if not criteria.asks_for(LetterKind.DELIVERY):
+            return []
+        query = self._dead_filter(criteria)
+        return dead_page(self._letters, query, "parked_at", asked=criteria, after=after, limit=limit)
+
+    def dead_counts(self, criteria: DeadFilter) -> Mapping[LetterGroup, int]:
+        if not criteria.asks_for(LetterKind.DELIVERY):
+            return {}
+        group = {"name": "$consumer_id", "error_class": "$failure_class"}
+        counts: Counter[LetterGroup] = Counter()
+        for keys, letters in dead_groups(self._letters, self._dead_filter(criteria), "parked_at", criteria, group):
+            counts[group_of(LetterKind.DELIVERY, keys)] += letters
+        return counts
+
+    def _dead_filter(self, criteria: DeadFilter) -> dict[str, Any]:
+        query = {"tenant_id": self._tenant_id, "state": LetterState.UNRESOLVED.value}
+        if criteria.consumer_id:
+            query["consumer_id"] = criteria.consumer_id
+        if criteria.error_class:
+            query["failure_class"] = criteria.error_class
+        return query
+
+    def prune_letters(self, older_than: timedelta, limit: int) -> int:
+        resolved = {"tenant_id": self._tenant_id, "state": LetterState.RESOLVED.value}
+        old = {**resolved, "$expr": {"$lt": ["$settled_at", before_now(older_than)]}}
+        with translated():
+            found = self._letters.find(old, {"_id": 1}).limit(limit).batch_size(limit + 1)
+            keys = [document["_id"] for document in found]
+            if not keys:
+                return 0
+            return self._letters.delete_many({"_id": {"$in": keys}, **resolved}, hint=BY_ID).deleted_count
+
+    def _find_letter(self, key: str, transaction: Transaction | None) -> RawBSONDocument | None:
+        letters = raw(self._collection(LETTERS, transaction))
+        query = {"_id": key, "tenant_id": self._tenant_id}
+        with translated():
+            return letters.find_one(query, session=session_of(transaction), hint=BY_ID)
+
+    def _list_letters(
+        self, consumer_id: str | None, state: LetterState | None, after: str, limit: int
+    ) -> Sequence[RawBSONDocument]:
+        keys = _keys_under(self._tenant_id if consumer_id is None else self._key(consumer_id))
+        keys["$gt"] = max(keys["$gt"], self._key(after))
+        query: dict[str, Any] = {"tenant_id": self._tenant_id, "_id": keys}
+        if state is not None:
+            query["state"] = state.value
+        with translated():
+            return list(raw(self._letters).find(query).sort("_id", 1).limit(limit).batch_size(limit))
+
+    def _put_letter(self, transaction: Transaction, key: str, constants: Changes) -> None:
+        letters = self._collection(LETTERS, transaction)
+        with translated():
+            letters.update_one({"_id": key}, {"$set": constants}, upsert=True, session=session_of(transaction))
+
+    def _update_letter(
+        self, transaction: Transaction, key: str, among: list[str], changes: Changes, *, upto: datetime | None = None
+    ) -> datetime | None:
+        query = {"_id": key, "tenant_id": self._tenant_id, "state": {"$in": among}}
+        if upto is not None:
+            query["parked_at"] = {"$not": {"$gt": upto}}
+        with translated():
+            found = self._collection(LETTERS, transaction).find_one_and_update(
+                query,
+                update_pipeline(changes),
+                return_document=ReturnDocument.AFTER,
+                hint=BY_ID,
+                session=session_of(transaction),
+            )
+        return None if found is None else found["updated_at"]
+
+    def _update_open_letters(self, transaction: Transaction, consumer_id: str, constants: Changes) -> None:
+        query = {
+            "tenant_id": self._tenant_id,
+            "consumer_id": consumer_id,
+            "state": {"$in": OPEN_STATES},
+            "_id": _keys_under(self._key(consumer_id)),
+        }
+        letters = self._collection(LETTERS, transaction)
+        with translated():
+            letters.update_many(query, {"$set": constants}, session=session_of(transaction))
+
+    # Audit records.
+
+    def _audit(self, transaction: Transaction, record: ConsumerAudit) -> bool:
+        return write_audit(
+            transaction,
+            self._tenant_id,
+            key=record.key or fresh_key(),
+            code=record.code,
+            subject=record.consumer_id,
+            at=record.at,
+            by=record.by,
+            why=record.why,
+            detail={"consumer_id": record.consumer_id, **record.detail},
+        )
+
+    def _was_audited(self, transaction: Transaction, key: str) -> bool:
+        return bool(audited(transaction, self._tenant_id, [key]))
 
 
-def _joined(collection: str, name: str, query: dict[str, Any]) -> dict[str, Any]:
+def _keys_under(parent: str) -> dict[str, str]:
+    """Return the range of keys that start with `parent|`. The character after `|` is `}`."""
+    return {"$gt": parent + "|", "$lt": parent + "}"}
+
+
+def _join_one(collection: str, name: str, query: dict[str, Any]) -> dict[str, Any]:
     """Return a stage that joins at most one document from another collection."""
     return {"$lookup": {"from": collection, "pipeline": [{"$match": query}, {"$limit": 1}], "as": name}}

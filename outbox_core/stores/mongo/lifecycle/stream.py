@@ -2,35 +2,34 @@
 
 from __future__ import annotations
 
-from dataclasses import fields
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from pymongo import ReturnDocument
 
 from outbox_core.common.ids import join_key
-from outbox_core.errors import EventConflictError, InvariantError, UnstorableRowError
-from outbox_core.lifecycle.events import LifecycleChange, LifecycleEvent, event_type
+from outbox_core.errors import EventConflictError, UnstorableRowError
+from outbox_core.lifecycle.events import LifecycleChange, LifecycleEvent, event_type, numbered
 from outbox_core.lifecycle.store import StreamPage
 from outbox_core.stores.codec.base import StoredDocument, Whole, why_invalid
+from outbox_core.stores.codec.lifecycle import OUTBOX, SEQUENCES, damaged_counter, event_document
 from outbox_core.stores.mongo.documents import decode_leniently, raw
 from outbox_core.stores.mongo.effects.transitions import NOW
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.event_log import whole_number
 from outbox_core.stores.mongo.inserts import insert_all
-from outbox_core.stores.mongo.lifecycle.documents import entry_of, event_document
+from outbox_core.stores.mongo.lifecycle.documents import before_now, decode_entry
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from datetime import timedelta
 
     from pymongo.client_session import ClientSession
+    from pymongo.collection import Collection
     from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
-
-SEQUENCES = "lifecycle_sequences"
-OUTBOX = "lifecycle_outbox"
 
 _IN_ORDER = [("tenant_id", 1), ("sequence", 1)]
 _BY_SEQUENCE = ("tenant_id", "sequence")
@@ -44,7 +43,7 @@ class CounterDocument(StoredDocument):
 
 
 class MongoLifecycleStream:
-    """Implements ports.lifecycle_stream.LifecycleStream."""
+    """Implements `LifecycleStream`."""
 
     def __init__(self, database: Database[dict[str, Any]], tenant_id: str) -> None:
         self._tenant = tenant_id
@@ -57,12 +56,7 @@ class MongoLifecycleStream:
         event_type(change.event_type)
         session = session_of(transaction)
         counter = self._next(transaction.database[SEQUENCES], session)
-        event = LifecycleEvent(
-            tenant_id=self._tenant,
-            sequence=counter.last_sequence,
-            occurred_at=counter.numbered_at,
-            **{one.name: getattr(change, one.name) for one in fields(LifecycleChange)},
-        )
+        event = numbered(change, self._tenant, counter.last_sequence, counter.numbered_at)
         document = {"_id": join_key(self._tenant, event.event_id), **event_document(event)}
         for refused in insert_all(transaction.database[OUTBOX], [document], session):
             if refused.code != DUPLICATE_KEY:
@@ -72,7 +66,7 @@ class MongoLifecycleStream:
             raise EventConflictError(duplicates=[event.event_id])
         return event
 
-    def _next(self, sequences: Any, session: ClientSession | None) -> CounterDocument:  # noqa: ANN401 - untyped in the port
+    def _next(self, sequences: Collection[dict[str, Any]], session: ClientSession | None) -> CounterDocument:
         update = {
             "tenant_id": {"$literal": self._tenant},
             "last_sequence": {"$add": [{"$ifNull": ["$last_sequence", 0]}, 1]},
@@ -89,9 +83,7 @@ class MongoLifecycleStream:
         try:
             return CounterDocument.model_validate(found)
         except ValueError as error:
-            raise InvariantError(
-                f"the lifecycle counter of tenant {self._tenant} is damaged: {why_invalid(error)}"
-            ) from error
+            raise damaged_counter(self._tenant, why_invalid(error)) from error
 
     def head(self) -> int:
         with translated():
@@ -106,11 +98,13 @@ class MongoLifecycleStream:
             query = {"tenant_id": self._tenant, "sequence": {"$gt": sequence, "$lte": head}}
             found = raw(self._outbox).find(query, session=session).sort("sequence", 1).limit(limit).batch_size(limit)
             documents = list(found)
-        # Skip non-integer sequence numbers. The unique index treats 2, 2.0 and decimal 2 as equal.
-        numbered = [(document, whole_number(decode_leniently(document).get("sequence"))) for document in documents]
-        return StreamPage(
-            head, tuple(entry_of(document, number) for document, number in numbered if number is not None)
-        )
+        entries = []
+        for document in documents:
+            # Skip non-integer sequence numbers. The unique index treats 2, 2.0 and decimal 2 as equal.
+            number = whole_number(decode_leniently(document).get("sequence"))
+            if number is not None:
+                entries.append(decode_entry(document, number))
+        return StreamPage(head, tuple(entries))
 
     def floor(self) -> int:
         """Reads the head first, so the result never exceeds an event that commits later."""
@@ -118,29 +112,37 @@ class MongoLifecycleStream:
             head = self._head(session)
             query = {"tenant_id": self._tenant, "sequence": {"$gt": 0}}
             found = self._outbox.find(query, {"_id": 0, "sequence": 1}, session=session).sort("sequence", 1).limit(1)
-            lowest = next((whole_number(row["sequence"]) for row in found), None)
+            lowest = next((whole_number(event["sequence"]) for event in found), None)
         return head + 1 if lowest is None else lowest
 
     def prune(self, up_to: int, older_than: timedelta, limit: int) -> int:
         """The hint makes the delete run in ascending order, so a kill or failover leaves no gaps above the floor."""
-        ripe = {"$subtract": [NOW, int(older_than.total_seconds() * 1_000)]}
         query = {"tenant_id": self._tenant, "sequence": {"$lte": up_to}}
         # An event without a date counts as old. Every consumer has already passed it.
-        wanted = {"_id": 0, "sequence": 1, "old": {"$lt": ["$occurred_at", ripe]}}
+        wanted = {"_id": 0, "sequence": 1, "old": {"$lt": ["$occurred_at", before_now(older_than)]}}
         with translated():
             last = None
-            for row in self._outbox.find(query, wanted).sort("sequence", 1).limit(limit).batch_size(limit + 1):
-                if not row["old"]:
+            for event in self._outbox.find(query, wanted).sort("sequence", 1).limit(limit).batch_size(limit + 1):
+                if not event["old"]:
                     break
-                last = row["sequence"]
+                last = event["sequence"]
             if last is None:
                 return 0
-            over = {"tenant_id": self._tenant, "sequence": {"$lte": last}}
-            return self._outbox.delete_many(over, hint=_IN_ORDER).deleted_count
+            old = {"tenant_id": self._tenant, "sequence": {"$lte": last}}
+            return self._outbox.delete_many(old, hint=_IN_ORDER).deleted_count
 
     def _head(self, session: ClientSession | None) -> int:
-        found = self._sequences.find_one({"_id": self._tenant}, {"last_sequence": 1}, session=session)
-        head = 0 if found is None else whole_number(found.get("last_sequence"))
-        if head is None:
-            raise InvariantError(f"the lifecycle counter of tenant {self._tenant} is damaged: not an integer")
-        return head
+        return read_head(self._sequences, self._tenant, session)
+
+
+def read_head(sequences: Collection[dict[str, Any]], tenant_id: str, session: ClientSession | None) -> int:
+    """Return a tenant's last sequence number."""
+    return head_of(sequences.find_one({"_id": tenant_id}, {"last_sequence": 1}, session=session), tenant_id)
+
+
+def head_of(counter: Mapping[str, Any] | None, tenant_id: str) -> int:
+    """Decode a tenant's counter, which is 0 if it is missing. Raises InvariantError if it is damaged."""
+    head = 0 if counter is None else whole_number(counter.get("last_sequence"))
+    if head is None:
+        raise damaged_counter(tenant_id)
+    return head
