@@ -12,10 +12,10 @@ if TYPE_CHECKING:
     from outbox_core._compat.methods import TurnReport as TurnReport
     from outbox_core.boards.api import Boards as Boards
     from outbox_core.boards.changes import CardChanged as CardChanged
+    from outbox_core.boards.changes import ColumnChanged as ColumnChanged
     from outbox_core.boards.model import Board as Board
     from outbox_core.boards.model import Card as Card
     from outbox_core.boards.projectors import Projection as Projection
-    from outbox_core.boards.structure import ColumnChanged as ColumnChanged
     from outbox_core.effects.dead_letters import DeadLetter as DeadLetter
     from outbox_core.effects.dead_letters import SettleReport as SettleReport
     from outbox_core.effects.pauses import Pause as Pause
@@ -71,10 +71,9 @@ sys.meta_path.insert(0, FormerPathImporter())
 
 _EXPORTS = {
     "boards.api": "Boards",
-    "boards.changes": "CardChanged",
+    "boards.changes": "CardChanged ColumnChanged",
     "boards.model": "Board Card",
     "boards.projectors": "Projection",
-    "boards.structure": "ColumnChanged",
     "effects.dead_letters": "DeadLetter SettleReport",
     "effects.pauses": "Pause",
     "effects.pausing": "Resumed",

@@ -1,21 +1,23 @@
-"""Change a card and write its board and lifecycle events in one transaction."""
+"""Change a card or a column, and write the board and lifecycle events in the same transaction."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
+from outbox_core.boards.model import CARD_TYPE, Board
 from outbox_core.common.ids import fitting_id
+from outbox_core.common.limits import MAX_COLUMN_CARDS, whole_milliseconds
 from outbox_core.effects.model import BOARD, Attributes, Snapshot
-from outbox_core.errors import CardNotFoundError, InvalidInputError
+from outbox_core.errors import BoardNotFoundError, CardNotFoundError, InvalidInputError
 from outbox_core.events.model import Event, NewEvent
-from outbox_core.events.transaction import run_once
+from outbox_core.events.transaction import retry_transaction, run_once
 from outbox_core.lifecycle.events import CARD_DELETED, CARD_RESTORED, LifecycleChange, LifecycleEvent, PriorStatus
 from outbox_core.lifecycle.observers import forbid_in_observer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.boards.model import Card
@@ -25,8 +27,6 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
 
-CARD_TYPE = "card"
-"""The event type of card changes."""
 
 _EXCERPT_CHARS = 2_000
 
@@ -42,6 +42,10 @@ class CardEventDraft:
     data: Mapping[str, Any] = field(default_factory=dict)
 
 
+Decision: TypeAlias = "tuple[Card, Sequence[CardEventDraft]]"
+"""A card as it is to be stored, and the events that report the change."""
+
+
 @dataclass(frozen=True, slots=True)
 class CardChanged:
     """The current card and the sequence numbers of the change's events (empty if nothing changed)."""
@@ -55,7 +59,7 @@ def change_card(
     runtime: Runtime,
     card_id: str,
     cause: Cause,
-    decide: Callable[[Card | None, Transaction], tuple[Card, tuple[CardEventDraft, ...]]],
+    decide: Callable[[Card | None, Transaction], Decision],
 ) -> CardChanged:
     """Call `decide` with the card (None if missing), store the result and append its events.
 
@@ -70,29 +74,29 @@ def change_card(
     recorder = LifecycleRecorder(store, runtime)
 
     def write(transaction: OutboxTransaction, before: Card | None) -> tuple[Card, list[str]]:
-        recorder.forget()
+        recorder.reset()
         after, drafts = decide(before, transaction.transaction)
         if not drafts:
             return after, []
         stored = store.cards.put(after, transaction.transaction)
-        recorder.see(transaction, before, stored, cause.author, cause.reason)
+        recorder.record(transaction, before, stored, cause.author, cause.reason)
         ids = [event_id, *(fitting_id(f"{event_id}.{draft.action}") for draft in drafts[1:])]
         for draft_id, draft in zip(ids, drafts, strict=True):
-            event = card_event(draft_id, cause, draft, before, stored)
+            event = _card_event(draft_id, cause, draft, before, stored)
             # The first event must be new: skipping it as a duplicate would commit a change without an event.
             transaction.append_event(event, new=draft_id == event_id)
         return stored, ids
 
     once = run_once(store, runtime, event_id, lambda transaction: stored_card(store, card_id, transaction), write)
-    if once.made is not None:
-        recorder.tell()
-        card, ids = once.made
+    if once.written is not None:
+        recorder.notify()
+        card, ids = once.written
         return CardChanged(card, tuple(once.published[draft_id].seq for draft_id in ids))
     # The card is read again: the transaction may have begun before the one that appended the event.
     card_now = stored_card(store, card_id)
-    if card_now is None or once.known is None or not _is_of_card(store, event_id, card_id):
+    if card_now is None or once.duplicate_seq is None or not _is_of_card(store, event_id, card_id):
         raise InvalidInputError(f"event {event_id} already exists but is not for card {card_id!r}; use another id")
-    return CardChanged(card_now, (once.known,))
+    return CardChanged(card_now, (once.duplicate_seq,))
 
 
 def _is_of_card(store: TenantStore, event_id: str, card_id: str) -> bool:
@@ -100,7 +104,7 @@ def _is_of_card(store: TenantStore, event_id: str, card_id: str) -> bool:
     return isinstance(found, Event) and found.attributes.subject == card_id
 
 
-def card_event(event_id: str, cause: Cause, telling: CardEventDraft, before: Card | None, after: Card) -> NewEvent:
+def _card_event(event_id: str, cause: Cause, draft: CardEventDraft, before: Card | None, after: Card) -> NewEvent:
     """Build the event for a card change."""
     fields = {"title": after.title, "assignee": after.assignee, "link": after.link}
     if before is None:
@@ -110,13 +114,13 @@ def card_event(event_id: str, cause: Cause, telling: CardEventDraft, before: Car
         attributes=Attributes(
             source=BOARD,
             type=CARD_TYPE,
-            action=telling.action,
+            action=draft.action,
             subject=after.card_id,
             snapshot=snapshot_after(before, after, cause.author),
-            reason=telling.reason or cause.reason,
+            reason=draft.reason or cause.reason,
             run_id=cause.run_id,
         ),
-        data={**{name: text for name, text in fields.items() if text}, **telling.data},
+        data={**{name: text for name, text in fields.items() if text}, **draft.data},
     )
 
 
@@ -140,11 +144,11 @@ def stored_card(store: TenantStore, card_id: str, transaction: Transaction | Non
         return None
 
 
-def require_live_card(card: Card | None, card_id: str) -> Card:
-    """Return the card. Raises CardNotFoundError if it is missing or deleted."""
+def require_card(card: Card | None, card_id: str, *, deleted_too: bool = False) -> Card:
+    """Return the card. Raises CardNotFoundError if it is missing, or deleted without `deleted_too`."""
     if card is None:
         raise CardNotFoundError(f"there is no card {card_id!r}")
-    if card.gone:
+    if card.gone and not deleted_too:
         raise CardNotFoundError(f"card {card_id!r} is deleted; restore it first")
     return card
 
@@ -161,25 +165,25 @@ class LifecycleRecorder:
         self._runtime = runtime
         self._recorded: list[LifecycleEvent] = []
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard the events of an aborted attempt. Call at the start of the transaction body."""
         self._recorded.clear()
 
-    def see(self, transaction: OutboxTransaction, before: Card | None, after: Card, by: str, why: str) -> None:
+    def record(self, transaction: OutboxTransaction, before: Card | None, after: Card, by: str, why: str) -> None:
         """Record any deletion or restore at commit time. Raises ObserverActedError inside an observer."""
         change = self._change(before, after)
         if change is None:
             return
         forbid_in_observer(f"write {change.event_type}")
 
-        def record(open_: Transaction) -> None:
-            event = self._store.stream.append(change, open_)
-            self._store.audit.record(event, by, why, open_)
+        def write(opened: Transaction) -> None:
+            event = self._store.stream.append(change, opened)
+            self._store.audit.record(event, by, why, opened)
             self._recorded.append(event)
 
-        transaction.at_last(record)
+        transaction.at_last(write)
 
-    def tell(self) -> None:
+    def notify(self) -> None:
         """Notify listeners and wake consumers. Call after the commit (L02, L17)."""
         for event in self._recorded:
             self._runtime.listeners.committed(event)
@@ -189,11 +193,11 @@ class LifecycleRecorder:
         """Return the lifecycle change, if any. A card first seen as deleted produces none."""
         if before is None or before.gone == after.gone:
             return None
-        deleted, deleted_at = (CARD_DELETED, after.deleted_at) if after.gone else (CARD_RESTORED, before.deleted_at)
+        deleted_at = after.deleted_at or before.deleted_at
         if deleted_at is None:
             return None
         return LifecycleChange(
-            event_type=deleted,
+            event_type=CARD_DELETED if after.gone else CARD_RESTORED,
             task_id=after.card_id,
             deleted_at=deleted_at,
             prior_column=before.state,
@@ -208,8 +212,87 @@ def _status(card: Card) -> PriorStatus:
     return PriorStatus.ACTIVE if card.archived_at is None else PriorStatus.ARCHIVED
 
 
-def deletion_time(card: Card, now: datetime) -> datetime:
-    """Return a deletion's identity: the server's time in whole milliseconds, later than the card's last one (L03)."""
-    truncated = now.replace(microsecond=now.microsecond // 1_000 * 1_000)
-    last = card.last_deleted_at
-    return truncated if last is None else max(truncated, last + _MILLISECOND)
+def as_deleted(card: Card, now: datetime) -> Card:
+    """Mark a card deleted. The time identifies the deletion, so it is later than the card's previous one."""
+    deleted_at = whole_milliseconds(now)
+    if card.last_deleted_at is not None:
+        deleted_at = max(deleted_at, card.last_deleted_at + _MILLISECOND)
+    return replace(card, deleted_at=deleted_at, last_deleted_at=deleted_at)
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnChanged:
+    """The updated board and the count of cards moved."""
+
+    board: Board
+    cards: int
+
+
+def change_columns(  # noqa: PLR0913 - the column, where its cards go, and why
+    store: TenantStore,
+    runtime: Runtime,
+    board_id: str,
+    column: str,
+    cause: Cause,
+    decide: Callable[[Board], tuple[str, ...]],
+    *,
+    into: str,
+    reason: str,
+) -> ColumnChanged:
+    """Give the board the columns that `decide` returns, and move the cards in `column` to `into`.
+
+    Archived cards move too. Deleted cards stay until `restore_card` assigns them a column. Propagates errors from
+    `decide`. Raises TransientError if the store is unavailable for GAP_GRACE.
+    """
+    attempts: list[ColumnChanged] = []
+
+    def body(transaction: OutboxTransaction) -> ColumnChanged:
+        board = store.boards.get(board_id, transaction.transaction)
+        if attempts and attempts[-1].board.columns == board.columns:
+            # An earlier attempt committed, but its response was lost.
+            return ColumnChanged(board, attempts[-1].cards)
+        require_column_of(board, column)
+        changed = replace(board, columns=decide(board))
+        if changed == board:
+            return ColumnChanged(board, 0)
+        cards = store.cards.in_column(board_id, column, transaction.transaction, MAX_COLUMN_CARDS + 1)
+        if len(cards) > MAX_COLUMN_CARDS:
+            raise InvalidInputError(
+                f"column {column!r} of board {board_id!r} holds more than {MAX_COLUMN_CARDS:,} cards, the most that "
+                "can move in one transaction; move or delete some first"
+            )
+        if cards and not into:
+            raise InvalidInputError(
+                f"column {column!r} of board {board_id!r} holds {len(cards)} cards; specify a column to move them into"
+            )
+        # Use new ids per attempt, or one that committed and was since reverted would make these events duplicates.
+        operation = runtime.entropy.token()
+        attempts.append(ColumnChanged(store.boards.put(changed, transaction.transaction), len(cards)))
+        for card in cards:
+            moved = store.cards.put(replace(card, state=into), transaction.transaction)
+            event_id = fitting_id(f"{operation}.{card.card_id}")
+            transaction.append_event(
+                _card_event(event_id, cause, CardEventDraft(action="moved", reason=reason), card, moved)
+            )
+        return attempts[-1]
+
+    return retry_transaction(store, runtime, body)
+
+
+def enter_column(store: TenantStore, board: Board, column: str, transaction: Transaction) -> str:
+    """Return the column, or the board's first column for "". Raises BoardNotFoundError if it does not exist.
+
+    Rewrites the unchanged board to force a conflict with a concurrent column rename, which would otherwise miss the
+    arriving card. As a result, card arrivals on one board are serialized.
+    """
+    entered = column or next(iter(board.columns), "")
+    require_column_of(board, entered)
+    store.boards.put(board, transaction)
+    return entered
+
+
+def require_column_of(board: Board, column: str) -> None:
+    """Raise BoardNotFoundError if the board has no such column."""
+    if column not in board.columns:
+        columns = ", ".join(board.columns) or "none"
+        raise BoardNotFoundError(f"board {board.board_id!r} has no column {column!r}; it has {columns}")

@@ -12,6 +12,9 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
 
 
+CARD_TYPE = "card"
+"""The event type of card changes."""
+
 _OTHER_LABELS = ""
 _MAX_LABEL_CHANGES = 300
 
@@ -145,7 +148,7 @@ def _relabel(card: Card, change: CardChange) -> Card:
     """
     newest = {entry.label: entry for entry in card.label_changes}
 
-    def is_news(label: str, *, present: bool) -> bool:
+    def is_new(label: str, *, present: bool) -> bool:
         if not change.dated:
             return True
         entry = LabelChange(label.casefold(), change.at, present)
@@ -155,8 +158,8 @@ def _relabel(card: Card, change: CardChange) -> Card:
         newest[entry.label] = entry
         return True
 
-    added = [label for label in change.labels_added if is_news(label, present=True)]
-    removed = [label for label in change.labels_removed if is_news(label, present=False)]
+    added = [label for label in change.labels_added if is_new(label, present=True)]
+    removed = [label for label in change.labels_removed if is_new(label, present=False)]
     kept = sorted(newest.values(), key=lambda entry: (entry.at, entry.label))[-_MAX_LABEL_CHANGES:]
     return replace(card, labels=with_labels(card.labels, added, removed), label_changes=tuple(kept))
 
@@ -175,12 +178,12 @@ def with_labels(labels: Iterable[str], added: Iterable[str], removed: Iterable[s
     return tuple(kept.values())
 
 
-def without_labels(card: Card, spent: Iterable[str]) -> Card | None:
-    """Return the card without the `spent` labels, or None if it lacks any of them.
+def without_labels(card: Card, consumed: Iterable[str]) -> Card | None:
+    """Return the card without the `consumed` labels, or None if it lacks any of them.
 
     Case is folded as in matching, so the label consumed is always the one that the subscription matched.
     """
-    wanted = frozenset(label.casefold() for label in spent)
+    wanted = frozenset(label.casefold() for label in consumed)
     carried = frozenset(label.casefold() for label in card.labels)
     if not wanted <= carried:
         return None

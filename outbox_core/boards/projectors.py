@@ -64,7 +64,8 @@ def project_move(runtime: Runtime, job: EventJob, event: Event) -> Outcome:
 
     Projectors run at least once, with the effect id as their idempotency key.
     """
-    effect, binding = job.effect, job.binding
+    effect = job.effect
+    binding = job.binding
     projector = runtime.projectors.get(binding.kind)
     if projector is None:
         return PassedOver(f"this process does not know a projector of kind {binding.kind!r}")

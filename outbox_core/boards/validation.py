@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from outbox_core.boards.model import Binding
-from outbox_core.common.ids import as_id, require_event_id, require_id
+from outbox_core.common.ids import as_id, is_text, require_event_id
 from outbox_core.effects.model import MACHINE_REASONS
 from outbox_core.errors import InvalidInputError
 
@@ -17,7 +16,7 @@ MAX_LABEL_CHARS = 100
 MAX_TITLE_CHARS = 300
 MAX_BODY_CHARS = 65_536
 MAX_TARGET_CHARS = 1_000
-_MAX_NAME_CHARS = 200
+MAX_NAME_CHARS = 200
 _MAX_REASON_CHARS = 500
 
 
@@ -38,37 +37,13 @@ class Cause:
     def __post_init__(self) -> None:
         for name in ("author", "run_id", "event_id"):
             object.__setattr__(self, name, as_id(getattr(self, name)))
-        require_text(self.author, "author", _MAX_NAME_CHARS)
+        require_text(self.author, "author", MAX_NAME_CHARS)
         require_text(self.reason, "reason", _MAX_REASON_CHARS)
         require_text(self.run_id, "run_id", _MAX_REASON_CHARS)
         if self.reason in MACHINE_REASONS:
             raise InvalidInputError(f"reason {self.reason!r} is reserved for automated changes; use another reason")
         if self.event_id != "":
             require_event_id(self.event_id)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CardDraft:
-    """A card to create. `column` defaults to the board's first column, and `card_id` to the creating event's id."""
-
-    board_id: str
-    title: str
-    card_id: str = ""
-    column: str = ""
-    body: str = ""
-    labels: tuple[str, ...] = ()
-    assignee: str = ""
-    link: str = ""
-
-    def __post_init__(self) -> None:
-        require_id(self.board_id, "board")
-        require_line(self.title, "title", MAX_TITLE_CHARS)
-        if self.card_id != "":
-            require_id(self.card_id, "card id")
-        require_text(self.body, "body", MAX_BODY_CHARS)
-        require_labels(self.labels)
-        require_text(self.assignee, "assignee", _MAX_NAME_CHARS)
-        require_text(self.link, "link", MAX_TARGET_CHARS)
 
 
 def require_columns(columns: Iterable[str]) -> tuple[str, ...]:
@@ -88,11 +63,9 @@ def require_column(column: str) -> str:
     return require_line(column, "column", MAX_COLUMN_CHARS)
 
 
-def require_labels(labels: Iterable[str], *, needed: bool = False) -> tuple[str, ...]:
-    """Validate labels, requiring at least one if `needed`. Raises InvalidInputError."""
+def require_labels(labels: Iterable[str]) -> tuple[str, ...]:
+    """Validate labels. Raises InvalidInputError."""
     names = tuple(require_line(label, "label", MAX_LABEL_CHARS) for label in _require_iterable(labels, "labels"))
-    if needed and not names:
-        raise InvalidInputError("name at least one label to add or to remove")
     if len(names) > MAX_LABELS:
         raise InvalidInputError(f"a card has at most {MAX_LABELS} labels, not {len(names)}")
     return names
@@ -112,32 +85,23 @@ def require_reference(text: object, what: str) -> str:
 
     The id syntax is not checked: a malformed id is simply not found.
     """
-    return require_text(text, what, _MAX_NAME_CHARS)
+    return require_text(text, what, MAX_NAME_CHARS)
 
 
-def require_binding(kind: str, target: str) -> Binding:
-    """Validate and build a board binding. Raises InvalidInputError."""
-    return Binding(
-        kind=require_id(kind, "projector kind"), target=require_line(target, "target of a binding", MAX_TARGET_CHARS)
-    )
-
-
-def require_line(text: object, what: str, most_chars: int) -> str:
+def require_line(text: object, what: str, max_chars: int) -> str:
     """Require one non-empty line without surrounding whitespace. Raises InvalidInputError naming `what`."""
-    line = require_text(text, what, most_chars)
+    line = require_text(text, what, max_chars)
     if not line or line != line.strip() or not line.isprintable():
         raise InvalidInputError(f"{what} {line[:80]!r}: use one line of text, without space around it")
     return line
 
 
-def require_text(text: object, what: str, most_chars: int) -> str:
-    """Require valid Unicode of at most `most_chars` characters. Raises InvalidInputError naming `what`."""
+def require_text(text: object, what: str, max_chars: int) -> str:
+    """Require valid Unicode of at most `max_chars` characters. Raises InvalidInputError naming `what`."""
     if not isinstance(text, str):
         raise InvalidInputError(f"{what} must be text, not a {type(text).__name__}")
-    if len(text) > most_chars:
-        raise InvalidInputError(f"{what} is {len(text):,} characters long; the limit is {most_chars:,}")
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        raise InvalidInputError(f"{what} holds text that is not valid Unicode") from None
+    if len(text) > max_chars:
+        raise InvalidInputError(f"{what} is {len(text):,} characters long; the limit is {max_chars:,}")
+    if not is_text(text):
+        raise InvalidInputError(f"{what} holds text that is not valid Unicode")
     return text

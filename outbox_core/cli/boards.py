@@ -25,9 +25,8 @@ from outbox_core.handlers import load_bots, projectors
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from outbox_core.boards.changes import CardChanged
+    from outbox_core.boards.changes import CardChanged, ColumnChanged
     from outbox_core.boards.model import Board, Card
-    from outbox_core.boards.structure import ColumnChanged
     from outbox_core.outbox import Outbox
 
 

@@ -23,11 +23,11 @@ from outbox_core.events.subscribing import (
     check_handler,
     enable_subscription,
     require_storable,
+    unmatchable_terms,
     update_subscription,
 )
 from outbox_core.events.subscriptions import DIRECT, Match, Subscription
 from outbox_core.handlers import registry
-from outbox_core.sources.reach import unmatchable_terms
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

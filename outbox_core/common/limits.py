@@ -13,6 +13,7 @@ from outbox_core.errors import ConfigurationError, InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from datetime import datetime
 
 FAILOVER = timedelta(seconds=12)
 """How long a replica set may take to elect a new primary (its election time-out and the catch-up)."""
@@ -99,6 +100,11 @@ _MAX_DURATION = timedelta(days=3_650)
 
 Duration = timedelta | float | str
 """A timedelta, a number of seconds, or text such as "10m"."""
+
+
+def whole_milliseconds(instant: datetime) -> datetime:
+    """Truncate a time to the precision with which it is stored."""
+    return instant.replace(microsecond=instant.microsecond // 1_000 * 1_000)
 
 
 def duration_text(duration: timedelta) -> str:

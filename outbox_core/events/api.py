@@ -18,10 +18,9 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import append_events, append_in_session, check_event, new_event
 from outbox_core.events.model import NewEvent
 from outbox_core.events.schedules import Schedule
-from outbox_core.events.subscribing import add_subscription, check_handler, update_subscription
+from outbox_core.events.subscribing import add_subscription, check_handler, unmatchable_terms, update_subscription
 from outbox_core.events.subscriptions import DIRECT, Match, Subscription
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.sources.reach import unmatchable_terms
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

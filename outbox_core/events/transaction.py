@@ -41,7 +41,6 @@ _INITIAL_BACKOFF_S = 0.02
 _MAX_BACKOFF_S = 0.5
 
 _Read = TypeVar("_Read")
-_Written = TypeVar("_Written")
 
 
 class OutboxTransaction:
@@ -130,7 +129,7 @@ class OutboxTransaction:
         self._unused_seqs.clear()
         if current_transaction.get() is self:
             current_transaction.set(None)  # Later calls, such as those of local mode's bots, cannot join it.
-        self._published = {event_id: Appended(event_id, seq, duplicate=True) for event_id, seq in stored_seqs.items()}
+        self._published |= {event_id: Appended(event_id, seq, duplicate=True) for event_id, seq in stored_seqs.items()}
         if allocation is not None:
             self._published |= {
                 event.event_id: Appended(event.event_id, seq)
@@ -196,12 +195,11 @@ def retry_transaction(store: TenantStore, runtime: Runtime, body: Callable[[Outb
 
 
 @dataclass(frozen=True, slots=True)
-class Once(Generic[_Read, _Written]):
-    """The results of `read` (`seen`) and `write` (`made`). `known` is the sequence number of a duplicate event."""
+class Once(Generic[_T]):
+    """What `write` returned, or the sequence number of the duplicate event for which it was skipped."""
 
-    seen: _Read
-    known: int | None
-    made: _Written | None
+    written: _T | None
+    duplicate_seq: int | None
     published: Mapping[str, Appended]
 
 
@@ -210,8 +208,8 @@ def run_once(
     runtime: Runtime,
     event_id: str,
     read: Callable[[Transaction], _Read],
-    write: Callable[[OutboxTransaction, _Read], _Written],
-) -> Once[_Read, _Written]:
+    write: Callable[[OutboxTransaction, _Read], _T],
+) -> Once[_T]:
     """Run `read` and then `write` in one transaction, skipping `write` if the event is already in the log.
 
     The log is checked inside the transaction, because a separate read could miss an event whose change `read` sees.
@@ -219,18 +217,13 @@ def run_once(
     more than once. Raises TransientError after retrying for GAP_GRACE; the call is safe to repeat.
     """
 
-    def body(transaction: OutboxTransaction) -> tuple[_Read, int | None, _Written | None, OutboxTransaction]:
-        read_result = read(transaction.transaction)
-        existing_seq = store.log.find([event_id], transaction.transaction).get(event_id)
-        return (
-            read_result,
-            existing_seq,
-            None if existing_seq is not None else write(transaction, read_result),
-            transaction,
-        )
+    def body(transaction: OutboxTransaction) -> Once[_T]:
+        current = read(transaction.transaction)
+        duplicate_seq = store.log.find([event_id], transaction.transaction).get(event_id)
+        written = write(transaction, current) if duplicate_seq is None else None
+        return Once(written, duplicate_seq, transaction.published)  # The commit fills in `published`.
 
-    read_result, existing_seq, write_result, transaction = retry_transaction(store, runtime, body)
-    return Once(read_result, existing_seq, write_result, transaction.published)
+    return retry_transaction(store, runtime, body)
 
 
 @contextmanager

@@ -10,7 +10,6 @@ JSON Lines are streamed. The other formats are read into memory, up to a size li
 from __future__ import annotations
 
 import base64
-import binascii
 import hashlib
 import re
 from datetime import UTC, datetime
@@ -22,18 +21,18 @@ from cloudevents.core.exceptions import CloudEventValidationError
 from cloudevents.core.v1.event import OPTIONAL_ATTRIBUTES, REQUIRED_ATTRIBUTES, CloudEvent
 from pydantic_core import from_json
 
+from outbox_core.common.limits import whole_milliseconds
 from outbox_core.effects.model import CLOUDEVENTS, Attributes, Snapshot
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import check_event
 from outbox_core.events.model import NewEvent
 from outbox_core.sources.deliveries import named_headers
-from outbox_core.sources.files import BYTE_ORDER_MARK, Line, first_byte, raw_lines, read_array, tally
+from outbox_core.sources.files import BYTE_ORDER_MARK, Line, first_byte, raw_lines, read_array
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
     from outbox_core.common.limits import Limits
-    from outbox_core.sources.files import Checked
 
 
 MAX_BODY_BYTES = 10 * 1024 * 1024
@@ -42,7 +41,8 @@ MAX_BODY_BYTES = 10 * 1024 * 1024
 _STRUCTURED = "application/cloudevents"
 _BATCHED = "application/cloudevents-batch"
 _HEADER_PREFIX = "ce-"
-_DATA, _DATA_BASE64 = "data", "data_base64"
+_DATA = "data"
+_DATA_BASE64 = "data_base64"
 _MATCHED = ("action", "state", "repo", "author", "labels")
 _INT_BOUND = 2**31
 
@@ -122,10 +122,9 @@ def read_bodies(headers: Mapping[str, str], raw: bytes, limits: Limits) -> list[
 def parse(raw: bytes) -> object:
     """Parse JSON or raise InvalidInputError."""
     try:
-        value: object = from_json(raw, allow_inf_nan=False)
+        return from_json(raw, allow_inf_nan=False)
     except ValueError as error:
         raise InvalidInputError(f"not JSON: {error}") from None
-    return value
 
 
 def _read_binary(headers: Mapping[str, str], raw: bytes, limits: Limits) -> NewEvent:
@@ -209,7 +208,8 @@ def _require_conformance(attributes: Mapping[str, Any]) -> None:
         raise InvalidInputError(_first_error(error)) from None
     if _URI_REFERENCE.fullmatch(attributes["source"]) is None:
         raise InvalidInputError("source is not a URI reference; percent-encode special characters")
-    schema, kind = attributes.get("dataschema"), attributes.get("datacontenttype")
+    schema = attributes.get("dataschema")
+    kind = attributes.get("datacontenttype")
     if schema is not None and not (_URI_REFERENCE.fullmatch(schema) and _ABSOLUTE.fullmatch(schema)):
         raise InvalidInputError("dataschema is not an absolute URI")
     if kind is not None and _MEDIA_TYPE.fullmatch(kind) is None:
@@ -248,7 +248,7 @@ def _parse_time(text: str) -> datetime:
         parsed = datetime.fromisoformat(re.sub(r"^(.{17})60(\.\d+)?", r"\g<1>59.999", text.upper())).astimezone(UTC)
     except (ValueError, OverflowError):
         raise InvalidInputError("time is not a valid time in the years 1 to 9999") from None
-    return parsed.replace(microsecond=parsed.microsecond // 1_000 * 1_000)
+    return whole_milliseconds(parsed)
 
 
 def _trace(attributes: Mapping[str, Any]) -> dict[str, str]:
@@ -266,11 +266,11 @@ def _as_text(value: object) -> str:
 
 
 def _require_base64(text: object) -> None:
+    if not isinstance(text, str):
+        raise InvalidInputError("data_base64 must be a string")
     try:
-        if not isinstance(text, str):
-            raise InvalidInputError("data_base64 must be a string")
         base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except ValueError:
         raise InvalidInputError("data_base64 is not Base64") from None
 
 
@@ -299,11 +299,6 @@ def _unquoted(name: str, value: str) -> str:
         return unquote_to_bytes(text.encode()).decode()
     except ValueError:
         raise InvalidInputError(f"the header {name[:40]} is not percent-encoded UTF-8") from None
-
-
-def check_file(stream: BinaryIO, limits: Limits, *, max_bytes: int = MAX_BODY_BYTES) -> Checked:
-    """Validate a file without ingesting it. Return counts and the first errors."""
-    return tally(read_file(stream, limits, max_bytes=max_bytes))
 
 
 def read_file(stream: BinaryIO, limits: Limits, *, max_bytes: int = MAX_BODY_BYTES) -> Iterator[Line]:

@@ -1,6 +1,6 @@
 """Read and check files of events, as JSON Lines or as a JSON array.
 
-A line is `{"event": …, "delivery": …, "payload": {…}}`, or, with a signature to verify,
+A line of GitHub deliveries is `{"event": …, "delivery": …, "payload": {…}}`, or, with a signature,
 `{"event": …, "delivery": …, "body": "<the body as text>", "signature": "sha256=…"}`. Empty lines are skipped.
 """
 
@@ -11,14 +11,14 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, BinaryIO
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field
 from pydantic_core import from_json
 
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.model import NewEvent
 from outbox_core.sources.deliveries import Delivery, Ignored
 from outbox_core.sources.github import MAX_BODY_BYTES, parse_json, read_verified, require_signature, require_size
-from outbox_core.sources.github_payloads import describe_error
+from outbox_core.sources.github_payloads import validate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -66,7 +66,8 @@ class Checked:
 
 def tally(lines: Iterable[Line]) -> Checked:
     """Count the lines by result, keeping the first errors."""
-    deliveries, bad, ignored = 0, 0, Counter[str]()
+    deliveries = bad = 0
+    ignored = Counter[str]()
     errors: list[InvalidInputError] = []
     for line in lines:
         match line.said:
@@ -76,7 +77,8 @@ def tally(lines: Iterable[Line]) -> Checked:
                 ignored[kind] += 1
             case InvalidInputError() as error:
                 bad += 1
-                errors += [error] if len(errors) < MAX_ERRORS or line.ends_reading else []
+                if len(errors) < MAX_ERRORS or line.ends_reading:
+                    errors.append(error)
     return Checked(deliveries, ignored, bad, tuple(errors))
 
 
@@ -134,7 +136,8 @@ def _items(stream: BinaryIO, max_item_bytes: int) -> Iterator[bytes]:
     first = start = position = raw.index(b"[") + 1
     depth = 0
     while found := (_NEXT_BRACKET if depth else _NEXT_BRACKET_OR_COMMA).match(raw, position):
-        position, delimiter = found.end(), found[1]
+        position = found.end()
+        delimiter = found[1]
         if position - 1 - start > max_item_bytes:
             raise InvalidInputError(f"the batch: the item at byte {start:,} is over {max_item_bytes:,} bytes")
         if delimiter in b"[{":
@@ -145,7 +148,8 @@ def _items(stream: BinaryIO, max_item_bytes: int) -> Iterator[bytes]:
             yield raw[start : position - 1]
             start = position
         elif delimiter == b"]" and not raw[position:].strip():
-            if (last := raw[start : position - 1]).strip() or start != first:
+            last = raw[start : position - 1]
+            if last.strip() or start != first:
                 yield last
             return
         else:
@@ -201,11 +205,11 @@ def _read(raw: bytes, secret: str | None, max_bytes: int) -> Delivery | Ignored:
     except ValueError as error:
         raise InvalidInputError(f"not JSON: {error}; {_FORM}") from None
     try:
-        envelope = _Envelope.model_validate(parsed)
-    except ValidationError as error:
+        envelope = validate(_Envelope, parsed)
+    except InvalidInputError as error:
         if isinstance(parsed, dict) and "specversion" in parsed:
             raise InvalidInputError("this is a CloudEvent; use --format cloudevents") from None
-        raise InvalidInputError(f"{describe_error(error)}; {_FORM}") from None
+        raise InvalidInputError(f"{error}; {_FORM}") from None
     if secret is not None and (envelope.body is None or envelope.signature is None):
         raise InvalidInputError(
             f"a secret is set, but this line lacks a body or signature: use {_SIGNED_FORM}, or unset the secret"

@@ -21,8 +21,7 @@ from outbox_core.sources.deliveries import (
     Ignored,
     named_headers,
 )
-from outbox_core.sources.github_items import read_item
-from outbox_core.sources.github_payloads import read_payload
+from outbox_core.sources.github_payloads import read_item, read_payload
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -77,11 +76,10 @@ def read_verified(kind: str, delivery: str, payload: object) -> Delivery | Ignor
     if subject_key is None and kind not in ITEM_KINDS:
         return Ignored(event_id=event_id, kind=kind[:80].encode(errors="replace").decode(), reason=CONCERNS_NO_CARD)
     try:
-        parsed = (
-            read_item(event_id, kind, payload)
-            if subject_key is None
-            else read_payload(event_id, kind, subject_key, payload, touches_card=kind in CARD_KINDS)
-        )
+        if subject_key is None:
+            parsed = read_item(event_id, kind, payload)
+        else:
+            parsed = read_payload(event_id, kind, subject_key, payload)
     except InvalidInputError as error:
         raise InvalidInputError(f"invalid {kind} delivery: {error}") from None
     if event_id == delivery:
@@ -95,10 +93,9 @@ def parse_json(raw: bytes) -> object:
     if raw.startswith(b"payload="):
         raw = unquote_to_bytes(raw.removeprefix(b"payload=").partition(b"&")[0].replace(b"+", b" "))
     try:
-        value: object = from_json(raw)
+        return from_json(raw)
     except ValueError as error:
         raise InvalidInputError(f"the body is not JSON: {error}") from None
-    return value
 
 
 def require_size(size: int, max_bytes: int) -> None:

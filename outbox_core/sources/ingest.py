@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from outbox_core.boards.changes import LifecycleRecorder, deletion_time, snapshot_after, stored_card
+from outbox_core.boards.changes import LifecycleRecorder, as_deleted, snapshot_after, stored_card
 from outbox_core.boards.model import apply_change
 from outbox_core.effects.model import Attributes, Snapshot
 from outbox_core.events.model import NewEvent
@@ -48,20 +48,19 @@ def ingest_delivery(store: TenantStore, runtime: Runtime, delivery: Delivery) ->
         return stored_card(store, change.card_id, transaction) if change else _referenced_card(store, delivery)
 
     def write(transaction: OutboxTransaction, card: Card | None) -> None:
-        recorder.forget()
+        recorder.reset()
         if change is None:
-            transaction.append_event(
-                _event(delivery, card.card_id if card else delivery.subject, _unchanged_snapshot(delivery, card))
-            )
+            subject = card.card_id if card else delivery.subject
+            transaction.append_event(_event(delivery, subject, _unchanged_snapshot(delivery, card)))
         else:
             after = _change(store, card, change, transaction.transaction)
-            recorder.see(transaction, card, after, delivery.actor, delivery.action)
+            recorder.record(transaction, card, after, delivery.actor, delivery.action)
             transaction.append_event(_event(delivery, after.card_id, _changed_snapshot(delivery, change, card, after)))
 
     once = run_once(store, runtime, delivery.event_id, read, write)
-    if once.known is not None:
-        return Ingested(delivery.event_id, once.known, fresh=False)
-    recorder.tell()
+    if once.duplicate_seq is not None:
+        return Ingested(delivery.event_id, once.duplicate_seq, fresh=False)
+    recorder.notify()
     appended = once.published[delivery.event_id]
     return Ingested(delivery.event_id, appended.seq, fresh=not appended.duplicate)
 
@@ -75,8 +74,7 @@ def _change(store: TenantStore, card: Card | None, change: CardChange, transacti
     after = apply_change(store.tenant_id, card, change)
     if after.gone and card is not None and not card.gone:
         # GitHub's timestamp cannot identify a deletion: two deletions may share it.
-        deleted_at = deletion_time(card, store.log.head().now)
-        after = replace(after, deleted_at=deleted_at, last_deleted_at=deleted_at)
+        after = as_deleted(after, store.log.head().now)
     return after if after == card else store.cards.put(after, transaction)
 
 

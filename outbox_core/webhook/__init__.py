@@ -20,8 +20,7 @@ from outbox_core.errors import DefinitiveError
 from outbox_core.events.bots import event_argument
 from outbox_core.handlers import bot
 from outbox_core.settings import load_settings
-from outbox_core.webhook.responses import NotDeliveredError, judge
-from outbox_core.webhook.sending import Target, send, signed_headers
+from outbox_core.webhook.sending import NotDeliveredError, Target, raise_for_status, send, signed_headers
 
 if TYPE_CHECKING:
     from outbox_core.events.bots import Run
@@ -62,7 +61,7 @@ def webhook(run: Run, url: object = None, secret: object = None, **more: object)
     response = send(
         target, headers, body.encode(), connect_s=CONNECT_TIME.total_seconds(), total_s=TOTAL_TIME.total_seconds()
     )
-    judge(response, now)
+    raise_for_status(response, now)
     return {"status": response.status}
 
 

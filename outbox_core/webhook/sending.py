@@ -1,7 +1,7 @@
-"""Send one POST to a public or allowed address, with time and read limits and without redirects or proxies.
+"""Send one POST to a public or allowed address, and map the response to an effect's outcome.
 
-To prevent DNS rebinding, the host is resolved once and the connection uses the validated IP address. The Host header
-and TLS verification still use the host name.
+Time and reads are limited, and redirects and proxies are not used. To prevent DNS rebinding, the host is resolved once
+and the connection uses the validated IP address. The Host header and TLS verification still use the host name.
 """
 
 from __future__ import annotations
@@ -9,17 +9,20 @@ from __future__ import annotations
 import contextlib
 import functools
 import ipaddress
+import re
 import socket
 import time
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
 import httpcore
 import httpx
 from standardwebhooks import Webhook
 
-from outbox_core.errors import DefinitiveError
-from outbox_core.webhook.responses import Answer, NotDeliveredError
+from outbox_core.errors import DefinitiveError, OutboxError, RetryLater
 
 if TYPE_CHECKING:
     import ssl
@@ -27,6 +30,15 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from pydantic import SecretStr
+
+MIN_RETRY_AFTER = timedelta(seconds=1)
+MAX_RETRY_AFTER = timedelta(hours=1)
+"""Retry-After is clamped to this range."""
+
+_RETRYABLE = {HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_EARLY, HTTPStatus.TOO_MANY_REQUESTS}
+_RETRY_AFTER_STATUSES = {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE}
+_SECONDS = re.compile(r"\d+", re.ASCII)
+_MAX_DIGITS = 9
 
 
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -39,14 +51,67 @@ _BLOCKED_NETWORKS = (
 )
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
 
-MOST_READ_BYTES = 64 * 1024
-MOST_URL_CHARS = 2_000
+MAX_READ_BYTES = 64 * 1024
+MAX_URL_CHARS = 2_000
 _EXCERPT_CHARS = 200
 _WRITE_BYTES = 16 * 1024
 _LAST_PORT = 65_535
 _PORTS = {"http": 80, "https": 443}
 
 _TRANSPORT_ERRORS = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolError)
+
+
+class NotDeliveredError(OutboxError):
+    """A delivery attempt failed and can be retried."""
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """A response from `origin`, with lower-case header names and an excerpt of the body."""
+
+    origin: str
+    status: int
+    headers: Mapping[str, str]
+    excerpt: str
+
+
+def raise_for_status(response: Response, now: datetime) -> None:
+    """Raise RetryLater, NotDeliveredError or DefinitiveError unless the status is 2xx."""
+    status = response.status
+    if HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES:
+        return
+    message = f"{response.origin} answered {status}" + (f": {response.excerpt}" if response.excerpt else "")
+    if HTTPStatus.MULTIPLE_CHOICES <= status < HTTPStatus.BAD_REQUEST:
+        raise DefinitiveError(f"{message}; redirects are not followed: use the final URL in the subscription")
+    if status in _RETRY_AFTER_STATUSES and (delay := retry_after(response.headers, now)) is not None:
+        raise RetryLater(delay, message)
+    if HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR and status not in _RETRYABLE:
+        raise DefinitiveError(message)
+    raise NotDeliveredError(message)
+
+
+def retry_after(headers: Mapping[str, str], now: datetime) -> timedelta | None:
+    """Return the Retry-After delay, clamped to its range, or None if it is missing or invalid.
+
+    A date is compared with the response's Date header, if present, to allow for clock skew.
+    """
+    text = headers.get("retry-after", "").strip()
+    if _SECONDS.fullmatch(text):
+        delay = MAX_RETRY_AFTER if len(text) > _MAX_DIGITS else timedelta(seconds=int(text))
+    else:
+        until = _date(text)
+        if until is None:
+            return None
+        delay = until - (_date(headers.get("date", "")) or now)
+    return max(MIN_RETRY_AFTER, min(delay, MAX_RETRY_AFTER))
+
+
+def _date(text: str) -> datetime | None:
+    try:
+        parsed = parsedate_to_datetime(text)
+        return parsed.replace(tzinfo=UTC) if parsed.tzinfo is None else parsed.astimezone(UTC)
+    except (ValueError, TypeError, IndexError, OverflowError):
+        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +124,8 @@ class Allowed:
     @classmethod
     def of(cls, names: Iterable[str]) -> Allowed:
         """Split the setting into networks and host names."""
-        hosts, networks = set[str](), list[_Network]()
+        hosts: set[str] = set()
+        networks: list[_Network] = []
         for name in names:
             try:
                 networks.append(ipaddress.ip_network(name, strict=False))
@@ -159,7 +225,7 @@ class Target:
             parsed = httpx.URL(url)
         except (httpx.InvalidURL, UnicodeError):
             raise DefinitiveError("url is invalid; use for example https://example.com/hooks") from None
-        if parsed.scheme not in _PORTS or not parsed.host or len(url) > MOST_URL_CHARS:
+        if parsed.scheme not in _PORTS or not parsed.host or len(url) > MAX_URL_CHARS:
             raise DefinitiveError("url must be an http or https URL with a host, of up to 2,000 characters")
         if parsed.userinfo:
             raise DefinitiveError("url must not contain a user or password; keep secrets out of subscriptions")
@@ -172,7 +238,7 @@ class Target:
         return cls(parsed.scheme, host, port, parsed.raw_path, origin, Allowed.of(allow_private))
 
 
-def send(target: Target, headers: Mapping[str, str], body: bytes, *, connect_s: float, total_s: float) -> Answer:
+def send(target: Target, headers: Mapping[str, str], body: bytes, *, connect_s: float, total_s: float) -> Response:
     """Post once and return the response, whatever its status.
 
     Raises NotDeliveredError if there is no response within `total_s` seconds (`connect_s` per connection), or
@@ -189,7 +255,7 @@ def send(target: Target, headers: Mapping[str, str], body: bytes, *, connect_s: 
             response_headers = {
                 name.decode("latin-1").lower(): value.decode("latin-1") for name, value in response.headers
             }
-            return Answer(target.origin, response.status, response_headers, excerpt)
+            return Response(target.origin, response.status, response_headers, excerpt)
     except _TRANSPORT_ERRORS as error:
         detail = " ".join(str(error).split())[:_EXCERPT_CHARS]
         raise NotDeliveredError(f"{target.origin}: {type(error).__name__}{': ' + detail if detail else ''}") from None
@@ -201,9 +267,9 @@ def _excerpt(response: httpcore.Response) -> str:
     with contextlib.suppress(*_TRANSPORT_ERRORS):
         for chunk in response.iter_stream():
             body += chunk
-            if len(body) >= MOST_READ_BYTES:
+            if len(body) >= MAX_READ_BYTES:
                 break
-    text = " ".join(body[:MOST_READ_BYTES].decode(errors="replace").split())
+    text = " ".join(body[:MAX_READ_BYTES].decode(errors="replace").split())
     return "".join(char if char.isprintable() else "?" for char in text[:_EXCERPT_CHARS])
 
 

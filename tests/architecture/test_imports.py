@@ -37,7 +37,7 @@ VIOLATIONS = [
     ("library-without-app", "outbox_core/stores/violation.py", "import beat_schedule"),
     ("plain-features", "outbox_core/effects/violation.py", "import pydantic"),
     ("plain-features", "outbox_core/events/violation.py", "import structlog"),
-    ("observers-only-observe", "outbox_core/lifecycle/poll.py", "from outbox_core.boards.cards import delete_card"),
+    ("observers-only-observe", "outbox_core/lifecycle/poll.py", "from outbox_core.boards.changes import change_card"),
     ("mongo-in-one-place", "outbox_core/worker/violation.py", "import pymongo"),
     ("mongo-in-one-place", "outbox_core/dev/violation.py", "from bson import ObjectId"),
     ("tracing-in-one-place", "outbox_core/effects/violation.py", "from opentelemetry import trace"),

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from outbox_core.boards.api import Boards
+from outbox_core.boards.changes import ColumnChanged
 from outbox_core.boards.model import CardChange
-from outbox_core.boards.structure import ColumnChanged
 from outbox_core.common.limits import MAX_COLUMN_CARDS
 from outbox_core.effects.model import MACHINE_REASONS, STATE_DELETE, STATE_RENAME, WATCHDOG
 from outbox_core.errors import (

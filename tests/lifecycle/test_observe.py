@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from outbox_core.boards.cards import archive_card
-from outbox_core.boards.validation import Cause
+from outbox_core.boards.api import Boards
 from outbox_core.errors import LeaseLostError, ObserverActedError, TransientError
 from outbox_core.lifecycle.consumers import LetterState, Poll, Start
 from outbox_core.lifecycle.poll import observe_lifecycle
@@ -372,7 +371,7 @@ def test_a_retired_consumer_acknowledges_nothing_and_reconciles_when_it_is_regis
 def test_a_repeated_delete_an_unknown_one_and_an_archived_cards_delete(harness: Harness) -> None:
     store, runtime, cache = harness.acme, harness.runtime(), Cache()
     put_cards(store, "c1")
-    archive_card(store, runtime, "c1", Cause())
+    Boards(store, runtime).archive_card("c1")
     assert store.stream.head() == 0
     delete(store, runtime, "c1", "c1", "c1")
     assert store.stream.head() == 1

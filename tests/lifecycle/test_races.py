@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from outbox_core.boards.cards import delete_card
-from outbox_core.boards.validation import Cause
+from outbox_core.boards.api import Boards
 from outbox_core.common.limits import Limits
 from outbox_core.common.system import SystemClock, SystemEntropy
 from outbox_core.effects.hints import NoHints
@@ -122,7 +121,7 @@ def _delete_each(url: str, name: str, cards: list[str], gate: Any, told: Any) ->
     answers: list[datetime | None] = []
     for card_id in cards:
         gate.wait(PATIENCE_S)
-        answers.append(delete_card(store, runtime, card_id, Cause()).card.deleted_at)
+        answers.append(Boards(store, runtime).delete_card(card_id).card.deleted_at)
     told.put((answers, [event.task_id for event in notices.events]))
     database.client.close()
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.boards.cards import delete_card, restore_card
+from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Card
-from outbox_core.boards.validation import Cause
 from outbox_core.lifecycle.consumers import Poll, PollReport, Start
 from outbox_core.lifecycle.observers import Observation, Observer, Reconciliation
 from outbox_core.lifecycle.poll import observe_lifecycle
@@ -66,12 +65,12 @@ def put_cards(store: TenantStore, *card_ids: str) -> None:
 
 def delete(store: TenantStore, runtime: Runtime, *card_ids: str) -> None:
     for card_id in card_ids:
-        delete_card(store, runtime, card_id, Cause())
+        Boards(store, runtime).delete_card(card_id)
 
 
 def restore(store: TenantStore, runtime: Runtime, *card_ids: str) -> None:
     for card_id in card_ids:
-        restore_card(store, runtime, card_id, Cause())
+        Boards(store, runtime).restore_card(card_id)
 
 
 def watched(store: TenantStore, runtime: Runtime, cards: int = 3, *, consumer: str = "cache") -> list[str]:

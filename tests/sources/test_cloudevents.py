@@ -21,13 +21,13 @@ from outbox_core.events.model import NewEvent
 from outbox_core.events.subscriptions import Match, Subscription, mismatch
 from outbox_core.sources.cloudevents import (
     MAX_BODY_BYTES,
-    check_file,
     event_id_of,
     read_bodies,
     read_body,
     read_file,
     read_json,
 )
+from outbox_core.sources.files import tally
 
 LIMITS = Limits()
 STRUCTURED = {"Content-Type": "application/cloudevents+json; charset=utf-8"}
@@ -361,7 +361,7 @@ class TestAFile:
         ]
 
     def test_its_check_counts_and_keeps_nothing(self) -> None:
-        checked = check_file(io.BytesIO(b"\n".join([json.dumps(ce()).encode(), b"{"] * 40)), LIMITS)
+        checked = tally(read_file(io.BytesIO(b"\n".join([json.dumps(ce()).encode(), b"{"] * 40)), LIMITS))
         assert (checked.deliveries, checked.bad, len(checked.errors)) == (40, 40, 20)
 
 

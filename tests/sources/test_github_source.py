@@ -20,7 +20,7 @@ from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ITEM_KINDS, Delivery, Ignored
 from outbox_core.sources.files import MAX_ERRORS, check_lines, read_lines
 from outbox_core.sources.github import read_delivery
-from outbox_core.sources.github_payloads import MAX_BODY_CHARS, MAX_LABELS, MOST_DATA_BYTES
+from outbox_core.sources.github_payloads import MAX_BODY_CHARS, MAX_DATA_BYTES, MAX_LABELS
 from tests.deliveries import deliveries_of, delivery_files, issue_payload, pull_payload
 
 if TYPE_CHECKING:
@@ -311,7 +311,7 @@ class TestBounds:
         }
         read = read_delivery(headers("pull_request", name), json.dumps(payload).encode(), secret=None, max_bytes=2**30)
         assert isinstance(read, Delivery)
-        assert len(json.dumps(dict(read.data), ensure_ascii=False).encode()) <= MOST_DATA_BYTES
+        assert len(json.dumps(dict(read.data), ensure_ascii=False).encode()) <= MAX_DATA_BYTES
         assert read.change is not None
         assert len(read.change.body or "") == MAX_BODY_CHARS
 

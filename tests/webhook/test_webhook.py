@@ -30,8 +30,7 @@ from outbox_core.events.append import append_events, new_event
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.handlers import load_bots, registry
 from outbox_core.webhook import sending
-from outbox_core.webhook.responses import NotDeliveredError
-from outbox_core.webhook.sending import Target, send
+from outbox_core.webhook.sending import NotDeliveredError, Target, send
 from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
 from tests.harness.examples import subscription

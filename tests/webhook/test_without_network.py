@@ -18,8 +18,19 @@ from standardwebhooks import Webhook, WebhookVerificationError
 
 from outbox_core.errors import ConfigurationError, DefinitiveError, OutboxError, RetryLater
 from outbox_core.settings import load_settings
-from outbox_core.webhook.responses import LATEST, SOONEST, Answer, NotDeliveredError, judge, retry_after
-from outbox_core.webhook.sending import Allowed, Target, addresses_of, signed_headers, webhook_id
+from outbox_core.webhook.sending import (
+    MAX_RETRY_AFTER,
+    MIN_RETRY_AFTER,
+    Allowed,
+    NotDeliveredError,
+    Response,
+    Target,
+    addresses_of,
+    raise_for_status,
+    retry_after,
+    signed_headers,
+    webhook_id,
+)
 
 NOW = datetime(2026, 11, 30, 15, tzinfo=UTC)
 OLD, NEW = ("whsec_" + base64.b64encode(letter * 32).decode() for letter in (b"o", b"n"))
@@ -56,8 +67,8 @@ class TestSignature:
         assert "." not in one
 
 
-def answer(status: int, excerpt: str = "", **headers: str) -> Answer:
-    return Answer(
+def answer(status: int, excerpt: str = "", **headers: str) -> Response:
+    return Response(
         "https://shop.example", status, {name.replace("_", "-"): value for name, value in headers.items()}, excerpt
     )
 
@@ -68,28 +79,28 @@ class TestVerdict:
 
     @pytest.mark.parametrize("status", [200, 201, 202, 204, 299])
     def test_2xx_is_done(self, status: int) -> None:
-        judge(answer(status), NOW)
+        raise_for_status(answer(status), NOW)
 
     @pytest.mark.parametrize("status", [300, 301, 302, 304, 307, 308])
     def test_a_redirect_parks_and_says_so(self, status: int) -> None:
         with pytest.raises(DefinitiveError, match="redirects are not followed"):
-            judge(answer(status, location="http://127.0.0.1/"), NOW)
+            raise_for_status(answer(status, location="http://127.0.0.1/"), NOW)
 
     @pytest.mark.parametrize("status", [400, 401, 403, 404, 405, 409, 410, 413, 422, 451])
     def test_another_4xx_parks(self, status: int) -> None:
         with pytest.raises(DefinitiveError, match=f"https://shop.example answered {status}: gone"):
-            judge(answer(status, "gone", retry_after="5"), NOW)
+            raise_for_status(answer(status, "gone", retry_after="5"), NOW)
 
     @pytest.mark.parametrize("status", [408, 425, 429, 500, 501, 502, 503, 504, 599, 999])
     def test_not_now_and_the_server_s_own_fault_are_a_failed_try(self, status: int) -> None:
         with pytest.raises(NotDeliveredError) as said:
-            judge(answer(status), NOW)
+            raise_for_status(answer(status), NOW)
         assert not isinstance(said.value, DefinitiveError)
 
     @pytest.mark.parametrize("status", [429, 503])
     def test_a_retry_after_is_waited_for(self, status: int) -> None:
         with pytest.raises(RetryLater) as later:
-            judge(answer(status, retry_after="120"), NOW)
+            raise_for_status(answer(status, retry_after="120"), NOW)
         assert later.value.delay == timedelta(minutes=2)
 
     @pytest.mark.parametrize(
@@ -97,12 +108,12 @@ class TestVerdict:
         [
             ("30", timedelta(seconds=30)),
             (" 30 ", timedelta(seconds=30)),
-            ("0", SOONEST),
-            ("86400", LATEST),
-            ("9" * 5_000, LATEST),
+            ("0", MIN_RETRY_AFTER),
+            ("86400", MAX_RETRY_AFTER),
+            ("9" * 5_000, MAX_RETRY_AFTER),
             (format_datetime(NOW + timedelta(seconds=90), usegmt=True), timedelta(seconds=90)),
-            (format_datetime(NOW - timedelta(seconds=90), usegmt=True), SOONEST),
-            (format_datetime(NOW + timedelta(days=90), usegmt=True), LATEST),
+            (format_datetime(NOW - timedelta(seconds=90), usegmt=True), MIN_RETRY_AFTER),
+            (format_datetime(NOW + timedelta(days=90), usegmt=True), MAX_RETRY_AFTER),
             ("", None),
             ("-5", None),
             ("1.5", None),
@@ -127,7 +138,7 @@ class TestVerdict:
     @given(st.text())
     def test_no_text_of_a_retry_after_breaks_it(self, text: str) -> None:
         delay = retry_after({"retry-after": text, "date": text}, NOW)
-        assert delay is None or SOONEST <= delay <= LATEST
+        assert delay is None or MIN_RETRY_AFTER <= delay <= MAX_RETRY_AFTER
 
 
 NOT_PUBLIC = [

@@ -6,9 +6,8 @@ from collections import Counter
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.boards.cards import delete_card, restore_card
+from outbox_core.boards.api import Boards
 from outbox_core.boards.changes import CardChanged
-from outbox_core.boards.validation import Cause
 from tests.oracle import REBUILDING, Change, Rebuilt, Told, Watch
 
 if TYPE_CHECKING:
@@ -72,11 +71,11 @@ class Journal:
 
     def delete(self, store: TenantStore, runtime: Runtime, *card_ids: str) -> None:
         for card_id in card_ids:
-            self.change("task:deleted", card_id, lambda: delete_card(store, runtime, card_id, Cause()))  # noqa: B023 - called at once
+            self.change("task:deleted", card_id, lambda: Boards(store, runtime).delete_card(card_id))  # noqa: B023 - called at once
 
     def restore(self, store: TenantStore, runtime: Runtime, *card_ids: str) -> None:
         for card_id in card_ids:
-            self.change("task:restored", card_id, lambda: restore_card(store, runtime, card_id, Cause()))  # noqa: B023 - called at once
+            self.change("task:restored", card_id, lambda: Boards(store, runtime).restore_card(card_id))  # noqa: B023 - called at once
 
     def ask(self, code: str, call: Callable[[], object], *, once: bool = False, sure: bool = True) -> None:
         """Do as an operator, who is to be audited; `once` says that a repeat finds it done.

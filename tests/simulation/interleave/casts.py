@@ -5,9 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.boards.cards import label_card
+from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Card
-from outbox_core.boards.validation import Cause
 from outbox_core.effects.limits import Admission
 from outbox_core.events.append import append_events
 from outbox_core.events.bots import Bot
@@ -261,7 +260,7 @@ def a_one_shot_whose_label_comes_back(stage: Stage) -> Judge:
 
     def label(store: TenantStore, runtime: Runtime) -> None:
         stage.unclear.add("again")
-        label_card(store, runtime, "c1", Cause(event_id="again"), add=["go"])
+        Boards(store, runtime).label_card("c1", event_id="again", add=["go"])
         drain_tenant(store, runtime)
 
     stage.actor("worker-1", run_slice, skew=AN_HOUR)

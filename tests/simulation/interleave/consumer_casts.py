@@ -6,8 +6,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.boards.cards import delete_card
-from outbox_core.boards.validation import Cause
+from outbox_core.boards.api import Boards
 from outbox_core.lifecycle.consumers import Poll, Start
 from outbox_core.lifecycle.observers import Observer
 from outbox_core.lifecycle.poll import observe_lifecycle
@@ -288,7 +287,7 @@ def two_deleters_of_one_card_and_a_poller(stage: Stage) -> Judge:
 
     def delete_it(store: TenantStore, runtime: Runtime) -> None:
         stage.unclear.add("c1")
-        changed = delete_card(store, replace(runtime, listeners=Outlets()), "c1", Cause())
+        changed = Boards(store, replace(runtime, listeners=Outlets())).delete_card("c1")
         told.append(changed.card.deleted_at)
 
     stage.actor("writer-1", delete_it)
