@@ -97,7 +97,7 @@ class ObserverActedError(DefinitiveError):
 
 
 class UnreadableEventError(OutboxError):
-    """A stored event cannot be passed to an observer. This counts as an ordinary failed attempt (L10)."""
+    """A stored event cannot be passed to an observer. This counts as an ordinary failed attempt."""
 
 
 class LeaseLostError(OutboxError):

@@ -21,7 +21,7 @@ from outbox_core.events.bots import Bot
 from outbox_core.lifecycle.observers import Observer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from outbox_core.common.limits import Duration, Limits
     from outbox_core.events.model import Event
@@ -216,20 +216,6 @@ def load_bots(modules: Iterable[str]) -> None:
         except Exception as error:
             summary = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
             raise ConfigurationError(f"OUTBOX_BOTS: {module} does not import: {summary}") from error
-
-
-def require_arguments(handler: Bot, fixed: Mapping[str, Any], args_var: str = "") -> None:
-    """Raise InvalidInputError if the bot does not accept a subscription's `vars` and `args_var`."""
-    signature = inspect.signature(handler.function)
-    try:
-        signature.bind(None, **fixed, **({args_var: None} if args_var else {}))
-    except TypeError as error:
-        # Omit annotations, whose formatting depends on how the bot's module was compiled.
-        plain = (parameter.replace(annotation=parameter.empty) for parameter in signature.parameters.values())
-        accepted = ", ".join(map(str, plain))
-        raise InvalidInputError(
-            f"bot {handler.bot_id!r} takes ({accepted}): with these vars and args_var, {error}"
-        ) from None
 
 
 def _require_name(name: object, decorator: str) -> None:

@@ -32,11 +32,11 @@ class LifecycleListeners:
         """Report a change that this process has just committed.
 
         Listeners receive the stored event immediately, in this thread. The notification follows within AUDIT_BOUND, at
-        most once (L02).
+        most once.
         """
 
     def polled(self, report: PollReport) -> None:
-        """Report a poll's result to audit and metrics callbacks, within AUDIT_BOUND (L16)."""
+        """Report a poll's result to audit and metrics callbacks, within AUDIT_BOUND."""
 
 
 RunScope: TypeAlias = "Callable[[str, str], AbstractContextManager[None]]"

@@ -13,7 +13,7 @@ from benchmarks.outbox_contestant import OutboxContestant
 from benchmarks.outbox_stage import outbox_stage
 from benchmarks.rounds import Field
 from outbox_core.common.limits import Limits
-from outbox_core.events.planning import plan_batch
+from outbox_core.events.matching import plan_batch
 
 if TYPE_CHECKING:
     from benchmarks.bench import Bench
@@ -77,8 +77,8 @@ def _decide(stage: OutboxStage, tenant: str, batches: int) -> float:
     begun = time.process_time()
     for _ in range(batches):
         batch = plan_batch(store, runtime, cursor, entries, {})
-        if len(batch.rows) != len(entries):
-            raise RuntimeError(f"{len(batch.rows)} rows for {len(entries)} events that match one rule each")
+        if len(batch.effects) != len(entries):
+            raise RuntimeError(f"{len(batch.effects)} rows for {len(entries)} events that match one rule each")
     return (time.process_time() - begun) / batches / len(entries) * 1e6
 
 

@@ -64,7 +64,7 @@ def change_card(
     """Call `decide` with the card (None if missing), store the result and append its events.
 
     Nothing is written if `decide` returns no events. The first event uses the cause's event id. If that id is already
-    in the log, nothing changes and its sequence number is returned (E46). Concurrent changes to a card are serialized,
+    in the log, nothing changes and its sequence number is returned. Concurrent changes to a card are serialized,
     so `decide` may run more than once.
 
     Propagates errors from `decide`. Raises InvalidInputError if the event id belongs to another card, and
@@ -125,7 +125,7 @@ def _card_event(event_id: str, cause: Cause, draft: CardEventDraft, before: Card
 
 
 def snapshot_after(before: Card | None, after: Card, actor: str) -> Snapshot:
-    """Return the card after a change (E17); `author` is who acted, not who opened the card."""
+    """Return the card after a change; `author` is who acted, not who opened the card."""
     return Snapshot(
         state=after.state,
         from_state=before.state if before and before.state != after.state else "",
@@ -157,7 +157,7 @@ class LifecycleRecorder:
     """Records deletions and restores in the transaction, and notifies listeners after the commit.
 
     It compares the card before and after every change, so no code path can bypass it. Its writes come last in the
-    transaction because the stream counter blocks the tenant's other deletions (L01, L04).
+    transaction because the stream counter blocks the tenant's other deletions.
     """
 
     def __init__(self, store: TenantStore, runtime: Runtime) -> None:
@@ -184,7 +184,7 @@ class LifecycleRecorder:
         transaction.at_last(write)
 
     def notify(self) -> None:
-        """Notify listeners and wake consumers. Call after the commit (L02, L17)."""
+        """Notify listeners and wake consumers. Call after the commit."""
         for event in self._recorded:
             self._runtime.listeners.committed(event)
             self._runtime.hints.wake(event.tenant_id)

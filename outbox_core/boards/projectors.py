@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.effects.outcomes import Outcome
-    from outbox_core.events.context import EventJob
+    from outbox_core.events.launching import EventJob
     from outbox_core.events.model import Event
     from outbox_core.runtime import Runtime
 
@@ -47,7 +47,7 @@ class Projector:
 
 
 def check_projection(runtime: Runtime, job: EventJob) -> Outcome | None:
-    """Return the outcome of a projection that cannot run. An unbound board is a failure (E22)."""
+    """Return the outcome of a projection that cannot run. An unbound board is a failure."""
     board = job.effect.attributes.snapshot.board
     binding = job.context.bindings.get(board)
     if binding is None:

@@ -24,8 +24,8 @@ _MAX_REASON_CHARS = 500
 class Cause:
     """Who changes a card, why, and under which event id. All fields are optional.
 
-    `reason` is free text, except that reasons reserved for automated changes are rejected (E18). A change with a
-    `run_id` reports on a run and launches no bots (E19). An `event_id` makes the change idempotent (E46); without one,
+    `reason` is free text, except that reasons reserved for automated changes are rejected. A change with a
+    `run_id` reports on a run and launches no bots. An `event_id` makes the change idempotent; without one,
     each call is a new change. Raises InvalidInputError.
     """
 

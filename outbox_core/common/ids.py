@@ -83,7 +83,7 @@ def require_id(text: object, what: str) -> str:
 
 
 def require_own(tenant_id: str, named: str, what: str) -> None:
-    """Raise InvariantError if one tenant's object was passed to another tenant's store (L21)."""
+    """Raise InvariantError if one tenant's object was passed to another tenant's store."""
     if named != tenant_id:
         raise InvariantError(f"{what} of {named} was given to the handle of {tenant_id}")
 
@@ -109,7 +109,7 @@ def launch_key(tenant_id: str, event_id: str, sub_id: str) -> str:
 
 
 def projection_key(tenant_id: str, event_id: str) -> str:
-    """Return the effect id of a projection. Its last part cannot collide with a subscription id (E22)."""
+    """Return the effect id of a projection. Its last part cannot collide with a subscription id."""
     return join_key(tenant_id, event_id, _PROJECTION)
 
 

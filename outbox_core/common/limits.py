@@ -221,7 +221,7 @@ class Limits:
         return max(self.slot_hold, self.tick_expiry)
 
     def idle_delay(self, idle_polls: int) -> timedelta:
-        """Return a consumer's delay, before jitter, after this many consecutive empty polls (L15)."""
+        """Return a consumer's delay, before jitter, after this many consecutive empty polls."""
         return min(self.consumer_poll + idle_polls * self.consumer_idle_step, self.consumer_idle_cap)
 
     @property

@@ -6,7 +6,6 @@ import inspect
 import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -17,15 +16,14 @@ from outbox_core.common.payload import to_json
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import append_events, append_in_session, check_event, new_event
 from outbox_core.events.model import NewEvent
-from outbox_core.events.schedules import Schedule
-from outbox_core.events.subscribing import add_subscription, check_handler, unmatchable_terms, update_subscription
-from outbox_core.events.subscriptions import DIRECT, Match, Subscription
 from outbox_core.events.transaction import run_in_transaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from outbox_core.events.append import Appended
+    from outbox_core.events.schedules import Schedule
+    from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
 
 
@@ -43,7 +41,7 @@ class EventMethods(OutboxBase):
     def append(self, tenant: Id, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as new_event
         """Append one event, given as the keywords of `events.append.new_event`.
 
-        Repeating an `event_id` returns the original sequence number (E46). Without one, each call appends a new event.
+        Repeating an `event_id` returns the original sequence number. Without one, each call appends a new event.
         Raises InvalidInputError or EventTooLargeError, with nothing written. For `session`, see `append_many`.
         """
         return self.append_many(tenant, [new_event(self.runtime.entropy, **event)], session=session)[0]
@@ -54,7 +52,7 @@ class EventMethods(OutboxBase):
         """Append events in order, with one block of sequence numbers. Each is a mapping of the keywords of `append`.
 
         `session` is a pymongo ClientSession from any client of the same replica set. The events join its open
-        transaction and become visible only if it commits (E02). Raises InvalidInputError unless its write concern is
+        transaction and become visible only if it commits. Raises InvalidInputError unless its write concern is
         majority. ContentionError means that it aborted and must be retried, which `with_transaction` does for you.
 
         Append last, because the tenant's drain waits for the transaction to end.
@@ -92,7 +90,7 @@ class EventMethods(OutboxBase):
         self.runtime.hints.turn(self.tenant(tenant).tenant_id)
 
     def run_in_transaction(self, tenant: Id, body: Callable[[OutboxTransaction], _T]) -> _T:
-        """Run `body` in a transaction that commits its writes and appends atomically (E02).
+        """Run `body` in a transaction that commits its writes and appends atomically.
 
         Write through `transaction.database` with `session=transaction.session`, and append with
         `transaction.append(type=…)`. The body is retried after a conflict, so it must have no other side effects.
@@ -106,7 +104,7 @@ class EventMethods(OutboxBase):
         bot_id: str,
         *,
         repo: str = "",
-        mode: str = DIRECT,
+        mode: str = "direct",
         consume_labels: Sequence[str] = (),
         vars: Mapping[str, Any] | None = None,  # noqa: A002 - the subscription field's name
         args_var: str = "",
@@ -114,18 +112,21 @@ class EventMethods(OutboxBase):
         delay: Duration = 0,
         **match: Sequence[str],
     ) -> Subscription:
-        """Create a subscription that launches a bot for matching events appended from now on (E07).
+        """Create a subscription that launches a bot for matching events appended from now on.
 
         The match terms are `sources`, `types`, `actions`, `repos`, `authors`, `subject_states` and `labels`. An event
         must have all the labels and one value of each other term. An empty term matches everything.
 
         `vars` are fixed arguments for the bot, and `args_var` names the argument that receives the event. Mode `board`
         assigns the bot to the card instead of launching it. `consume_labels` are removed from the card before the
-        launch, so the bot launches once each time they are added (E36). `delay`, such as "10m", counts from the append.
+        launch, so the bot launches once each time they are added. `delay`, such as "10m", counts from the append.
 
         Idempotent, so it can be called on every start. Raises InvalidInputError if a different subscription has the id,
         a term is invalid, or the bot is registered in this process and does not accept the arguments.
         """
+        from outbox_core.events import subscribing  # noqa: PLC0415 - a program that only sends does not need it
+        from outbox_core.events.subscriptions import Match, Subscription  # noqa: PLC0415 - as above
+
         terms: dict[str, Any] = {name: _as_tuple(values) for name, values in match.items()}
         try:
             subscription = Subscription(
@@ -145,7 +146,7 @@ class EventMethods(OutboxBase):
         except TypeError:
             raise InvalidInputError(f"match: no such term among {', '.join(terms)}; see Outbox.subscribe") from None
         self._check_subscription(subscription)
-        return add_subscription(self.tenant(tenant), subscription).rule
+        return subscribing.add_subscription(self.tenant(tenant), subscription).rule
 
     def update_subscription(self, tenant: Id, sub_id: Id, **changes: Any) -> Subscription:  # noqa: ANN401 - as subscribe
         """Change a subscription in place, keeping its queued effects, and return it.
@@ -154,11 +155,15 @@ class EventMethods(OutboxBase):
         replaces that whole field. Queued effects run with the new bot and arguments; those that no longer match are
         dropped. Raises SubscriptionNotFoundError or InvalidInputError, with nothing written.
         """
+        from outbox_core.events.subscribing import update_subscription  # noqa: PLC0415 - as in subscribe
+
         fields = {name: to_json(value, name) if name == "vars" else _as_tuple(value) for name, value in changes.items()}
         sub_id = require_id(as_id(sub_id), "subscription id")
         return update_subscription(self.store, self.runtime, as_id(tenant), sub_id, fields, self._check_subscription)
 
     def _check_subscription(self, subscription: Subscription) -> None:
+        from outbox_core.events.subscribing import check_handler, unmatchable_terms  # noqa: PLC0415 - as in subscribe
+
         check_handler(subscription, self.runtime.tasks)
         for reason in unmatchable_terms(subscription):
             _logger.warning(
@@ -181,6 +186,8 @@ class EventMethods(OutboxBase):
         Occurrences more than SCHEDULE_GRACE late are skipped unless `catch_up` is set. An unchanged expression and zone
         keep their next occurrence, so this can be called on every start. Raises InvalidInputError.
         """
+        from outbox_core.events.schedules import Schedule, save_schedule  # noqa: PLC0415 - it loads cronsim
+
         wanted = Schedule(
             tenant_id=as_id(tenant),
             schedule_id=as_id(schedule_id),
@@ -192,20 +199,12 @@ class EventMethods(OutboxBase):
             next_at=_ANY_TIME,
         )
         check_event(wanted.event(wanted.after(_ANY_TIME)), self.runtime.limits)
-        schedules = self.store.schedules
-        while True:
-            stored = next(iter(schedules.find(wanted.tenant_id, wanted.schedule_id)), {})
-            schedule = replace(wanted, next_at=wanted.after(self.store.maintenance.now()))
-            with suppress(InvalidInputError):
-                old = Schedule.of(stored)
-                same = (old.cron, old.timezone) == (wanted.cron, wanted.timezone)
-                schedule = replace(schedule, last_at=old.last_at, next_at=old.next_at if same else schedule.next_at)
-            document = schedule.document(self.runtime.entropy.token())
-            if schedules.update(stored, document) if stored else schedules.add(document):
-                return schedule
+        return save_schedule(self.store, self.runtime, wanted)
 
     def schedules(self, tenant: Id) -> Sequence[Schedule]:
         """Return a tenant's readable schedules by id."""
+        from outbox_core.events.schedules import Schedule  # noqa: PLC0415 - it loads cronsim
+
         found = []
         for stored in self.store.schedules.find(self.tenant(tenant).tenant_id):
             with suppress(InvalidInputError):

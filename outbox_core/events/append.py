@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import Id, as_id
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
@@ -60,7 +60,7 @@ def new_event(  # noqa: PLR0913 - one keyword per event field
 ) -> NewEvent:
     """Build an event. Raises InvalidInputError naming the invalid field.
 
-    A missing id is generated here, so that every attempt to store the event uses the same one (E46).
+    A missing id is generated here, so that every attempt to store the event uses the same one.
     """
     if isinstance(labels, str) or not isinstance(labels, Iterable):
         raise InvalidInputError(f"labels must be a list of strings, not {labels!r:.80}")
@@ -77,17 +77,23 @@ def new_event(  # noqa: PLR0913 - one keyword per event field
             reason=reason,
             run_id=as_id(run_id),
         ),
-        data={} if data is None else data if isinstance(data, dict) else to_json(data, "data"),
+        data=_as_data(data),
         trace={} if trace is None else trace,
         occurred_at=occurred_at,
     )
+
+
+def _as_data(data: object) -> Mapping[str, Any]:
+    if data is None:
+        return {}
+    return data if isinstance(data, dict) else to_json(data, "data")  # NewEvent converts and copies a dict.
 
 
 def append_events(store: TenantStore, runtime: Runtime, events: Sequence[NewEvent]) -> Sequence[Appended]:
     """Append events in order, outside a transaction, with one block of sequence numbers.
 
     Returns one `Appended` per event once it is majority-committed. An id that is already in the log, or repeated in
-    `events`, gets its original sequence number (E46). Raises InvalidInputError before writing anything (E09), and
+    `events`, gets its original sequence number. Raises InvalidInputError before writing anything, and
     TransientError after GAP_GRACE without a clear response; retrying with the same event ids is safe.
     """
     for event in events:
@@ -129,7 +135,7 @@ def _insert(store: TenantStore, runtime: Runtime, events: list[Event], deadline:
             event_id: Appended(event_id, seq, duplicate=seq != allocated[event_id])
             for event_id, seq in stored_seqs.items()
         }
-    return {event_id: Appended(event_id, seq) for event_id, seq in allocated.items()}
+    return as_appended(allocated)
 
 
 def _find_all(store: TenantStore, event_ids: Iterable[str], duplicate_ids: frozenset[str]) -> Mapping[str, int]:
@@ -146,9 +152,9 @@ def _find_all(store: TenantStore, event_ids: Iterable[str], duplicate_ids: froze
 def append_in_session(
     store: TenantStore, runtime: Runtime, events: Sequence[NewEvent], session: object
 ) -> Sequence[Appended]:
-    """Append events in the caller's open transaction. They become visible only if it commits (E02).
+    """Append events in the caller's open transaction. They become visible only if it commits.
 
-    Returns one `Appended` per event; an id that the transaction already sees gets its original sequence number (E46).
+    Returns one `Appended` per event; an id that the transaction already sees gets its original sequence number.
     Append last: the drain waits at the allocated sequence numbers until the transaction ends, or for GAP_GRACE if it
     aborts. The hint is sent when the transaction has ended.
 
@@ -169,7 +175,7 @@ def _append_in_session(
         # Read first to pin the snapshot. A sequence number allocated earlier could be lower than that of a transaction
         # whose writes this one later sees.
         stored_seqs = store.log.find(by_id, transaction)
-        appended = {event_id: Appended(event_id, seq, duplicate=True) for event_id, seq in stored_seqs.items()}
+        appended = as_appended(stored_seqs, duplicate=True)
         new_events = [event for event_id, event in by_id.items() if event_id not in stored_seqs]
         if new_events:
             numbered = number_events(store.tenant_id, new_events, store.log.allocate(len(new_events)))
@@ -179,7 +185,7 @@ def _append_in_session(
                 # If the insert did succeed, the tombstone waits for the transaction and cannot replace its event.
                 tombstone_unused_sequences(store, [event.seq for event in numbered])
                 raise
-            appended |= {event.event_id: Appended(event.event_id, event.seq) for event in numbered}
+            appended |= as_appended({event.event_id: event.seq for event in numbered})
             hint_when(runtime, transaction.has_ended, lambda: runtime.hints.turn(store.tenant_id))
     warn_if_reused(store, events, appended)
     return [appended[event.event_id] for event in events]
@@ -200,6 +206,11 @@ def check_event(event: NewEvent, limits: Limits) -> None:
 def traced(events: Sequence[NewEvent], carrier: Mapping[str, str]) -> Sequence[NewEvent]:
     """Add the trace context `carrier` to events that have none."""
     return [event if event.trace else replace(event, trace=carrier) for event in events] if carrier else events
+
+
+def as_appended(seqs: Mapping[str, int], *, duplicate: bool = False) -> dict[str, Appended]:
+    """Return the results for sequence numbers given by event id."""
+    return {event_id: Appended(event_id, seq, duplicate) for event_id, seq in seqs.items()}
 
 
 def first_by_id(events: Iterable[NewEvent]) -> dict[str, NewEvent]:

@@ -22,7 +22,7 @@ class BotTransaction(Protocol):
     """What a transactional bot may do inside its transaction.
 
     `session` is MongoDB's ClientSession, which must be passed to every write, and `database` is its database. They are
-    the only driver objects that the ports expose. Both are None with the in-memory store. For an observer on
+    the only driver objects that handlers receive. Both are None with the in-memory store. For an observer on
     PostgreSQL, `session` is the psycopg connection.
     """
 
@@ -40,7 +40,7 @@ class Run:
     """One attempt of a launch. `effect_id` is its idempotency key; `attempt` counts from 1.
 
     `transaction` is set only for a transactional bot. Writes through it commit together with the run record and the
-    effect's done state, so the launch happens exactly once (E37).
+    effect's done state, so the launch happens exactly once.
     """
 
     effect_id: str

@@ -1,7 +1,7 @@
 """Drain tenants' logs: store an effect for every match, then advance the cursor.
 
 The shared commands handle only the common case: a few new events that all match cleanly. A tenant with a backlog, a gap
-or damaged data is drained by itself. Keys and the cursor's compare-and-set resolve races (E12, E13).
+or damaged data is drained by itself. Keys and the cursor's compare-and-set resolve races.
 """
 
 from __future__ import annotations
@@ -10,22 +10,25 @@ import logging
 from dataclasses import dataclass, replace
 from enum import Enum
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.effects.hints import hint_effects
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.errors import OutboxError, RowsRefusedError, TransientError, UnreachableError
+from outbox_core.events.matching import plan_batch
 from outbox_core.events.model import Mark, contiguous_length, missing_between, over_age, with_mark
-from outbox_core.events.planning import plan_batch
+from outbox_core.events.store import JournalEntry
 from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.meters import Alarm, Count
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+    from datetime import datetime
 
+    from outbox_core.effects.model import NewEffect
+    from outbox_core.events.matching import Batch
     from outbox_core.events.model import LogEntry
-    from outbox_core.events.planning import Batch
-    from outbox_core.events.store import Cursor, JournalEntry
+    from outbox_core.events.store import Cursor
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantGroup, TenantStore, Undrained
 
@@ -62,8 +65,8 @@ class DrainReport:
 def drain_tenant(store: TenantStore, runtime: Runtime) -> DrainReport | None:
     """Drain one tenant for about SLICE_TIME. Returns None if it is paused.
 
-    Concurrent drains are safe: effects are deduplicated by key, and only one drain advances the cursor (E13). Draining
-    again after a crash produces the same effects (E14). Raises TransientError without advancing the cursor (E10). See
+    Concurrent drains are safe: effects are deduplicated by key, and only one drain advances the cursor. Draining
+    again after a crash produces the same effects. Raises TransientError without advancing the cursor. See
     docs/decisions/0001 for the order of writes.
     """
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
@@ -105,15 +108,19 @@ def drain_batch(store: TenantStore, runtime: Runtime) -> DrainReport | None:
 def drain_step(store: TenantStore, runtime: Runtime, cursor: Cursor) -> DrainReport:
     """Materialize the contiguous entries after the cursor, or handle the gap that follows it."""
     entries = store.log.read_after(cursor.seq, runtime.limits.event_batch)
-    length = contiguous_length(cursor.seq, [entry.seq for entry in entries])
-    if not length:
+    ready = _before_first_gap(cursor, entries)
+    if not ready:
         return _handle_gap(store, runtime, cursor, [entry.seq for entry in entries])
-    at_log_end = length == len(entries) < runtime.limits.event_batch
-    return _materialize(store, runtime, cursor, entries[:length], at_log_end=at_log_end)
+    at_log_end = len(ready) == len(entries) < runtime.limits.event_batch
+    return _materialize(store, runtime, cursor, ready, at_log_end=at_log_end)
+
+
+def _before_first_gap(cursor: Cursor, entries: Sequence[LogEntry]) -> Sequence[LogEntry]:
+    return entries[: contiguous_length(cursor.seq, [entry.seq for entry in entries])]
 
 
 def _handle_gap(store: TenantStore, runtime: Runtime, cursor: Cursor, seqs: Sequence[int]) -> DrainReport:
-    """Tombstone gaps older than GAP_GRACE (E04). Otherwise record the log head, to date the gap, and wait (E03)."""
+    """Tombstone gaps older than GAP_GRACE. Otherwise record the log head, to date the gap, and wait."""
     limits = runtime.limits
     head = store.log.head()
     if head.last_seq < cursor.seq:
@@ -167,53 +174,47 @@ def _tombstone_gaps(store: TenantStore, runtime: Runtime, missing: Sequence[int]
 def _materialize(
     store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry], *, at_log_end: bool
 ) -> DrainReport:
-    batch, subscription_set_id, new_ids = _insert_effects(store, runtime, cursor, entries)
-    if not batch.length:
+    batch, entry, new_ids = _insert_effects(store, runtime, cursor, entries)
+    if entry is None:
         if batch.poison != cursor.poison:
             store.progress.commit(cursor, seq=cursor.seq, marks=cursor.marks, poison=batch.poison, entry=None)
         return DrainReport(Step.BLOCKED, cursor.seq)
     reached_seq = entries[batch.length - 1].seq
-    entry = batch.journal_entry(runtime.entropy.token(), cursor, subscription_set_id)
     marks = tuple(mark for mark in cursor.marks if mark.last_seq > reached_seq)
-    caught_up = at_log_end and batch.length == len(entries)
     poison = batch.poison.above(reached_seq)
     advanced = store.progress.commit(cursor, seq=reached_seq, marks=marks, poison=poison, entry=entry)
-    hint_effects(store, runtime, [effect for effect in batch.rows if effect.effect_id in new_ids], cursor.now)
+    _hint_new(store, runtime, batch, new_ids, cursor.now)
     if new_ids:
         runtime.meters.count(Count.EFFECTS_CREATED, len(new_ids))
     if not advanced:
         return DrainReport(Step.AGAIN, cursor.seq, len(new_ids))
-    runtime.meters.count(Count.EVENTS_DRAINED, reached_seq - cursor.seq)
+    runtime.meters.count(Count.EVENTS_DRAINED, batch.length)
+    caught_up = at_log_end and batch.length == len(entries)
     return DrainReport(Step.CAUGHT_UP if caught_up else Step.ADVANCED, reached_seq, len(new_ids))
 
 
 def _insert_effects(
     store: TenantStore, runtime: Runtime, cursor: Cursor, entries: Sequence[LogEntry]
-) -> tuple[Batch, str, frozenset[str]]:
-    """Plan a batch and insert its effects. Returns the batch, its subscription set's id, and the new effect ids.
+) -> tuple[Batch, JournalEntry | None, frozenset[str]]:
+    """Plan a batch and insert its effects. Returns it, its journal entry unless it is empty, and the new effect ids.
 
-    An effect that the store permanently rejects fails its event (E15). The subscription set is stored first, so that an
-    effect can be explained even if its batch is never committed.
+    An effect that the store permanently rejects fails its event.
     """
     refused: dict[int, str] = {}
     new_ids: frozenset[str] = frozenset()
     while True:
         batch = plan_batch(store, runtime, cursor, entries, refused)
-        subscription_set_id = store.subscriptions.remember(batch.rules) if batch.length else ""
+        entry = _prepare_journal_entry(store, runtime, batch) if batch.length else None
         try:
-            new_ids |= store.effects.materialize(batch.rows, cursor.now) if batch.rows else frozenset()
+            new_ids |= store.effects.materialize(batch.effects, cursor.now) if batch.effects else frozenset()
         except RowsRefusedError as error:
             new_ids |= error.inserted
-            newly_refused = {
-                effect.seq: error.reasons[effect.effect_id]
-                for effect in batch.rows
-                if effect.effect_id in error.reasons
-            }
+            newly_refused = {effect.seq: error.reasons[effect.effect_id] for effect in _refused(batch, error)}
             if newly_refused.keys() <= refused.keys():
                 raise TransientError(f"the store rejected effects that were already excluded: {error}") from error
             refused |= newly_refused
             continue
-        for effect in batch.rows:
+        for effect in batch.effects:
             if effect.kind == DEAD_EVENT and effect.effect_id in new_ids:
                 runtime.meters.alarm(Alarm.DEAD_EVENT, store.tenant_id, effect.error)
                 _log.error(
@@ -223,14 +224,37 @@ def _insert_effects(
                     effect.effect_id,
                     effect.error,
                 )
-        return batch, subscription_set_id, new_ids
+        return batch, entry, new_ids
 
 
-@dataclass(frozen=True, slots=True)
-class _Plan:
-    cursor: Cursor
+def _prepare_journal_entry(store: TenantStore, runtime: Runtime, batch: Batch) -> JournalEntry:
+    """Store the batch's subscription set, and return the journal entry that refers to it.
+
+    Call it before storing the effects, so that they can be explained even if the batch is never committed.
+    """
+    return JournalEntry(
+        rules=store.subscriptions.remember(batch.context.enabled),
+        entry_id=runtime.entropy.token(),
+        follows=batch.cursor.entry_id,
+        first_seq=batch.cursor.seq + 1,
+        last_seq=batch.cursor.seq + batch.length,
+        rows=len(batch.effects),
+        skips=batch.skips,
+        boards=tuple(sorted(batch.context.bindings)),
+    )
+
+
+def _refused(batch: Batch, error: RowsRefusedError) -> list[NewEffect]:
+    return [effect for effect in batch.effects if effect.effect_id in error.reasons]
+
+
+def _hint_new(store: TenantStore, runtime: Runtime, batch: Batch, new_ids: frozenset[str], now: datetime) -> None:
+    hint_effects(store, runtime, [effect for effect in batch.effects if effect.effect_id in new_ids], now)
+
+
+class _Plan(NamedTuple):
     batch: Batch
-    journal_entry: JournalEntry
+    entry: JournalEntry
 
 
 def drain_group(store: Store, runtime: Runtime, tenant_ids: Sequence[str]) -> dict[str, Step]:
@@ -282,35 +306,32 @@ def _plan_all(store: Store, runtime: Runtime, group: TenantGroup, tenants: int) 
 def _plan(store: TenantStore, runtime: Runtime, read: Undrained) -> _Plan | None:
     """Plan the entries up to the first gap. Returns None if there are none, or a gap or failure must be recorded."""
     cursor = read.cursor
-    entries = read.entries[: contiguous_length(cursor.seq, [entry.seq for entry in read.entries])]
+    entries = _before_first_gap(cursor, read.entries)
     if not entries or cursor.marks or cursor.poison.counts:
         return None
     with bound(tenant=store.tenant_id):
         batch = plan_batch(store, runtime, cursor, entries, {}, read.subscriptions)
-    if batch.length < len(entries) or any(effect.kind == DEAD_EVENT for effect in batch.rows):
+    if batch.length < len(entries) or any(effect.kind == DEAD_EVENT for effect in batch.effects):
         return None
-    subscription_set_id = store.subscriptions.remember(batch.rules)
-    return _Plan(cursor, batch, batch.journal_entry(runtime.entropy.token(), cursor, subscription_set_id))
+    return _Plan(batch, _prepare_journal_entry(store, runtime, batch))
 
 
 def _apply(store: Store, runtime: Runtime, group: TenantGroup, plans: Mapping[str, _Plan]) -> dict[str, Step]:
     """Store the effects, then move the cursors. Omits a tenant if the store refused one of its effects."""
-    now = min(plan.cursor.now for plan in plans.values())
-    effects = [effect for plan in plans.values() for effect in plan.batch.rows]
+    now = min(plan.batch.cursor.now for plan in plans.values())
+    effects = [effect for plan in plans.values() for effect in plan.batch.effects]
     try:
         new_ids = group.effects.materialize(effects, now)
     except RowsRefusedError as error:
         new_ids = error.inserted
-        refused = {effect.tenant_id for effect in effects if effect.effect_id in error.reasons}
-        plans = {tenant_id: plan for tenant_id, plan in plans.items() if tenant_id not in refused}
+        plans = {tenant_id: plan for tenant_id, plan in plans.items() if not _refused(plan.batch, error)}
     if new_ids:
         runtime.meters.count(Count.EFFECTS_CREATED, len(new_ids))
     for tenant_id, plan in plans.items():
-        created = [effect for effect in plan.batch.rows if effect.effect_id in new_ids]
-        hint_effects(store.tenant(tenant_id), runtime, created, now)
-    moved = group.commit({tenant_id: (plan.cursor, plan.journal_entry) for tenant_id, plan in plans.items()})
+        _hint_new(store.tenant(tenant_id), runtime, plan.batch, new_ids, now)
+    moved = group.commit({tenant_id: (plan.batch.cursor, plan.entry) for tenant_id, plan in plans.items()})
     runtime.meters.count(Count.EVENTS_DRAINED, sum(plans[tenant_id].batch.length for tenant_id in moved))
-    behind = group.clear_undrained({tenant_id: plans[tenant_id].journal_entry.last_seq for tenant_id in moved})
+    behind = group.clear_undrained({tenant_id: plans[tenant_id].entry.last_seq for tenant_id in moved})
     steps = dict.fromkeys(plans, Step.AGAIN)
     steps |= dict.fromkeys(moved, Step.CAUGHT_UP)
     steps |= dict.fromkeys(behind, Step.WAITING)  # For events that were not yet stored when the log was read.

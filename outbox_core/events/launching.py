@@ -1,16 +1,20 @@
-"""Run the effect of a subscription: check it against the current subscription, then call its bot or task."""
+"""Run the effect of a subscription: read its data, check it against the current subscription, then call its bot."""
 
 from __future__ import annotations
 
 import inspect
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from collections import defaultdict
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 from uuid import NAMESPACE_URL, uuid5
 
 from outbox_core.boards.model import without_labels
+from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import result_as_json
 from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.effects.flow import DEFAULT_RETRIES, RetryPolicy, limited_bot
+from outbox_core.effects.job import Job
+from outbox_core.effects.model import PROJECTION
 from outbox_core.effects.outcomes import (
     ENQUEUED,
     PROMOTED,
@@ -24,6 +28,7 @@ from outbox_core.effects.outcomes import (
     RunRecord,
     Settlement,
 )
+from outbox_core.effects.pauses import holds
 from outbox_core.effects.running import (
     acting_for,
     attempt,
@@ -42,22 +47,138 @@ from outbox_core.errors import (
     UnclearCommitError,
 )
 from outbox_core.events.bots import Run, launch_arguments
+from outbox_core.events.matching import placement_of
 from outbox_core.events.model import Event
-from outbox_core.events.planning import placement_of
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, Subscription, mismatch
 from outbox_core.events.transaction import claim_transaction, commit_outcome
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.boards.model import Binding, Card
+    from outbox_core.common.transactions import Transaction
     from outbox_core.effects.job import Stores
     from outbox_core.effects.model import Effect
     from outbox_core.effects.outcomes import Outcome
+    from outbox_core.effects.pauses import Scope
     from outbox_core.events.bots import Bot, BotTransaction
-    from outbox_core.events.context import EventJob, ExecutionContext
+    from outbox_core.events.model import Undecodable
     from outbox_core.runtime import Runtime
-    from outbox_core.store import TenantStore
+    from outbox_core.store import TenantGroup, TenantStore
+
+_T = TypeVar("_T")
+_RECREATION_MIN_AGE = DONE_TTL / 2
+"""Half the retention of a done effect. The other half is a margin for adjustments of the server clock."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExecutionContext:
+    """The data needed to run a claim's effects. An unreadable subscription or binding is given as its error string.
+
+    `finished` holds the ids of effects with a successful run. `pauses` apply to deleted subscriptions.
+    """
+
+    finished: frozenset[str] = frozenset()
+    subscriptions: Mapping[str, Subscription | str] = field(default_factory=dict)
+    events: Mapping[str, Event | Undecodable] = field(default_factory=dict)
+    bindings: Mapping[str, Binding | str] = field(default_factory=dict)
+    pauses: frozenset[Scope] = frozenset()
+
+    def is_paused(self, effect: Effect) -> bool:
+        """Return whether the effect's subscription is paused or, if it was deleted, its id or bot is."""
+        subscription = self.subscriptions.get(effect.sub_id)
+        if subscription is None:
+            return holds(self.pauses, effect.sub_id, effect.bot_id)
+        return isinstance(subscription, Subscription) and subscription.enabled and subscription.paused
+
+    def only(self, effect: Effect) -> ExecutionContext:
+        """Return the part that one effect needs, which is sent to the process that runs it."""
+        return ExecutionContext(
+            finished=self.finished & {effect.effect_id},
+            subscriptions=_entry(self.subscriptions, effect.sub_id),
+            events=_entry(self.events, effect.event_id),
+            bindings=_entry(self.bindings, effect.attributes.snapshot.board),
+            pauses=self.pauses,
+        )
+
+
+@dataclass(eq=False, kw_only=True)
+class EventJob(Job):
+    """A claimed launch or projection, with the data that it needs."""
+
+    context: ExecutionContext = ExecutionContext()
+
+    @property
+    def subscription(self) -> Subscription:
+        """The subscription of a launch that has passed `check_effect`."""
+        return cast("Subscription", self.context.subscriptions[self.effect.sub_id])
+
+    @property
+    def event(self) -> Event:
+        """The event of a launch or projection that has passed `check_effect`."""
+        return cast("Event", self.context.events[self.effect.event_id])
+
+    @property
+    def binding(self) -> Binding:
+        """The board's binding for a projection that has passed `check_effect`."""
+        return cast("Binding", self.context.bindings[self.effect.attributes.snapshot.board])
+
+
+def _entry(mapping: Mapping[str, _T], key: str) -> dict[str, _T]:
+    return {key: mapping[key]} if key in mapping else {}
+
+
+def read_context(
+    store: TenantStore, effects: Sequence[Effect], pauses: frozenset[Scope], shared: ExecutionContext | None = None
+) -> ExecutionContext:
+    """Read the data for claimed effects, with at most one query per kind. Raises TransientError.
+
+    Subscriptions and bindings are read in their current state. `shared` is from `read_shared`.
+    """
+    launches = [effect for effect in effects if effect.kind != PROJECTION]
+    boards = {effect.attributes.snapshot.board for effect in effects if effect.kind == PROJECTION}
+    events = shared.events if shared else store.log.get({effect.event_id for effect in effects})
+    maybe_run_ids = [effect.effect_id for effect in launches if _may_have_run(effect, events.get(effect.event_id))]
+    if shared:
+        subscriptions = shared.subscriptions
+    else:
+        subscriptions = store.subscriptions.get({effect.sub_id for effect in launches}) if launches else {}
+    return ExecutionContext(
+        finished=store.effects.finished_runs(maybe_run_ids) if maybe_run_ids else frozenset(),
+        subscriptions=subscriptions,
+        events=events,
+        bindings=store.boards.bindings(boards) if boards else {},
+        pauses=pauses,
+    )
+
+
+def read_shared(group: TenantGroup, effects: Sequence[Effect]) -> dict[str, ExecutionContext]:
+    """Read the events and subscriptions of several tenants in two commands."""
+    event_ids: dict[str, set[str]] = defaultdict(set)
+    sub_ids: dict[str, set[str]] = defaultdict(set)
+    for effect in effects:
+        if effect.call is None:
+            event_ids[effect.tenant_id].add(effect.event_id)
+            sub_ids[effect.tenant_id].add(effect.sub_id)
+    if not event_ids:
+        return {}
+    events = group.events(event_ids)
+    subscriptions = group.subscriptions(sub_ids)
+    return {one: ExecutionContext(events=events[one], subscriptions=subscriptions[one]) for one in events}
+
+
+def _may_have_run(effect: Effect, event: Event | Undecodable | None) -> bool:
+    """Return whether an earlier claim may have left a run record."""
+    return effect.claims > 1 or not isinstance(event, Event) or _may_be_recreated(event, effect.created_at)
+
+
+def _may_be_recreated(event: Event, created_at: datetime) -> bool:
+    """Return whether an effect may be a duplicate of one that finished and was removed by its TTL.
+
+    This happens if the log is drained again after the cursor is lost. The effect is then much newer than its event.
+    """
+    return created_at - event.recorded_at >= _RECREATION_MIN_AGE
 
 
 def bot_of(runtime: Runtime, job: EventJob) -> Bot | None:
@@ -96,23 +217,24 @@ def check_launch(runtime: Runtime, job: EventJob) -> Outcome | None:
 
 def run_launch(stores: Stores, runtime: Runtime, job: EventJob) -> Outcome | None:
     """Consume the subscription's labels, then call its bot or enqueue its task."""
-    effect, subscription = job.effect, job.subscription
+    effect = job.effect
+    subscription = job.subscription
     misplaced = _check_placement(runtime, effect, subscription, job.event)
     if misplaced is not None:
         return misplaced
     if subscription.consume_labels and not effect.consume_marked:
         # Done last, so that labels are consumed only if the bot can run.
-        outcome = consume_labels(stores(effect.tenant_id), runtime, job)
+        outcome = _consume_labels(stores(effect.tenant_id), runtime, job)
         if outcome is not None:
             return outcome
         if runtime.clock.monotonic() >= job.lease_ends:
-            # The transaction outlasted the lease. The next claim sees the consume mark and launches the bot (E27).
+            # The transaction outlasted the lease. The next claim sees the consume mark and launches the bot.
             return None
     bot = runtime.bots.get(subscription.bot_id)
     if bot is None:
-        return launch_task(runtime, job)
+        return _launch_task(runtime, job)
     launch = Launch(bot=bot, effect=effect, subscription=subscription, event=job.event, started_at=job.now())
-    return launch_bot(stores, runtime, job, launch)
+    return _launch_bot(stores, runtime, job, launch)
 
 
 def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscription, event: Event) -> Outcome | None:
@@ -128,13 +250,14 @@ def _check_placement(runtime: Runtime, effect: Effect, subscription: Subscriptio
     if wanted is None:
         return None
     lacks_limit = limited_bot(wanted.queue) not in {"", limited_bot(effect.queue)}
-    return Rerouted(wanted) if wanted.key or lacks_limit or (wanted.queue and not effect.queue) else None
+    lacks_queue = wanted.queue and not effect.queue
+    return Rerouted(wanted) if wanted.key or lacks_limit or lacks_queue else None
 
 
 def _current_subscription(effect: Effect, context: ExecutionContext) -> Subscription | Outcome:
-    """Return the current subscription, or the effect's outcome if it must not run now (E34).
+    """Return the current subscription, or the effect's outcome if it must not run now.
 
-    An effect that has consumed its labels still runs after the match terms change (E36).
+    An effect that has consumed its labels still runs after the match terms change.
     """
     if context.is_paused(effect):
         return Paused()
@@ -160,56 +283,63 @@ def missing_event(job: EventJob) -> Failed | None:
     return Failed(f"event {effect.event_id} {problem}", definitive=True, error_class="EventNotReadable")
 
 
-def consume_labels(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome | None:
-    """Remove the labels and mark the effect in one fenced transaction. Returns None on success.
+def _consume_labels(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome | None:
+    """Remove the labels and mark the effect in one transaction. Returns None on success.
 
-    A crash before the commit consumes nothing; after it, the next claim finds the mark. The effect is dropped if the
-    card or a label is gone, and postponed if the store is unavailable. Raises ClaimLostError, with nothing written, if
-    the effect was reclaimed, and UnclearCommitError if the commit may have succeeded.
+    A crash before the commit consumes nothing; after it, the next claim finds the mark.
     """
-    effect, labels = job.effect, job.subscription.consume_labels
-    try:
-        with store.transactions.begin() as transaction:
-            card = store.cards.get(effect.attributes.subject, transaction)
-            updated = None if card.gone else without_labels(card, labels)
-            if updated is None:
-                return Dropped(DropReason.CARD_GONE if card.gone else DropReason.LABEL_SPENT)
-            store.cards.put(updated, transaction)
-            store.effects.mark_consumed(transaction, job.claim, effect.effect_id)
-            transaction.commit()
-    except CardNotFoundError:
-        return Dropped(DropReason.CARD_GONE)
-    except UnclearCommitError:
-        raise
-    except TransientError as error:
-        return contended(runtime, effect, job.now(), error)
-    return None
+
+    def consume(card: Card, transaction: Transaction) -> Dropped | None:
+        updated = without_labels(card, job.subscription.consume_labels)
+        if updated is None:
+            return Dropped(DropReason.LABEL_SPENT)
+        store.cards.put(updated, transaction)
+        store.effects.mark_consumed(transaction, job.claim, job.effect.effect_id)
+        return None
+
+    return _update_card(store, runtime, job, consume)
 
 
 def promote_card(store: TenantStore, runtime: Runtime, job: EventJob) -> Outcome:
-    """Assign the bot and its arguments to the card and settle the effect, in one transaction (E38).
+    """Assign the bot and its arguments to the card and settle the effect, in one transaction.
 
-    A card that already has this bot is unchanged; a card that is gone drops the effect. Raises the same errors as
-    `consume_labels`.
+    A card that already has this bot is unchanged. Raises the same errors as `_update_card`.
     """
-    effect, subscription = job.effect, job.subscription
+    subscription = job.subscription
+
+    def promote(card: Card, transaction: Transaction) -> None:
+        if card.bot != subscription.bot_id:
+            store.cards.put(replace(card, bot=subscription.bot_id, bot_args=dict(subscription.vars)), transaction)
+        store.effects.settle_in(transaction, job.claim, job.effect.effect_id, Settlement(edge=DONE, outcome=PROMOTED))
+
+    outcome = _update_card(store, runtime, job, promote)
+    if outcome is not None:
+        return outcome
+    job.result.committed = True
+    return Delivered(outcome=PROMOTED)
+
+
+def _update_card(
+    store: TenantStore, runtime: Runtime, job: EventJob, update: Callable[[Card, Transaction], Dropped | None]
+) -> Outcome | None:
+    """Call `update` with the effect's card in a transaction. Returns None after the commit, or else the outcome.
+
+    The effect is dropped if the card is gone, and postponed if the store is unavailable. Raises ClaimLostError, with
+    nothing written, if the effect was reclaimed, and UnclearCommitError if the commit may have succeeded.
+    """
     try:
         with store.transactions.begin() as transaction:
-            card = store.cards.get(effect.attributes.subject, transaction)
-            if card.gone:
-                return Dropped(DropReason.CARD_GONE)
-            if card.bot != subscription.bot_id:
-                store.cards.put(replace(card, bot=subscription.bot_id, bot_args=dict(subscription.vars)), transaction)
-            store.effects.settle_in(transaction, job.claim, effect.effect_id, Settlement(edge=DONE, outcome=PROMOTED))
-            transaction.commit()
+            card = store.cards.get(job.effect.attributes.subject, transaction)
+            dropped = Dropped(DropReason.CARD_GONE) if card.gone else update(card, transaction)
+            if dropped is None:
+                transaction.commit()
+            return dropped
     except CardNotFoundError:
         return Dropped(DropReason.CARD_GONE)
     except UnclearCommitError:
         raise
     except TransientError as error:
-        return contended(runtime, effect, job.now(), error)
-    job.result.committed = True
-    return Delivered(outcome=PROMOTED)
+        return contended(runtime, job.effect, job.now(), error)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -252,7 +382,7 @@ class Launch:
         )
 
 
-def launch_bot(stores: Stores, runtime: Runtime, job: EventJob, launch: Launch) -> Outcome | None:
+def _launch_bot(stores: Stores, runtime: Runtime, job: EventJob, launch: Launch) -> Outcome | None:
     """Run the bot and return its outcome, or None if its transaction may have committed.
 
     Bot errors become outcomes. Raises ClaimLostError if another worker has claimed the effect.
@@ -271,9 +401,9 @@ def launch_bot(stores: Stores, runtime: Runtime, job: EventJob, launch: Launch) 
 
 
 def _in_transaction(store: TenantStore, runtime: Runtime, job: EventJob, launch: Launch) -> Outcome | None:
-    """Commit the bot's writes, its run record and the done mark together, so the launch happens exactly once (E37)."""
-    effect, limits = launch.effect, runtime.limits
-    limit = launch.bot.limit(limits)
+    """Commit the bot's writes, its run record and the done mark together, so the launch happens exactly once."""
+    effect = launch.effect
+    limit = launch.bot.limit(runtime.limits)
     try:
         with (
             attempt(runtime, effect, launch.bot.bot_id, ClaimLostError, TransientError, EventConflictError),
@@ -295,9 +425,10 @@ def _in_transaction(store: TenantStore, runtime: Runtime, job: EventJob, launch:
     return outcome
 
 
-def launch_task(runtime: Runtime, job: EventJob) -> Outcome:
+def _launch_task(runtime: Runtime, job: EventJob) -> Outcome:
     """End a launch by enqueuing its subscription's task, which then runs with its own queue and retries."""
-    effect, subscription = job.effect, job.subscription
+    effect = job.effect
+    subscription = job.subscription
     handler = runtime.tasks.get(subscription.bot_id)
     if handler is None:
         return PassedOver(f"this worker does not know the task {subscription.bot_id!r}")

@@ -1,25 +1,39 @@
-"""Match an event against subscriptions and board bindings. Shared by the drain, repair and explain."""
+"""Match events against subscriptions and board bindings, and plan a batch's effects before anything is written."""
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
-from dataclasses import dataclass, field
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.model import LAUNCH, PROJECTION, NewEffect
-from outbox_core.events.subscriptions import mismatch
+from outbox_core.common.ids import join_key
+from outbox_core.effects.flow import NO_FLOW, Placement
+from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION, NewEffect
+from outbox_core.effects.outcomes import bounded, bounded_error_class
+from outbox_core.errors import TransientError
+from outbox_core.events.bots import launch_arguments
+from outbox_core.events.model import Event, Tombstone, Undecodable
+from outbox_core.events.subscriptions import DIRECT, mismatch
+from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
+    from outbox_core.boards.model import Binding
     from outbox_core.effects.model import Attributes
-    from outbox_core.events.model import Event
+    from outbox_core.events.model import LogEntry, Poison
+    from outbox_core.events.store import Cursor
     from outbox_core.events.subscriptions import Subscription
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
 
 OBSERVATIONAL = "observational"
 MACHINE_CAUSED = "machine_caused"
-BY_RULES = frozenset({"", OBSERVATIONAL, MACHINE_CAUSED})
+MATCHING_SKIPS = frozenset({"", OBSERVATIONAL, MACHINE_CAUSED})
 """The skip reasons that `effects_for_event` can return; "" means not skipped."""
 
 _SHARD_SIZE = 1_024
@@ -30,6 +44,19 @@ _LINEAR_SCAN_MAX = 3
 
 _INDEX_CACHE_SIZE = 16
 """Indexes cached between batches. Building one costs about as much as a linear scan for one event."""
+
+
+VOID = "void"
+UNDECODABLE = "undecodable"
+POISON = "poison"
+CARD_GONE = "card_gone"
+
+_UNTRACED: AbstractContextManager[Mapping[str, str]] = nullcontext(MappingProxyType({}))
+
+_log = logging.getLogger("outbox.drain")
+
+_LAUNCHES = "#launch"
+"""All tasks share their keys, so their launches do too."""
 
 
 def effects_for_event(
@@ -43,20 +70,22 @@ def effects_for_event(
     """Return the event's effects, and the reason why it cannot launch any bot ("" if it can).
 
     `subscriptions` must be enabled. A card move on one of `bound_boards` gets a projection regardless of subscriptions
-    and of who moved the card (E22). `again` sets `NewEffect.again`.
+    and of who moved the card. `again` sets `NewEffect.again`.
     """
     attributes = event.attributes
     effects = []
     if attributes.tells_of_move and attributes.snapshot.board in bound_boards:
         effects.append(_new_effect(event, PROJECTION, trace, again=again))
-    skip = OBSERVATIONAL if attributes.observational else MACHINE_CAUSED if attributes.machine_caused else ""
-    if not skip:
-        effects.extend(
-            _new_effect(event, LAUNCH, trace, subscription, again=again)
-            for subscription in subscriptions
-            if not subscription.horizon.covers(event.seq) and mismatch(subscription, attributes) is None
-        )
-    return tuple(effects), skip
+    if attributes.observational:
+        return tuple(effects), OBSERVATIONAL
+    if attributes.machine_caused:
+        return tuple(effects), MACHINE_CAUSED
+    effects.extend(
+        _new_effect(event, LAUNCH, trace, subscription, again=again)
+        for subscription in subscriptions
+        if not subscription.horizon.covers(event.seq) and mismatch(subscription, attributes) is None
+    )
+    return tuple(effects), ""
 
 
 def _new_effect(
@@ -135,7 +164,8 @@ class _Shard:
         self._terms: tuple[_Term, ...] = ()
         label_counts = Counter(label for subscription in subscriptions for label in _folded(subscription.match.labels))
         for position, subscription in enumerate(subscriptions):
-            bit, term_values = 1 << position, _subscription_values(subscription, label_counts)
+            bit = 1 << position
+            term_values = _subscription_values(subscription, label_counts)
             self._terms = self._terms or tuple(_Term() for _ in term_values)
             for term, values in zip(self._terms, term_values, strict=True):
                 if not values:
@@ -158,7 +188,8 @@ class _Shard:
 
 def _subscription_values(subscription: Subscription, label_counts: Counter[str]) -> tuple[tuple[str, ...], ...]:
     """Return the accepted values for each term. All labels are required, so only the rarest is indexed."""
-    match, labels = subscription.match, _folded(subscription.match.labels)
+    match = subscription.match
+    labels = _folded(match.labels)
     return (
         tuple(match.types),
         _folded((subscription.repo,)) if subscription.repo else (),
@@ -189,3 +220,220 @@ def _event_values(attributes: Attributes) -> tuple[tuple[str, ...], ...]:
 
 def _folded(values: Iterable[str]) -> tuple[str, ...]:
     return tuple(value.casefold() for value in values)
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """The plan for the first `length` entries after `cursor`. `skips` holds sequence numbers and their reasons."""
+
+    cursor: Cursor
+    context: MatchContext
+    length: int
+    effects: Sequence[NewEffect]
+    skips: tuple[tuple[int, str], ...]
+    poison: Poison
+
+
+def plan_batch(
+    store: TenantStore,
+    runtime: Runtime,
+    cursor: Cursor,
+    entries: Sequence[LogEntry],
+    refused: Mapping[int, str],
+    enabled: Sequence[Subscription] | None = None,
+) -> Batch:
+    """Match and validate entries, ending the batch before the first failure or once it has BATCH_ROWS effects.
+
+    `refused` maps sequence numbers to the reason why the store rejected their effects. A failure counts at most once
+    per POISON_INTERVAL, and the event is dead-lettered at POISON_TICKS. An undecodable entry is dead-lettered
+    immediately. Raises TransientError, with nothing planned, if the store is unavailable.
+    """
+    context = read_match_context(store, runtime, entries, enabled)
+    with runtime.spans.drain(store.tenant_id, [entry for entry in entries if isinstance(entry, Event)]):
+        matched = _match_until_full(store, runtime, entries, refused, context)
+    failing = [entry.seq for entry, matches in matched if matches.failure]
+    poison = cursor.poison.counted(failing, cursor.now, runtime.limits.poison_interval)
+    effects: list[NewEffect] = []
+    skips: list[tuple[int, str]] = []
+    length = 0
+    for entry, matches in matched:
+        if matches.failure:
+            if poison.counts.get(entry.seq, 0) < runtime.limits.poison_ticks or not isinstance(entry, Event):
+                break
+            effects.append(_dead_event(store, entry, matches.failure, matches.failure_class))
+            skips.append((entry.seq, POISON))
+        elif matches.skip:
+            skips.append((entry.seq, matches.skip))
+        effects.extend(matches.effects)
+        length += 1
+        if len(effects) >= runtime.limits.batch_rows:
+            break
+    return Batch(cursor, context, length, effects, tuple(skips), poison)
+
+
+def _match_until_full(
+    store: TenantStore,
+    runtime: Runtime,
+    entries: Sequence[LogEntry],
+    refused: Mapping[int, str],
+    context: MatchContext,
+) -> list[tuple[LogEntry, EventMatches]]:
+    """Match entries until the batch is full, because matching the rest is expensive with many subscriptions.
+
+    After a failure all remaining entries are matched, so that their failures are counted in the same pass.
+    """
+    matched: list[tuple[LogEntry, EventMatches]] = []
+    effect_count = 0
+    failed = False
+    for entry in entries:
+        if entry.seq in refused:
+            matches = EventMatches(failure=refused[entry.seq], failure_class="RowRefused")
+        else:
+            matches = _match_entry(store, runtime, entry, context)
+        matched.append((entry, matches))
+        effect_count += len(matches.effects)
+        failed = failed or bool(matches.failure)
+        if effect_count >= runtime.limits.batch_rows and not failed:
+            break
+    return matched
+
+
+def _match_entry(store: TenantStore, runtime: Runtime, entry: LogEntry, context: MatchContext) -> EventMatches:
+    match entry:
+        case Tombstone():
+            return EventMatches(skip=VOID)
+        case Undecodable():
+            return EventMatches(effects=(_dead_event(store, entry, entry.error, "UndecodableEvent"),), skip=UNDECODABLE)
+        case Event():
+            return match_event(store, runtime, entry, context)
+
+
+def _dead_event(store: TenantStore, entry: Event | Undecodable, error: str, error_class: str) -> NewEffect:
+    event_id = entry.event_id if isinstance(entry, Event) else ""
+    return NewEffect(
+        tenant_id=store.tenant_id,
+        seq=entry.seq,
+        event_id=event_id,
+        kind=DEAD_EVENT,
+        attributes=None,
+        document_id=entry.document_id if isinstance(entry, Undecodable) else join_key(store.tenant_id, event_id),
+        error=bounded(error),
+        error_class=error_class,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class EventMatches:
+    """The result of matching one entry: its effects, a skip reason, or a failure and its error class."""
+
+    effects: tuple[NewEffect, ...] = ()
+    skip: str = ""
+    failure: str = ""
+    failure_class: str = ""
+
+
+def match_event(
+    store: TenantStore, runtime: Runtime, event: Event, context: MatchContext, *, again: bool = False
+) -> EventMatches:
+    """Match the event's recorded attributes. Its card must still exist, but its current state is ignored.
+
+    `again` sets `NewEffect.again`. Raises TransientError if the store is unavailable; any other error is returned as
+    the event's failure.
+    """
+    try:
+        return _match(store, runtime, event, context, again=again)
+    except TransientError:
+        raise
+    except Exception as error:  # noqa: BLE001 - one bad event must not crash the drain
+        name = type(error).__name__
+        return EventMatches(failure=bounded(f"{name}: {error}"), failure_class=bounded_error_class(name))
+
+
+def _match(store: TenantStore, runtime: Runtime, event: Event, context: MatchContext, *, again: bool) -> EventMatches:
+    attributes = event.attributes
+    if _needs_card(attributes) and attributes.subject not in context.existing_cards:
+        return EventMatches(skip=CARD_GONE)
+    # Start a span only if the event has a trace to continue.
+    with runtime.spans.drained(event) if event.trace else _UNTRACED as trace:
+        effects, skip = effects_for_event(
+            event, context.index.candidates(attributes), context.bindings, trace, again=again
+        )
+        for effect in effects:
+            store.effects.check(effect)
+    if context.with_flow:
+        effects = tuple(_placed(runtime, one, context.with_flow.get(one.sub_id), event) for one in effects)
+    return EventMatches(effects=effects, skip=skip)
+
+
+def _needs_card(attributes: Attributes) -> bool:
+    return attributes.concerns_card and not attributes.tells_of_deletion
+
+
+def _placed(runtime: Runtime, effect: NewEffect, subscription: Subscription | None, event: Event) -> NewEffect:
+    if subscription is None:
+        return effect
+    try:
+        placement = placement_of(runtime, subscription, event)
+    except Exception:  # noqa: BLE001 - the executor calls the key function again, and dead-letters only this effect
+        placement = placement_of(runtime, subscription, event, keyed=False)
+    return replace(effect, placement=placement)
+
+
+@dataclass(frozen=True, slots=True)
+class MatchContext:
+    """The state that a batch is matched against, read once per batch."""
+
+    enabled: Sequence[Subscription]
+    index: SubscriptionIndex
+    existing_cards: frozenset[str]
+    bindings: Mapping[str, Binding | str]
+    with_flow: Mapping[str, Subscription]
+
+
+def read_match_context(
+    store: TenantStore, runtime: Runtime, entries: Sequence[LogEntry], enabled: Sequence[Subscription] | None = None
+) -> MatchContext:
+    """Read the match context for these entries. Raises TransientError if the store is unavailable.
+
+    Subscriptions are read unless `enabled` is given. An unreadable one matches nothing and raises an alarm.
+    """
+    # Read after the events, so that every subscription created before an append is included.
+    if enabled is None:
+        enabled = store.subscriptions.enabled(lambda error: _raise_alarm(store, runtime, error))
+    all_attributes = [entry.attributes for entry in entries if isinstance(entry, Event)]
+    cards = {attributes.subject for attributes in all_attributes if _needs_card(attributes)}
+    boards = {attributes.snapshot.board for attributes in all_attributes if attributes.tells_of_move}
+    with_flow = {bot_id for bot_id in {one.bot_id for one in enabled} if runtime.flow(bot_id) is not NO_FLOW}
+    return MatchContext(
+        enabled=enabled,
+        index=index_of(enabled),
+        existing_cards=store.cards.standing(cards) if cards else frozenset(),
+        bindings=store.boards.bindings(boards) if boards else {},
+        with_flow={one.sub_id: one for one in enabled if one.bot_id in with_flow},
+    )
+
+
+def _raise_alarm(store: TenantStore, runtime: Runtime, error: str) -> None:
+    runtime.meters.alarm(Alarm.UNREADABLE_SUBSCRIPTION, store.tenant_id, error)
+    message = f"tenant {store.tenant_id}: a subscription cannot be read, so it matches nothing: {error}"
+    if runtime.log_throttle.is_time(message, runtime.clock.monotonic()):
+        _log.error(message)
+
+
+def placement_of(runtime: Runtime, subscription: Subscription, event: Event, *, keyed: bool = True) -> Placement | None:
+    """Return where a launch waits, or None for the default. Errors of the `ordering_key` function propagate.
+
+    The launch of a task only enqueues it, so it needs the task's order but not its queue or limits.
+    """
+    bot_id = subscription.bot_id
+    flow = runtime.flow(bot_id)
+    if flow is NO_FLOW or subscription.mode != DIRECT:
+        return None
+    is_bot = runtime.bots.get(bot_id) is not None
+    function = flow.ordering_key
+    key = None
+    if keyed and function:
+        value = function(event.copy()) if is_bot else function(**launch_arguments(subscription, event))
+        key = flow.key(bot_id if is_bot else _LAUNCHES, value)
+    queue = flow.stored_queue(flow.queue, bot_id) if is_bot else ""
+    return Placement(queue, -flow.priority, key, event.seq) if queue or flow.priority or key else None

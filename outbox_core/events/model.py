@@ -1,6 +1,6 @@
 """Events, the immutable entries of a tenant's log, and the gaps in their sequence numbers.
 
-A gap's age counts from when a drain could first see it, never from an event's timestamp (E05). Drains record marks of
+A gap's age counts from when a drain could first see it, never from an event's timestamp. Drains record marks of
 the highest allocated sequence number. A gap expires once a mark at or above it is older than the grace period, so an
 abandoned block of any size costs one grace period.
 """
@@ -24,9 +24,14 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import Attributes
 
 
+_ATTRIBUTE_STRINGS = ("source", "type", "action", "subject", "reason", "run_id")
+_SNAPSHOT_STRINGS = ("state", "from_state", "repo", "author")
+_MAPPINGS = (dict, Mapping)  # A dict is recognised faster than by the abstract class.
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewEvent:
-    """An event to append. `event_id` is generated once, before the first attempt to store it (E46).
+    """An event to append. `event_id` is generated once, before the first attempt to store it.
 
     `data` is a JSON object for the bot, `trace` carries trace context, and `occurred_at` is aware UTC or None.
     """
@@ -43,33 +48,35 @@ class NewEvent:
         # A copy, because a transaction stores the event later and the caller may reuse its dict.
         object.__setattr__(self, "data", to_json(self.data, f"event {self.event_id}: data") if self.data else {})
         if not self.attributes.source or not self.attributes.type:
-            msg = "an event needs a source and a type"
-            raise InvalidInputError(msg)
+            raise InvalidInputError("an event needs a source and a type")
         if self.occurred_at is not None and self.occurred_at.tzinfo is None:
-            msg = "occurred_at must carry a time zone"
-            raise InvalidInputError(msg)
+            raise InvalidInputError("occurred_at must carry a time zone")
 
 
 def _require_types(event: NewEvent) -> None:
     """Reject wrong types before they are stored in a document that no drain can read."""
-    attributes, snapshot = event.attributes, event.attributes.snapshot
-    if _is_well_typed(event):
-        return
-    strings = {
-        **{name: getattr(attributes, name) for name in ("source", "type", "action", "subject", "reason", "run_id")},
-        **{name: getattr(snapshot, name) for name in ("state", "from_state", "repo", "author")},
-        **{f"labels[{index}]": label for index, label in enumerate(snapshot.labels)},
-    }
-    checks: list[tuple[str, object, type, str]] = [
-        *((name, value, str, "a string") for name, value in strings.items()),
-        ("data", event.data, Mapping, "a mapping"),
-        ("trace", event.trace, Mapping, "a mapping"),
-    ]
-    if event.occurred_at is not None:
-        checks.append(("occurred_at", event.occurred_at, datetime, "a datetime"))
-    for name, value, expected, description in checks:
-        if not isinstance(value, expected):
-            raise InvalidInputError(f"{name} must be {description}, not a {type(value).__name__}")
+    snapshot = event.attributes.snapshot
+    for owner, names in ((event.attributes, _ATTRIBUTE_STRINGS), (snapshot, _SNAPSHOT_STRINGS)):
+        for name in names:
+            value = getattr(owner, name)
+            if not isinstance(value, str):
+                raise wrong_type(name, "a string", value)
+    labels: Iterable[object] = snapshot.labels
+    for index, label in enumerate(labels):
+        if not isinstance(label, str):
+            raise wrong_type(f"labels[{index}]", "a string", label)
+    for name in ("data", "trace"):
+        value = getattr(event, name)
+        if not isinstance(value, _MAPPINGS):
+            raise wrong_type(name, "a mapping", value)
+    occurred_at: object = event.occurred_at
+    if occurred_at is not None and not isinstance(occurred_at, datetime):
+        raise wrong_type("occurred_at", "a datetime", occurred_at)
+
+
+def wrong_type(name: str, expected: str, value: object) -> InvalidInputError:
+    """Return the error for a field whose value has the wrong type."""
+    return InvalidInputError(f"{name} must be {expected}, not a {type(value).__name__}")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,7 +115,7 @@ class Tombstone:
 
 @dataclass(frozen=True, slots=True)
 class Undecodable:
-    """A log document that cannot be decoded as an event (E08)."""
+    """A log document that cannot be decoded as an event."""
 
     seq: int
     document_id: str
@@ -121,19 +128,6 @@ LogEntry = Event | Tombstone | Undecodable
 def tombstone_id(seq: int) -> str:
     """Return the unique event id of a tombstone."""
     return f"#void.{seq}"
-
-
-def _is_well_typed(event: NewEvent) -> bool:
-    """Check the common case quickly, without preparing error messages."""
-    attributes, snapshot = event.attributes, event.attributes.snapshot
-    strings = (attributes.source, attributes.type, attributes.action, attributes.subject, attributes.reason)
-    more = (attributes.run_id, snapshot.state, snapshot.from_state, snapshot.repo, snapshot.author, *snapshot.labels)
-    return (
-        all(type(text) is str for text in strings + more)
-        and isinstance(event.data, dict)
-        and isinstance(event.trace, dict)
-        and (event.occurred_at is None or isinstance(event.occurred_at, datetime))
-    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +152,6 @@ class Horizon:
 
 def contiguous_length(after: int, seqs: Sequence[int]) -> int:
     """Count how many of the ascending `seqs` follow `after` without a gap."""
-    count = 0
     for count, seq in enumerate(seqs):
         if seq != after + 1 + count:
             return count

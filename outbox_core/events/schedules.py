@@ -7,6 +7,7 @@ log discards the second append by its id.
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Protocol
@@ -62,7 +63,8 @@ class Schedule:
         require_id(self.schedule_id, "schedule id")
         kinds = {"cron": str, "timezone": str, "type": str, "data": dict, "catch_up": bool, "next_at": datetime}
         for name, kind in kinds.items():
-            if not isinstance(value := getattr(self, name), kind):
+            value = getattr(self, name)
+            if not isinstance(value, kind):
                 raise InvalidInputError(f"{name} must be a {kind.__name__}, not {value!r:.80}")
 
     @classmethod
@@ -79,7 +81,8 @@ class Schedule:
 
     def after(self, moment: datetime) -> datetime:
         """Return the first occurrence after a time, in UTC. Raises InvalidInputError for a bad expression or zone."""
-        expression, zone = _ALIASES.get(self.cron, self.cron), _zone(self.timezone)
+        expression = _ALIASES.get(self.cron, self.cron)
+        zone = _zone(self.timezone)
         try:
             # cronsim also takes seconds, but then ignores daylight-saving changes.
             if len(expression.split()) != _FIELDS or len(expression) > _MAX_CRON_CHARS:
@@ -133,13 +136,29 @@ class ScheduleStore(Protocol):
         """Delete a schedule, and return whether it existed."""
 
 
+def save_schedule(store: Store, runtime: Runtime, wanted: Schedule) -> Schedule:
+    """Create or replace a schedule, and return it with its next occurrence. Retries after a concurrent write."""
+    while True:
+        stored = next(iter(store.schedules.find(wanted.tenant_id, wanted.schedule_id)), {})
+        schedule = replace(wanted, next_at=wanted.after(store.maintenance.now()))
+        with suppress(InvalidInputError):
+            old = Schedule.of(stored)
+            same = (old.cron, old.timezone) == (wanted.cron, wanted.timezone)
+            schedule = replace(schedule, last_at=old.last_at, next_at=old.next_at if same else schedule.next_at)
+        document = schedule.document(runtime.entropy.token())
+        saved = store.schedules.update(stored, document) if stored else store.schedules.add(document)
+        if saved:
+            return schedule
+
+
 def fire_schedules(store: Store, runtime: Runtime, *, strict: bool = False) -> int:
     """Fire due schedules for up to half a sweep interval, and return how many advanced.
 
     One that fails is postponed, or with `strict` raises OutboxError.
     """
     deadline = runtime.clock.monotonic() + runtime.limits.sweep_tick.total_seconds() / 2
-    advanced, before = 0, -1
+    advanced = 0
+    before = -1
     while advanced > before:
         before = advanced
         for stored in store.schedules.due(_PAGE):
@@ -153,7 +172,8 @@ def fire_schedules(store: Store, runtime: Runtime, *, strict: bool = False) -> i
 
 
 def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any]) -> dict[str, Any]:
-    now, revision = stored["now"], runtime.entropy.token()
+    now = stored["now"]
+    revision = runtime.entropy.token()
     try:
         fired = _fire(store, runtime, Schedule.of(stored), now)
     except TransientError as error:
@@ -175,7 +195,8 @@ def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any])
 
 
 def _fire(store: Store, runtime: Runtime, schedule: Schedule, now: datetime) -> Schedule:
-    at, earliest = schedule.next_at, now - runtime.limits.schedule_grace
+    at = schedule.next_at
+    earliest = now - runtime.limits.schedule_grace
     if at < earliest and not schedule.catch_up:
         at = schedule.after(earliest)
         _log.warning(

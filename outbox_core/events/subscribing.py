@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from difflib import get_close_matches
@@ -14,12 +15,13 @@ from outbox_core.effects.model import APP, BOARD, CLOUDEVENTS, FORGE, SCHEDULE
 from outbox_core.effects.pausing import release_paused
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError, TransientError
 from outbox_core.events.subscriptions import BOARD_MODE, DIRECT, EDITABLE, Match, differences
-from outbox_core.handlers import registry, require_arguments
+from outbox_core.handlers import registry
 from outbox_core.sources.deliveries import CARD_KINDS, COMMENT_KINDS, ISSUE_SIDE_KIND, ITEM_KINDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
+    from outbox_core.events.bots import Bot
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
@@ -50,19 +52,36 @@ class Added:
     fresh: bool
 
 
-def check_handler(rule: Subscription, tasks: Tasks) -> bool:
+def check_handler(subscription: Subscription, tasks: Tasks) -> bool:
     """Return whether this process defines the bot or task. Raises InvalidInputError if the arguments do not fit it."""
-    if (bot := registry.get(rule.bot_id)) is not None:
-        require_arguments(bot, rule.vars, rule.args_var)
+    arguments = dict(subscription.vars)
+    if subscription.args_var:
+        arguments[subscription.args_var] = None
+    bot = registry.get(subscription.bot_id)
+    if bot is not None:
+        _require_arguments(bot, arguments)
         return True
-    if (task := tasks.get(rule.bot_id)) is not None:
-        task.check({**rule.vars, **({rule.args_var: None} if rule.args_var else {})})
-        return True
-    return False
+    task = tasks.get(subscription.bot_id)
+    if task is not None:
+        task.check(arguments)
+    return task is not None
+
+
+def _require_arguments(handler: Bot, arguments: Mapping[str, Any]) -> None:
+    signature = inspect.signature(handler.function)
+    try:
+        signature.bind(None, **arguments)
+    except TypeError as error:
+        # Omit annotations, whose formatting depends on how the bot's module was compiled.
+        plain = (parameter.replace(annotation=parameter.empty) for parameter in signature.parameters.values())
+        accepted = ", ".join(map(str, plain))
+        raise InvalidInputError(
+            f"bot {handler.bot_id!r} takes ({accepted}): with these vars and args_var, {error}"
+        ) from None
 
 
 def add_subscription(store: TenantStore, rule: Subscription) -> Added:
-    """Store a subscription and return it with its horizon (E07).
+    """Store a subscription and return it with its horizon.
 
     Events already in the log never match; an event that later fills a gap can. A read error creates nothing.
     Idempotent: an identical subscription keeps its horizon, enabled state and origin. Raises InvalidInputError if a
@@ -148,7 +167,7 @@ def update_subscription(
 
 
 def enable_subscription(store: TenantStore, sub_id: str) -> bool:
-    """Enable a subscription with a new horizon (E07), and return whether it was disabled.
+    """Enable a subscription with a new horizon, and return whether it was disabled.
 
     Raises SubscriptionNotFoundError.
     """

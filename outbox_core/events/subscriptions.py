@@ -17,7 +17,7 @@ from outbox_core.common.ids import require_id
 from outbox_core.common.limits import as_duration, duration_text
 from outbox_core.effects.model import BOARD
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
-from outbox_core.events.model import Horizon
+from outbox_core.events.model import Horizon, wrong_type
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -51,7 +51,7 @@ class Term(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Match:
-    """OR within a dimension, AND across, empty means any; `labels` must all be present (E20).
+    """OR within a dimension, AND across, empty means any; `labels` must all be present.
 
     Actions, repos, authors and labels are case-insensitive. Sources, types and states are case-sensitive.
     """
@@ -66,18 +66,17 @@ class Match:
 
     def __post_init__(self) -> None:
         for name in self.__slots__:
-            terms = getattr(self, name)
-            _require_strings(terms, f"match: {name}")
+            _require_strings(getattr(self, name), f"match: {name}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Subscription:
-    """A tenant's subscription. An empty `repo` matches any repo or none; `horizon` excludes earlier events (E07).
+    """A tenant's subscription. An empty `repo` matches any repo or none; `horizon` excludes earlier events.
 
     `vars` are the bot's fixed arguments, and `args_var` names the argument that receives the event. `origin` and
     `created_by` identify the creator. While the subscription or its bot is `paused`, effects are created and wait.
     `version` is a digest of all fields except `created_at`. Mode `direct` launches the bot; mode `board` assigns it to
-    the card. A launch first removes `consume_labels` from the card, once each time they are added (E36). It is
+    the card. A launch first removes `consume_labels` from the card, once each time they are added. It is
     due `delay` after its event was appended.
     """
 
@@ -108,13 +107,11 @@ class Subscription:
             object.__setattr__(self, "delay", as_duration(0 if self.delay is None else self.delay, "delay"))  # type: ignore[redundant-expr]
         for name in (*self.vars, *([self.args_var] if self.args_var else ())):
             if not name.isidentifier():
-                msg = f"vars: {name!r} cannot be the name of an argument"
-                raise InvalidInputError(msg)
+                raise InvalidInputError(f"vars: {name!r} cannot be the name of an argument")
         if self.consume_labels:
             _require_consumable(self)
         if self.args_var and self.args_var in self.vars:
-            msg = f"args_var {self.args_var!r} is also one of vars"
-            raise InvalidInputError(msg)
+            raise InvalidInputError(f"args_var {self.args_var!r} is also one of vars")
         object.__setattr__(self, "version", _version_of(self))
 
 
@@ -139,8 +136,9 @@ def _require_types(subscription: Subscription) -> None:
         "enabled": (bool, "true or false"),
     }
     for field_name, (expected, description) in checks.items():
-        if not isinstance(value := getattr(subscription, field_name), expected):
-            raise InvalidInputError(f"{field_name} must be {description}, not a {type(value).__name__}")
+        value = getattr(subscription, field_name)
+        if not isinstance(value, expected):
+            raise wrong_type(field_name, description, value)
     _require_strings(subscription.consume_labels, "consume_labels")
     names: Iterable[object] = subscription.vars
     for name in names:
@@ -154,9 +152,9 @@ def differences(known: Subscription, given: Subscription) -> list[str]:
     The enabled flag and the creator are ignored. For `vars`, only names are reported.
     """
     parts = [
-        f"{name} is {old!r}, not {new!r}"
+        f"{name} is {getattr(known, name)!r}, not {getattr(given, name)!r}"
         for name in ("bot_id", "repo", "mode", "args_var")
-        if (old := getattr(known, name)) != (new := getattr(given, name))
+        if getattr(known, name) != getattr(given, name)
     ]
     if known.delay != given.delay:
         parts.append(f"delay is {duration_text(known.delay)}, not {duration_text(given.delay)}")
@@ -194,9 +192,9 @@ def _require_consumable(subscription: Subscription) -> None:
         raise InvalidInputError(f"consume_labels needs sources [{BOARD}]: events from other sources have no card")
 
 
-def name_of_set(rules: Iterable[Subscription]) -> str:
+def name_of_set(subscriptions: Iterable[Subscription]) -> str:
     """Return the digest that names a set of subscriptions, or "" for the empty set."""
-    versions = sorted(subscription.version for subscription in rules)
+    versions = sorted(subscription.version for subscription in subscriptions)
     digest = hashlib.blake2b("".join(versions).encode("ascii"), digest_size=VERSION_BYTES)
     return digest.hexdigest() if versions else ""
 
@@ -222,7 +220,8 @@ def mismatch(  # noqa: PLR0911 - one return per term
     A tenant-wide subscription (repo "") matches events with or without a repo. Observational and machine-caused events
     never match. Only the drain checks the horizon.
     """
-    match, snapshot = subscription.match, attributes.snapshot
+    match = subscription.match
+    snapshot = attributes.snapshot
     if attributes.observational:
         return Term.OBSERVATIONAL
     if attributes.machine_caused:

@@ -14,6 +14,7 @@ from outbox_core.effects.running import acting_for, assigned, current_transactio
 from outbox_core.errors import ClaimLostError, ContentionError, EventConflictError, InvalidInputError
 from outbox_core.events.append import (
     Appended,
+    as_appended,
     check_event,
     first_by_id,
     new_event,
@@ -116,27 +117,30 @@ class OutboxTransaction:
         log = self._store.log
         by_id = first_by_id(self._buffered)
         stored_seqs = log.find(by_id) if by_id else {}
-        if self._must_be_new & stored_seqs.keys():
-            raise EventConflictError(duplicates=self._must_be_new & stored_seqs.keys())
+        conflicts = self._must_be_new & stored_seqs.keys()
+        if conflicts:
+            raise EventConflictError(duplicates=conflicts)
         new_events = [event for event_id, event in by_id.items() if event_id not in stored_seqs]
-        allocation = log.allocate(len(new_events)) if new_events else None
-        if allocation is not None:
+        numbered = []
+        needs_hint = False
+        if new_events:
+            allocation = log.allocate(len(new_events))
+            needs_hint = not allocation.was_undrained
             self._unused_seqs.extend(allocation.seqs)
-            log.insert(number_events(self._store.tenant_id, new_events, allocation), self._transaction)
-        for write in (*self._last_writes, *([last_write] if last_write else ())):
+            numbered = number_events(self._store.tenant_id, new_events, allocation)
+            log.insert(numbered, self._transaction)
+        for write in self._last_writes:
             write(self._transaction)
+        if last_write is not None:
+            last_write(self._transaction)
         self._transaction.commit()
         self._unused_seqs.clear()
         if current_transaction.get() is self:
             current_transaction.set(None)  # Later calls, such as those of local mode's bots, cannot join it.
-        self._published |= {event_id: Appended(event_id, seq, duplicate=True) for event_id, seq in stored_seqs.items()}
-        if allocation is not None:
-            self._published |= {
-                event.event_id: Appended(event.event_id, seq)
-                for seq, event in zip(allocation.seqs, new_events, strict=True)
-            }
-            if not allocation.was_undrained:
-                self._runtime.hints.turn(self._store.tenant_id)
+        self._published |= as_appended(stored_seqs, duplicate=True)
+        self._published |= as_appended({event.event_id: event.seq for event in numbered})
+        if needs_hint:
+            self._runtime.hints.turn(self._store.tenant_id)
         for callback in self._on_commit:
             callback()
         warn_if_reused(self._store, self._buffered, self._published)
@@ -157,7 +161,7 @@ def open_transaction(store: TenantStore, runtime: Runtime) -> Iterator[OutboxTra
 
 
 def run_in_transaction(store: TenantStore, runtime: Runtime, body: Callable[[OutboxTransaction], _T]) -> _T:
-    """Run `body` in a transaction, commit its writes and appends together, and return its result (E02).
+    """Run `body` in a transaction, commit its writes and appends together, and return its result.
 
     The body is retried after a conflict, so it must write only through the transaction. Aborts and raises on any error
     from the body (driver errors included), with TransientError if the store is unavailable, and with ContentionError

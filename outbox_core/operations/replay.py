@@ -12,8 +12,8 @@ from outbox_core.effects.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.states import State
 from outbox_core.errors import DefinitiveError, RowsRefusedError
+from outbox_core.events.matching import match_event, read_match_context
 from outbox_core.events.model import Event, Tombstone, Undecodable
-from outbox_core.events.planning import match_event, read_match_context
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -185,16 +185,16 @@ def _rematch(
     verdict = match_event(store, runtime, entry, context, again=True)
     if verdict.failure:
         return Rematched(why=f"it still fails: {verdict.failure}")
-    if verdict.rows:
+    if verdict.effects:
         # As in a drain, store the subscriptions first so that every effect can be traced to them.
         store.subscriptions.remember(context.enabled)
         try:
-            created |= store.effects.materialize(verdict.rows, store.progress.load().now)
+            created |= store.effects.materialize(verdict.effects, store.progress.load().now)
         except RowsRefusedError as error:
             reason = next(iter(error.reasons.values()), str(error))
             created |= error.inserted
             return Rematched(why=f"the store rejected its effects: {reason}")
-    settled = _settle(store, letter, request, len(verdict.rows))
+    settled = _settle(store, letter, request, len(verdict.effects))
     if settled:
         _log.info("tenant %s: event %d matched again: %d new effects", store.tenant_id, letter.seq, len(created))
     return Rematched(settled=settled)

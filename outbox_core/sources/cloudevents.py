@@ -61,7 +61,7 @@ _TRACEPARENT = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}(-.
 def event_id_of(source: str, id_: str) -> str:
     """Return the event id of a CloudEvent: the SHA-256 of its source, a space and its id.
 
-    A source cannot contain a space, so the pair is unambiguous. The same source and id identify the same event (E46).
+    A source cannot contain a space, so the pair is unambiguous. The same source and id identify the same event.
     """
     return hashlib.sha256(f"{source} {id_}".encode()).hexdigest()
 

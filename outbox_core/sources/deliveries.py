@@ -48,7 +48,7 @@ class Ignored:
 class Delivery:
     """A delivery that produces an event, and changes a card if `change` is set.
 
-    `event_id` derives from the forge's delivery id, so a redelivery is the same event (E46). `subject` is the card id.
+    `event_id` derives from the forge's delivery id, so a redelivery is the same event. `subject` is the card id.
     If the delivery lacks that id, the card is found by `card_link`, with `subject` as the fallback. `seen` is the
     subject as the delivery describes it, used if no card is stored.
     """

@@ -33,9 +33,9 @@ class Ingested:
 
 
 def ingest_delivery(store: TenantStore, runtime: Runtime, delivery: Delivery) -> Ingested:
-    """Apply a delivery to its card and append an event with a snapshot of the updated card (E17).
+    """Apply a delivery to its card and append an event with a snapshot of the updated card.
 
-    A redelivery returns the original sequence number and changes nothing, so consumed labels stay removed (E46). A
+    A redelivery returns the original sequence number and changes nothing, so consumed labels stay removed. A
     delivery that only refers to a card takes its snapshot from the stored card, or from the payload if there is none.
 
     Retries an unavailable store for GAP_GRACE, because GitHub does not redeliver automatically, then raises

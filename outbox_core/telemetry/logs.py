@@ -21,7 +21,7 @@ JSON = "json"
 
 
 class RedactingFormatter(logging.Formatter):
-    """Redacts secrets from another formatter's output, including tracebacks (O07)."""
+    """Redacts secrets from another formatter's output, including tracebacks."""
 
     def __init__(self, formatter: logging.Formatter) -> None:
         super().__init__()

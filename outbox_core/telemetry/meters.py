@@ -62,7 +62,7 @@ class Alarm(StrEnum):
     """A condition that needs an operator. Reported as a gauge and one error log per subject."""
 
     UNKNOWN_KIND = "unknown_kind"
-    """Effects have waited longer than UNKNOWN_KIND_ALARM for a worker that knows their kind or bot (E23)."""
+    """Effects have waited longer than UNKNOWN_KIND_ALARM for a worker that knows their kind or bot."""
 
     DEAD_EVENT = "dead_event"
     """An event was dead-lettered."""

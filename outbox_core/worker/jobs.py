@@ -13,8 +13,18 @@ from outbox_core.effects.job import Job, Result
 from outbox_core.effects.outcomes import Delivered, Failed, Hung, PassedOver, Refused
 from outbox_core.effects.running import contended
 from outbox_core.errors import ClaimLostError, OutboxError, TransientError, UnclearCommitError
-from outbox_core.events.context import EventJob, ExecutionContext, read_context, read_shared
-from outbox_core.events.launching import bot_of, check_launch, missing_event, promote_card, retry_policy, run_launch
+from outbox_core.events.launching import (
+    EventJob,
+    ExecutionContext,
+    bot_of,
+    check_launch,
+    missing_event,
+    promote_card,
+    read_context,
+    read_shared,
+    retry_policy,
+    run_launch,
+)
 from outbox_core.events.subscriptions import BOARD_MODE
 from outbox_core.tasks.running import check_task, run_task
 

@@ -17,8 +17,7 @@ from outbox_core.effects.model import PROJECTION
 from outbox_core.effects.outcomes import Dropped, DropReason
 from outbox_core.effects.running import acting_for, failure_from_exception
 from outbox_core.errors import BotOverstayedError
-from outbox_core.events.context import EventJob
-from outbox_core.events.launching import bot_of
+from outbox_core.events.launching import EventJob, bot_of
 from outbox_core.tasks.attempt import Attempt, time_limits
 from outbox_core.tasks.handler import unreadable
 from outbox_core.tasks.running import ClaimedTask

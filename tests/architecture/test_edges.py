@@ -26,7 +26,7 @@ NAMED_EDGES = {
     "outbox_core/events/launching.py": (3, "a bot, a transactional bot, and a bot's ordering_key function"),
     "outbox_core/boards/projectors.py": (1, "a projector"),
     "outbox_core/effects/running.py": (1, "str() of an error from user code"),
-    "outbox_core/events/planning.py": (2, "matching one event, and a bot's ordering_key function"),
+    "outbox_core/events/matching.py": (2, "matching one event, and a bot's ordering_key function"),
     "outbox_core/worker/slice.py": (1, "the thread that renews leases survives a failed renewal"),
     "outbox_core/worker/loop.py": (1, "the dispatcher's threads survive a failed step"),
     "outbox_core/lifecycle/delivery.py": (2, "an observer's call, in a transaction and not: counted, parked"),

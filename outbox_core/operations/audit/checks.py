@@ -13,9 +13,16 @@ from outbox_core.common.limits import DONE_TTL
 from outbox_core.effects.dead_letters import SETTLED_BY_OPERATORS
 from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION, NewEffect, key_of
 from outbox_core.effects.outcomes import bounded
-from outbox_core.events.matching import BY_RULES, SubscriptionIndex, effects_for_event
+from outbox_core.events.matching import (
+    CARD_GONE,
+    MATCHING_SKIPS,
+    POISON,
+    UNDECODABLE,
+    VOID,
+    SubscriptionIndex,
+    effects_for_event,
+)
 from outbox_core.events.model import Event, Tombstone, Undecodable, missing_between
-from outbox_core.events.planning import CARD_GONE, POISON, UNDECODABLE, VOID
 from outbox_core.events.subscriptions import Subscription, mismatch, name_of_set
 from outbox_core.operations.audit.report import UNPROVEN, Fault, Finding
 
@@ -205,7 +212,7 @@ class LogAuditor:
                 return _BatchResult(None, "", Fault.EVENT_ALTERED, text)
             case Event() if reason == CARD_GONE:
                 return _BatchResult((), reason)
-            case Event() if reason in BY_RULES:
+            case Event() if reason in MATCHING_SKIPS:
                 return self._match(entry, journaled, reason)
             case _:  # A skip reason written by a newer version.
                 return _BatchResult(None, UNPROVEN)

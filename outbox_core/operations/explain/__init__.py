@@ -17,7 +17,7 @@ from outbox_core.effects.dead_letters import (
 )
 from outbox_core.effects.states import State
 from outbox_core.errors import CardNotFoundError, EffectNotFoundError, InvalidInputError, SubscriptionNotFoundError
-from outbox_core.events.matching import BY_RULES
+from outbox_core.events.matching import MATCHING_SKIPS
 from outbox_core.events.model import Event
 from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.explain.event import explain_entries, explain_event, explain_number
@@ -283,7 +283,7 @@ def _batch_result(
 ) -> tuple[str, str]:
     """Return the name and description of the reason for a mismatch, or empty strings for a match."""
     skip = "" if drained is None else dict(drained.skips).get(entry.seq, "")
-    if not isinstance(entry, Event) or skip not in BY_RULES:
+    if not isinstance(entry, Event) or skip not in MATCHING_SKIPS:
         return skip or "unknown", skip_text(skip) if skip else "no journal entry covers the event"
     snapshot = None if drained is None else context.subscriptions_of(drained)
     if snapshot is None:

@@ -11,7 +11,7 @@ from outbox_core.common.limits import DONE_TTL, duration_text
 from outbox_core.effects.model import DEAD_EVENT, LAUNCH, PROJECTION
 from outbox_core.effects.states import State
 from outbox_core.errors import EventNotFoundError
-from outbox_core.events.matching import BY_RULES
+from outbox_core.events.matching import MATCHING_SKIPS
 from outbox_core.events.model import Event, Undecodable, contiguous_length
 from outbox_core.events.subscriptions import Subscription, differences
 from outbox_core.operations.explain.history import describe_effect, describe_run, moment
@@ -243,7 +243,7 @@ class _EventExplainer:
         self, entries: Sequence[JournalEntry], drained: DrainBatch | None
     ) -> tuple[SubscriptionMatch, ...]:
         """Match the subscriptions that were enabled at drain time, and explain why the others were not evaluated."""
-        if not isinstance(self.entry, Event) or (drained is not None and drained.skip not in BY_RULES):
+        if not isinstance(self.entry, Event) or (drained is not None and drained.skip not in MATCHING_SKIPS):
             return ()
         then = self._subscriptions_at_drain(entries)
         now = self.context.subscriptions
@@ -316,7 +316,7 @@ class _EventExplainer:
             (LAUNCH, item.sub_id, launch_key(tenant, event.event_id, item.sub_id)) for item in _matched(matches)
         ]
         bound = any(
-            attributes.snapshot.board in entry.boards and dict(entry.skips).get(self.seq, "") in BY_RULES
+            attributes.snapshot.board in entry.boards and dict(entry.skips).get(self.seq, "") in MATCHING_SKIPS
             for entry in entries
         )
         if attributes.tells_of_move and bound:
