@@ -30,8 +30,8 @@ from outbox_core.common.limits import Limits
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.effects.model import LAUNCH, Attributes, NewEffect
 from outbox_core.events.subscribing import enable_subscription
+from outbox_core.stores.codec.effects import effect_document
 from outbox_core.stores.mongo.client import connect
-from outbox_core.stores.mongo.effects.documents import new_row_document
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -251,7 +251,7 @@ def _row(seq: int, now: datetime, rows: int) -> dict[str, Any]:
         sub_id=f"rule{rule}",
         bot_id=f"bot{rule % BOTS}",
     )
-    document = new_row_document(effect, now)
+    document = effect_document(effect, now)
     state = STATES[(seq // RULES) % len(STATES)]
     document |= {"state": state, "claims": 1, "claimed_by": "worker", "claim_id": f"c{seq // BATCH}"}
     parked_at = now - timedelta(milliseconds=10 * (rows - seq))

@@ -37,7 +37,7 @@ OWNED = {"subscriptions": "trigger_subscriptions", "consumers": "lifecycle_consu
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TenantStore:
-    """The ports bound to one tenant. They never read or change another tenant's data."""
+    """The stores bound to one tenant. They never read or change another tenant's data."""
 
     tenant_id: str
     log: EventLog
@@ -101,7 +101,7 @@ class Undrained:
 
 
 class TenantGroup(Protocol):
-    """A handle for the named tenants only (L21). Every call may raise TransientError, even if partly applied."""
+    """A handle for the named tenants only. Every call may raise TransientError, even if partly applied."""
 
     @property
     def effects(self) -> EffectWriter:
@@ -124,7 +124,7 @@ class TenantGroup(Protocol):
         """Return `EventLog.get` of each tenant's event ids."""
 
     def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
-        """Return `Subscriptions.get` of each tenant's subscription ids."""
+        """Return `SubscriptionStore.get` of each tenant's subscription ids."""
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
         """Return each tenant's active pauses: its own, and those of its subscriptions and bots."""

@@ -214,7 +214,7 @@ class Wiring(OutboxBase):
 
     def _open(self) -> ProcessResources:
         from outbox_core.stores.mongo.client import connect
-        from outbox_core.stores.mongo.finding import MongoWorkFinder
+        from outbox_core.stores.mongo.finding import WorkFinder
         from outbox_core.stores.mongo.interrupt import may_interrupt
         from outbox_core.stores.mongo.retention import EventRetention
         from outbox_core.stores.mongo.store import MongoStore
@@ -231,7 +231,7 @@ class Wiring(OutboxBase):
             store = MongoStore(database, settings.limits, clock, entropy)
             disconnect = database.client.close
             meters = StoredMeters(store.metrics, clock)
-            finder = MongoWorkFinder(database, settings.limits.op_timeout)
+            finder = WorkFinder(database, settings.limits.op_timeout)
             if settings.event_retention:
                 retention = EventRetention(database, settings.event_retention, settings.limits.prune_batch)
         else:

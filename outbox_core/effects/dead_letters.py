@@ -15,11 +15,14 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import is_text, join_key, require_id, split_key
 from outbox_core.common.payload import stored_count, stored_text
 from outbox_core.effects.model import DEAD_EVENT
+from outbox_core.effects.order import EPOCH, in_ms
 from outbox_core.effects.states import REPLAY
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from outbox_core.effects.model import NewEffect
 
 
 DELIVERY = "#delivery"
@@ -29,7 +32,7 @@ REPAIRED = "audit:repaired"
 AUDIT_REPLAYED = "dead-letter:replayed"
 AUDIT_DISCARDED = "dead-letter:discarded"
 AUDIT_REMATCHED = "dead-letter:rematched"
-"""Audit codes for operator actions on failed effects. Those for deliveries are in `domain.delivery`."""
+"""Audit codes for operator actions on failed effects."""
 
 AUDIT_CANCELLED = "effect:cancelled"
 AUDIT_MADE_DUE = "effect:made-due"
@@ -37,7 +40,6 @@ AUDIT_MADE_DUE = "effect:made-due"
 SETTLED_BY_OPERATORS = (AUDIT_CANCELLED, AUDIT_DISCARDED, AUDIT_REMATCHED)
 """Audit codes after which an effect needs no more work."""
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
 _CURSOR_PATTERN = re.compile(r"(-?[0-9]{1,18})@(.*)", re.ASCII | re.DOTALL)
 _MAX_BY_CHARS = 200
@@ -172,18 +174,24 @@ def _require_line(text: object, name: str, max_chars: int, description: str) -> 
 
 def order_of(parked_at: datetime, key: object) -> tuple[datetime, int, str]:
     """Return the sort key of a dead letter: time, then key. Numbers sort before strings, other types last."""
-    number = isinstance(key, int | float) and not isinstance(key, bool)
-    return parked_at, 0 if number else 1 if isinstance(key, str) else 2, key if isinstance(key, str) else repr(key)
+    if isinstance(key, str):
+        return parked_at, 1, key
+    is_number = isinstance(key, int | float) and not isinstance(key, bool)
+    return parked_at, 0 if is_number else 2, repr(key)
 
 
-def letter_position_text(place: LetterPosition) -> str:
+def letter_position_text(position: LetterPosition) -> str:
     """Serialize a pagination cursor.
 
     Only damaged documents have non-string keys. After a numeric key the cursor points before all string keys; after any
     other it points to the next millisecond.
     """
-    number, rank = (place.parked_at - _EPOCH) // _MS, order_of(place.parked_at, place.key)[1]
-    return f"{number}@{place.key}" if isinstance(place.key, str) else f"{number + rank // 2}@"
+    time_ms = in_ms(position.parked_at)
+    if isinstance(position.key, str):
+        return f"{time_ms}@{position.key}"
+    if order_of(position.parked_at, position.key) > order_of(position.parked_at, ""):
+        time_ms += 1
+    return f"{time_ms}@"
 
 
 def parse_letter_position(text: str) -> LetterPosition:
@@ -191,7 +199,7 @@ def parse_letter_position(text: str) -> LetterPosition:
     parsed = _CURSOR_PATTERN.fullmatch(text)
     try:
         if parsed is not None and is_text(text):
-            return LetterPosition(parked_at=_EPOCH + int(parsed[1]) * _MS, key=parsed[2])
+            return LetterPosition(parked_at=EPOCH + int(parsed[1]) * _MS, key=parsed[2])
     except OverflowError:
         pass
     raise InvalidInputError(
@@ -220,19 +228,24 @@ def tenant_of(letter_id: str) -> str:
     return require_id(parts[0], "tenant")
 
 
-def kind_of_effect(row: Mapping[str, Any]) -> LetterKind:
+def kind_of_effect(effect: Mapping[str, Any]) -> LetterKind:
     """Return the dead letter kind of a failed effect."""
-    return LetterKind.EVENT if row.get("kind") == DEAD_EVENT else LetterKind.EFFECT
+    return LetterKind.EVENT if effect.get("kind") == DEAD_EVENT else LetterKind.EFFECT
 
 
-def settled_detail(row: Mapping[str, Any]) -> dict[str, str | int]:
+def settled_detail(effect: Mapping[str, Any]) -> dict[str, str | int]:
     """Return the audit details that identify a settled effect after it has expired."""
-    counts = {name: row.get(name) for name in ("seq", "attempts")}
-    strings = {name: row.get(name) for name in ("event_id", "kind", "error_class")}
+    counts = {name: effect.get(name) for name in ("seq", "attempts")}
+    strings = {name: effect.get(name) for name in ("event_id", "kind", "error_class")}
     return {
         **{name: value for name, value in counts.items() if isinstance(value, int) and not isinstance(value, bool)},
         **{name: value[:MAX_DETAIL_CHARS] for name, value in strings.items() if isinstance(value, str) and value},
     }
+
+
+def repaired_detail(effect: NewEffect, request: OperatorRequest) -> dict[str, str | int]:
+    """Return the audit details of an effect that a repair recreated."""
+    return {"event_id": effect.event_id, "seq": effect.seq, "operation": request.operation}
 
 
 class Settling(StrEnum):
@@ -290,22 +303,23 @@ def require_rate(rate: object) -> int:
     return rate
 
 
-def letter_of_effect(tenant_id: str, row: Mapping[str, Any]) -> DeadLetter:
+def letter_of_effect(tenant_id: str, effect: Mapping[str, Any]) -> DeadLetter:
     """Return the dead letter for a failed effect, whose `updated_at` must be a datetime."""
-    key, history = row.get("_id"), row.get("history")
+    key = effect.get("_id")
+    history = effect.get("history")
     entries = history if isinstance(history, list) else []
     return DeadLetter(
-        kind=kind_of_effect(row),
+        kind=kind_of_effect(effect),
         tenant_id=tenant_id,
         letter_id=key if isinstance(key, str) else repr(key),
-        event_id=stored_text(row, "event_id"),
-        seq=stored_count(row, "seq"),
-        parked_at=row["updated_at"],
-        attempts=stored_count(row, "attempts"),
-        error_class=stored_text(row, "error_class"),
-        error=stored_text(row, "last_error"),
-        bot_id=stored_text(row, "bot_id"),
-        sub_id=stored_text(row, "sub_id"),
+        event_id=stored_text(effect, "event_id"),
+        seq=stored_count(effect, "seq"),
+        parked_at=effect["updated_at"],
+        attempts=stored_count(effect, "attempts"),
+        error_class=stored_text(effect, "error_class"),
+        error=stored_text(effect, "last_error"),
+        bot_id=stored_text(effect, "bot_id"),
+        sub_id=stored_text(effect, "sub_id"),
         replays=sum(isinstance(entry, dict) and entry.get("edge") == REPLAY.name for entry in entries),
         key=key,
     )

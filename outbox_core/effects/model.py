@@ -11,16 +11,15 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import TASKS, dead_event_key, fitting_id, is_id, launch_key, projection_key, task_key
+from outbox_core.common.ids import dead_event_key, fitting_id, is_id, launch_key, projection_key, task_key
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json
-from outbox_core.effects import states as lifecycle
+from outbox_core.effects import states
 from outbox_core.effects.pauses import ALL_TENANTS
-from outbox_core.effects.states import State
 from outbox_core.errors import InvariantError
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.effects.flow import OrderingKey, Placement
@@ -33,12 +32,14 @@ APP = "app"
 CLOUDEVENTS = "cloudevents"
 SCHEDULE = "schedule"
 
-WATCHDOG, STATE_RENAME, STATE_DELETE = "watchdog", "state_rename", "state_delete"
+WATCHDOG = "watchdog"
+STATE_RENAME = "state_rename"
+STATE_DELETE = "state_delete"
 MACHINE_REASONS = frozenset({WATCHDOG, STATE_RENAME, STATE_DELETE, "field_rename"})
-"""Reasons that mark a change as automatic. Such events launch nothing (E18)."""
+"""Reasons that mark a change as automatic. Such events launch nothing."""
 
 DELETION_ACTIONS = frozenset({"deleted", "transferred"})
-"""Board actions that report a card's deletion. These events are processed although the card is gone (E11)."""
+"""Board actions that report a card's deletion. These events are processed although the card is gone."""
 
 LAUNCH = "launch"
 PROJECTION = "projection"
@@ -57,7 +58,7 @@ DEFAULT_TENANT = "default"
 
 @dataclass(frozen=True, kw_only=True)
 class Snapshot:
-    """The subject's attributes and board at the time of the event (E17)."""
+    """The subject's attributes and board at the time of the event."""
 
     state: str = ""
     from_state: str = ""
@@ -113,12 +114,12 @@ class Attributes:
 
     @property
     def observational(self) -> bool:
-        """Whether the event reports on a run, and so launches nothing (E19)."""
+        """Whether the event reports on a run, and so launches nothing."""
         return bool(self.run_id)
 
     @property
     def machine_caused(self) -> bool:
-        """Whether the change was automatic, and so launches nothing (E18)."""
+        """Whether the change was automatic, and so launches nothing."""
         return self.reason in MACHINE_REASONS
 
     @property
@@ -145,10 +146,10 @@ def _is_unicode(text: str) -> bool:
     return True
 
 
-def expired_twice(row: Mapping[str, Any]) -> bool:
+def expired_twice(document: Mapping[str, Any]) -> bool:
     """Return `Effect.expired_twice` for a stored effect."""
-    attempts = row.get("attempts")
-    return row.get("runs_alone") is True and isinstance(attempts, int) and attempts >= SUSPECT_ATTEMPTS
+    attempts = document.get("attempts")
+    return document.get("runs_alone") is True and isinstance(attempts, int) and attempts >= SUSPECT_ATTEMPTS
 
 
 def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str) -> str | None:
@@ -199,17 +200,12 @@ class NewEffect:
     def birth(self) -> Edge:
         """The edge that creates the effect."""
         if self.kind == DEAD_EVENT:
-            return lifecycle.BORN_DEAD
+            return states.BORN_DEAD
         if self.placement and self.placement.key:
-            return lifecycle.BORN_BLOCKED
+            return states.BORN_BLOCKED
         if self.paused:
-            return lifecycle.BORN_PAUSED
-        return lifecycle.MATERIALIZE
-
-    def flow_fields(self) -> dict[str, Any]:
-        """Return the stored fields that differ from those of an effect without flow options."""
-        fields = self.placement.fields() if self.placement else {}
-        return {**fields, "not_before": self.not_before} if self.not_before else fields
+            return states.BORN_PAUSED
+        return states.MATERIALIZE
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -285,8 +281,7 @@ class Claim:
 
     def __post_init__(self) -> None:
         if not self.claim_id:
-            msg = "a claim needs a claim_id"
-            raise InvariantError(msg)
+            raise InvariantError("a claim needs a claim_id")
 
 
 def task_bot_id(name: str) -> str:
@@ -320,36 +315,9 @@ class NewTask:
         """Return how long after `now` the task is due."""
         return max(timedelta(0), self.due if isinstance(self.due, timedelta) else self.due - now)
 
-    def call_fields(self) -> dict[str, Any]:
-        """Return the stored fields that a retry replaces."""
-        return {"message": self.message, "queue": self.queue or None, "rank": self.rank, "retries": self.retries}
-
     def revocation_keys(self) -> list[str]:
         """Return the keys under which an earlier revocation of a follow-on task is remembered."""
         return [task_key(scope, self.task_id) for scope in (self.tenant_id, ALL_TENANTS)] if self.follows else []
-
-    def document(self, now: datetime, revocations: Container[object] = (), position: int = 0) -> dict[str, Any]:
-        """Return the effect document. Release 0.1.0 would dead-letter one without `seq`, `event_id` or `attributes`."""
-        return {
-            "_id": task_key(self.tenant_id, self.task_id),
-            "tenant_id": self.tenant_id,
-            "seq": 0,
-            "event_id": self.task_id,
-            "kind": TASK,
-            "state": (State.BLOCKED if self.key else State.PENDING).value,
-            "attributes": {"source": TASK, "type": TASK, "snapshot": {"labels": []}},
-            "sub_id": TASKS,
-            "bot_id": self.bot_id,
-            "attempts": 0,
-            "claims": 0,
-            "not_before": now + self.delay(now),
-            "trace": dict(self.trace),
-            "created_at": now,
-            "updated_at": now,
-            **self.call_fields(),
-            **(self.key.fields(position) if self.key else {}),
-            **({"revoked": True} if any(key in revocations for key in self.revocation_keys()) else {}),
-        }
 
 
 @dataclass(frozen=True)

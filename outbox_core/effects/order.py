@@ -6,15 +6,17 @@ import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from random import Random
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from outbox_core.effects.model import Effect
 
 
-Row = TypeVar("Row")
+_T = TypeVar("_T")
 
 _WINDOW = 4
 """Under contention, a claim reads this multiple of its limit."""
@@ -25,7 +27,7 @@ _HEAD = 8
 BY_EVENT = "events"
 """The listing of all effects by event sequence number. Other listings are named after a state."""
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
 _CURSOR_PATTERN = re.compile(r"([a-z]+)@(-?[0-9]{1,18})\.([0-9]{1,9})(?:@(#?[A-Za-z0-9._-]{1,64}))?", re.ASCII)
 
@@ -36,18 +38,30 @@ def candidate_limit(limit: int, *, crowded: bool) -> int:
     return _WINDOW * limit if crowded and limit > 1 else limit + 1
 
 
-def select_candidates(line: Sequence[Row], limit: int, claim_id: str, *, crowded: bool) -> Sequence[Row]:
-    """Return up to `limit` effects from `line`, which is sorted by due time.
+def batchable_ids(candidates: Sequence[Mapping[str, Any]]) -> list[Any]:
+    """Return the id of the oldest effect if it must run alone, otherwise those of all that can share a batch."""
+    if candidates and candidates[0].get("runs_alone"):
+        return [candidates[0]["_id"]]
+    return [effect["_id"] for effect in candidates if not effect.get("runs_alone")]
+
+
+def select_candidates(due: Sequence[_T], limit: int, claim_id: str, *, crowded: bool) -> Sequence[_T]:
+    """Return up to `limit` effects from `due`, which is sorted by due time.
 
     Normally these are the first ones. If `crowded`, workers would all compete for the head, so only an eighth of the
-    batch is the oldest and the rest is sampled. No effect starves, because each eventually reaches that eighth (E30).
+    batch is the oldest and the rest is sampled. No effect starves, because each eventually reaches that eighth.
     `claim_id` seeds the sample, which makes it repeatable.
     """
-    if not crowded or len(line) <= limit:
-        return line[:limit]
+    if not crowded or len(due) <= limit:
+        return due[:limit]
     head = -(-limit // _HEAD)
-    indexes = Random(claim_id).sample(range(head, len(line)), limit - head)  # noqa: S311 - not used for security
-    return [*line[:head], *(line[index] for index in sorted(indexes))]
+    indexes = Random(claim_id).sample(range(head, len(due)), limit - head)  # noqa: S311 - not used for security
+    return [*due[:head], *(due[index] for index in sorted(indexes))]
+
+
+def in_run_order(effects: Iterable[Effect]) -> tuple[Effect, ...]:
+    """Sort claimed effects by rank, then by due time."""
+    return tuple(sorted(effects, key=lambda effect: (effect.rank, effect.due_at, effect.effect_id)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,14 +80,14 @@ class EffectPosition:
     def at(self) -> datetime:
         """`number` as a datetime. Raises InvalidInputError if it is out of range."""
         try:
-            return _EPOCH + self.number * _MS
+            return EPOCH + self.number * _MS
         except OverflowError:
             raise InvalidInputError(f"after: {position_text(self)!r} is not a valid pagination cursor") from None
 
 
-def position_text(place: EffectPosition) -> str:
+def position_text(position: EffectPosition) -> str:
     """Serialize a pagination cursor as a shell-safe string."""
-    return f"{place.order}@{place.number}.{place.skip}" + (f"@{place.sub_id}" if place.sub_id else "")
+    return f"{position.order}@{position.number}.{position.skip}" + (f"@{position.sub_id}" if position.sub_id else "")
 
 
 def parse_position(text: str, order: str, sub_id: str | None = None) -> EffectPosition | None:
@@ -101,4 +115,4 @@ def parse_position(text: str, order: str, sub_id: str | None = None) -> EffectPo
 
 def in_ms(moment: datetime) -> int:
     """Return a time as milliseconds since 1970."""
-    return (moment - _EPOCH) // _MS
+    return (moment - EPOCH) // _MS

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from outbox_core.common.limits import MAX_ERROR_CHARS, MAX_ERROR_CLASS_CHARS
 from outbox_core.common.redaction import redact
-from outbox_core.effects import states as lifecycle
+from outbox_core.effects import states
 from outbox_core.effects.flow import DEFAULT_RETRIES
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ REMATCHED = "rematched"
 
 
 class DropReason(StrEnum):
-    """Why an effect is done although its bot did not run (E35)."""
+    """Why an effect is done although its bot did not run."""
 
     SUBSCRIPTION_NOT_FOUND = "subscription_not_found"
     SUBSCRIPTION_DISABLED = "subscription_disabled"
@@ -200,32 +200,32 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
     """
     match outcome:
         case Delivered(run, name):
-            return Settlement(edge=lifecycle.DONE, outcome=name, run=run)
+            return Settlement(edge=states.DONE, outcome=name, run=run)
         case Crashed(error):
             earlier = min(effect.due_at - now, timedelta(0))
-            return Settlement(edge=lifecycle.RETRY, error=bounded(error), error_class="WorkerLostError", delay=earlier)
+            return Settlement(edge=states.RETRY, error=bounded(error), error_class="WorkerLostError", delay=earlier)
         case Dropped(reason):
-            return Settlement(edge=lifecycle.DROP, outcome=reason.value)
+            return Settlement(edge=states.DROP, outcome=reason.value)
         case Refused(error):
-            return Settlement(edge=lifecycle.REFUSE, error=bounded(error), error_class="CrossTenant")
+            return Settlement(edge=states.REFUSE, error=bounded(error), error_class="CrossTenant")
         case Hung():
             error = f"claimed {effect.claims} times without finishing; no attempts remain"
-            return Settlement(edge=lifecycle.PARK_HUNG, error=error, error_class="NeverCameBack")
+            return Settlement(edge=states.PARK_HUNG, error=error, error_class="NeverCameBack")
         case Paused():
-            return Settlement(edge=lifecycle.PAUSE)
+            return Settlement(edge=states.PAUSE)
         case Rerouted(placement):
-            return Settlement(edge=lifecycle.BLOCK if placement.key else lifecycle.REROUTE, placement=placement)
+            return Settlement(edge=states.BLOCK if placement.key else states.REROUTE, placement=placement)
         case PassedOver(error):
             delay = _pass_over_delay(effect, now)
-            return Settlement(edge=lifecycle.PASS_OVER, error=bounded(error), error_class="Unknown", delay=delay)
+            return Settlement(edge=states.PASS_OVER, error=bounded(error), error_class="Unknown", delay=delay)
         case Postponed(delay, error):
             return _postpone(effect, delay, error, now, limits)
         case Retried(task, cause):
             failure = settlement(effect, cause, now, limits, jitter)
-            return replace(failure, edge=lifecycle.RETRY_TASK, delay=task.delay(now), retry=task)
+            return replace(failure, edge=states.RETRY_TASK, delay=task.delay(now), retry=task)
         case Failed(error, definitive, run, error_class, traceback):
             failure = Settlement(
-                edge=lifecycle.FAIL,
+                edge=states.FAIL,
                 error=bounded(error),
                 error_class=bounded_error_class(error_class),
                 traceback=traceback,
@@ -234,7 +234,7 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
             if definitive or effect.attempts + 1 >= retries.attempts(limits):
                 return failure
             delay = retries.delay(effect.attempts, limits) * jitter
-            return replace(failure, edge=lifecycle.RETRY, delay=delay)
+            return replace(failure, edge=states.RETRY, delay=delay)
         case _:
             assert_never(outcome)
 
@@ -243,9 +243,9 @@ def _postpone(effect: Effect, delay: timedelta, error: str, now: datetime, limit
     deadline = (effect.waiting_since or now) + limits.retry_later_max
     if now >= deadline:
         text = f"asked to be retried later for more than {limits.retry_later_max}: {error}"
-        return Settlement(edge=lifecycle.FAIL, error=bounded(text), error_class="RetryLater")
+        return Settlement(edge=states.FAIL, error=bounded(text), error_class="RetryLater")
     delay = min(delay, deadline - now)
-    return Settlement(edge=lifecycle.RETRY_LATER, error=bounded(error), error_class="RetryLater", delay=delay)
+    return Settlement(edge=states.RETRY_LATER, error=bounded(error), error_class="RetryLater", delay=delay)
 
 
 def _pass_over_delay(effect: Effect, now: datetime) -> timedelta:
@@ -254,7 +254,7 @@ def _pass_over_delay(effect: Effect, now: datetime) -> timedelta:
 
 
 def bounded(text: str) -> str:
-    """Redact (O07) and truncate (E33) an error message for storage.
+    """Redact and truncate an error message for storage.
 
     Lone surrogates, which file names can contain, are escaped: an unwritable outcome would block its whole batch.
     """

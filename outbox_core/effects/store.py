@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Settled:
-    """The result of `settle`: the ids written, and those left unchanged because their claim was lost."""
+    """The result of `settle_claims`: the ids written, and those left unchanged because their claim was lost."""
 
     owned: frozenset[str]
     fenced_out: frozenset[str]
@@ -49,14 +49,8 @@ class EffectPage:
     looked: int
 
 
-class EffectStore(Protocol):
-    """One consistency boundary: effects and run records. Every call may raise TransientError.
-
-    Times are server times. Every write by id filters on effect id, tenant, claim_id and state (E26).
-    """
-
-    def check(self, effect: NewEffect) -> None:
-        """Raise UnstorableRowError if the effect cannot be encoded or is too large. No I/O."""
+class EffectWriter(Protocol):
+    """The methods of `EffectStore` that also work across a group of tenants."""
 
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
         """Insert effects with creation time `now` and return the new ids. Idempotent.
@@ -93,10 +87,33 @@ class EffectStore(Protocol):
 
         Undecodable effects are dead-lettered without blocking the rest. If nothing is due, an effect that can never
         become due is searched for and dead-lettered. `Claim.dead_lettered` counts both. A claim whose response was
-        lost is recovered before this returns (E43).
+        lost is recovered before this returns.
 
         A `reserved` claim has no effect later than CLAIM_ARRIVAL after its reservation.
         """
+
+    def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
+        """Extend the leases that the claim still holds to at least `lease` from now. Return the count."""
+
+    def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
+        """Release effects that have not run, keeping their due order and attempts. Return how many were still held."""
+
+    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
+        """Write the run records, then the effects. An effect must appear only once.
+
+        On a retry after a lost response, an effect already in its target state under its claim counts as owned. A run
+        record overwrites only one from the same or an older claim.
+        """
+
+
+class EffectStore(EffectWriter, Protocol):
+    """One consistency boundary: effects and run records. Every call may raise TransientError.
+
+    Times are server times. Every write by id filters on effect id, tenant, claim_id and state.
+    """
+
+    def check(self, effect: NewEffect) -> None:
+        """Raise UnstorableRowError if the effect cannot be encoded or is too large. No I/O."""
 
     def unblock(self, effect_ids: Collection[str] = ()) -> Unblocked:
         """Make the first blocked effect of each free ordering key pending, for up to COMMAND_ROWS changed keys.
@@ -110,9 +127,6 @@ class EffectStore(Protocol):
     def limiter(self, bot_id: str) -> Limiter | None:
         """Return the most recently used limiter that applies to this tenant's effects of a bot."""
 
-    def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
-        """Extend the leases that the claim still holds to at least `lease` from now. Return the count."""
-
     def reclaim(self, *, except_worker: str = "") -> int:
         """Make up to CLAIM_BATCH effects with expired leases pending again, in their due order. Return the count."""
 
@@ -122,24 +136,11 @@ class EffectStore(Protocol):
         The effects themselves are not written, because that would abort their transactions.
         """
 
-    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
-        """Like `settle`, for several claims with the same commands. An effect must appear only once."""
-
-    def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
-        """Release effects that have not run, keeping their due order and attempts. Return how many were still held."""
-
     def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
         """Return the ids that have a successful run record."""
 
-    def settle(self, claim: Claim, settlements: Mapping[str, Settlement]) -> Settled:
-        """Write the run records, then the effects.
-
-        On a retry after a lost response, an effect already in its target state under this claim counts as owned. A run
-        record overwrites only one from the same or an older claim.
-        """
-
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
-        """Mark the effect's labels as consumed, in the transaction that removes them (E36).
+        """Mark the effect's labels as consumed, in the transaction that removes them.
 
         Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
         """
@@ -168,7 +169,7 @@ class EffectStore(Protocol):
         sort by when they reached that state, newest first. Ties follow creation order in the same direction. Effects
         without a valid sort time are omitted.
 
-        Raises InvalidInputError unless `after` is empty or a `next_after`. A page scans at most LOOKED_AT effects, so
+        Raises InvalidInputError unless `after` is empty or a `next_after`. A page scans at most MAX_SCANNED effects, so
         with `sub_id` it can be short or empty without being the last.
         """
 
@@ -185,7 +186,7 @@ class EffectStore(Protocol):
         """
 
     def dead(
-        self, asked: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
+        self, filters: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
     ) -> Sequence[Mapping[str, Any]]:
         """Return raw failed effects after `after`, sorted by `updated_at` (the time of dead-lettering) and key.
 
@@ -193,18 +194,18 @@ class EffectStore(Protocol):
         not break pagination. Only the effect and event kinds match. Reads only the documents it returns.
         """
 
-    def dead_counts(self, asked: DeadFilter) -> Mapping[LetterGroup, int]:
+    def dead_counts(self, filters: DeadFilter) -> Mapping[LetterGroup, int]:
         """Count what `dead` would return, by kind, bot and error class, using only the index."""
 
     def replay(
         self,
         transaction: Transaction,
         effect_ids: Iterable[Any],
-        said: OperatorRequest,
+        request: OperatorRequest,
         *,
         upto: datetime | None = None,
     ) -> frozenset[str]:
-        """Make failed effects due with their attempts reset, auditing each in the transaction (O01).
+        """Make failed effects due with their attempts reset, auditing each in the transaction.
 
         Returns the ids that this operation replayed, including in an earlier attempt of this call. Only one of two
         concurrent operations replays an effect, and no operation replays it twice. Skips effects that failed again
@@ -216,22 +217,22 @@ class EffectStore(Protocol):
         self,
         transaction: Transaction,
         effect_ids: Iterable[Any],
-        said: OperatorRequest,
+        request: OperatorRequest,
         *,
         upto: datetime | None = None,
     ) -> frozenset[str]:
         """Discard failed effects, including dead events. Otherwise like `replay`."""
 
-    def rematched(self, transaction: Transaction, effect_id: str, said: OperatorRequest, rows: int) -> bool:
-        """Settle a dead event after its `rows` effects have been materialized. Audited.
+    def rematched(self, transaction: Transaction, effect_id: str, request: OperatorRequest, created: int) -> bool:
+        """Settle a dead event after its `created` effects have been materialized. Audited.
 
         Returns False if it is no longer a dead event, unless this operation settled it. Raises like `replay`.
         """
 
-    def cancel(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
+    def cancel(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         """Settle a pending or paused effect without running it. Otherwise like `rematched`."""
 
-    def run_now(self, transaction: Transaction, effect_id: str, said: OperatorRequest) -> bool:
+    def run_now(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         """Make a pending effect due, unless it already is. Otherwise like `rematched`."""
 
     def pause_due(self, sub_ids: Collection[str], limit: int) -> int:
@@ -261,44 +262,10 @@ class EffectStore(Protocol):
         """Return up to `limit` effects in id order after `after`, without their attributes."""
 
     def restore(
-        self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, said: OperatorRequest
+        self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, request: OperatorRequest
     ) -> frozenset[str]:
-        """Recreate missing effects with creation time `now`, auditing each in the transaction (O03).
+        """Recreate missing effects with creation time `now`, auditing each in the transaction.
 
         Returns the ids that this operation created, including in an earlier attempt of this call. Existing effects are
         unchanged. Raises ContentionError if an effect is created concurrently; retry the aborted transaction.
         """
-
-
-class EffectWriter(Protocol):
-    """The methods of `EffectOutbox` that also work across a group."""
-
-    def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
-        """Insert effects and return the new ids."""
-
-    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
-        """Insert tasks and return their creation time."""
-
-    def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
-        """Mark unfinished tasks as revoked."""
-
-    def claim_due(
-        self,
-        limit: int,
-        *,
-        worker: str,
-        lease: timedelta,
-        crowded: bool = False,
-        queue: str = "",
-        suspects: bool = True,
-    ) -> Claim:
-        """Claim up to `limit` due effects of a queue."""
-
-    def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
-        """Extend leases and return how many were still held."""
-
-    def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
-        """Release unstarted effects and return how many were still held."""
-
-    def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
-        """Write the run records, then the effects."""

@@ -15,11 +15,12 @@ from outbox_core.events.subscriptions import Match, Subscription
 from tests.harness.base import ACME
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.effects.model import Claim
     from outbox_core.effects.states import Edge
+    from outbox_core.effects.store import EffectStore, Settled
     from outbox_core.store import TenantStore
 
 _OPERATIONS = itertools.count(1)
@@ -95,6 +96,10 @@ def claim(
     store: TenantStore, limit: int, lease: timedelta, worker: str = "worker-1", *, crowded: bool = False
 ) -> Claim:
     return store.effects.claim_due(limit, worker=worker, lease=lease, crowded=crowded)
+
+
+def settle_claim(effects: EffectStore, held: Claim, settlements: Mapping[str, Settlement]) -> Settled:
+    return effects.settle_claims([(held, settlements)])
 
 
 def ids_of(claimed: Claim) -> list[str]:

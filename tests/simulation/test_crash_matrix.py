@@ -166,7 +166,6 @@ def test_every_call_of_every_port_is_struck_or_says_why_not(
         calls |= {f"{port}.{name}" for name in port_methods(protocol)}
     if store == MEMORY:
         calls -= {"transactions.adopt"}  # The twin has no sessions.
-    calls -= {"effects.settle"}  # `settle_claims` for one claim. No use case calls it.
     assert calls >= READS, "READS names a call that no port has"
     assert NOT_STRUCK.keys() <= READS, "only what writes nothing may be left out"
     assert calls - struck == NOT_STRUCK.keys()

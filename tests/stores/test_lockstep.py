@@ -13,7 +13,7 @@ from outbox_core.effects.dead_letters import DeadFilter, LetterKind, LetterPosit
 from outbox_core.effects.outcomes import Settlement
 from outbox_core.events.model import Mark, Poison
 from outbox_core.events.store import JournalEntry
-from tests.harness.examples import SETTLING, by_edge, dead_event, event, new_effect, run_record
+from tests.harness.examples import SETTLING, by_edge, dead_event, event, new_effect, run_record, settle_claim
 from tests.simulation.two_stores import UNIT, TwoStores, run_in_lockstep
 
 if TYPE_CHECKING:
@@ -170,7 +170,7 @@ class Lockstep(TwoStores):
 
         def settle(one: Harness) -> object:
             settlement = self.settlement(one, edge, delay, run)
-            return one.store.tenant(tenant).effects.settle(claims[one.name], dict.fromkeys(ids, settlement))
+            return settle_claim(one.store.tenant(tenant).effects, claims[one.name], dict.fromkeys(ids, settlement))
 
         self.both(settle)
 

@@ -14,7 +14,7 @@ from pymongo import AsyncMongoClient, MongoClient, WriteConcern
 from outbox_core import ConfigurationError, DurableTask, InvalidInputError, TransientError, install
 from outbox_core.common.limits import Limits
 from outbox_core.settings import Settings
-from outbox_core.stores.mongo.effects import tasks as task_rows
+from outbox_core.stores.mongo.effects import store as effect_store
 from tests.tasks.deployment import free_ports
 
 pytestmark = pytest.mark.promise("T01")
@@ -181,8 +181,8 @@ def test_async_calls_and_appends_join_the_transaction(app, echo, mongo_server, m
 def test_a_slow_call_leaves_the_loop_free_and_cannot_outlive_a_cancelled_transaction(
     echo, mongo_server, rows, monkeypatch
 ):
-    reached, resume, insert = threading.Event(), threading.Event(), task_rows.insert_all
-    monkeypatch.setattr(task_rows, "insert_all", lambda *args: (reached.set(), resume.wait(30), insert(*args))[-1])
+    reached, resume, insert = threading.Event(), threading.Event(), effect_store.insert_all
+    monkeypatch.setattr(effect_store, "insert_all", lambda *args: (reached.set(), resume.wait(30), insert(*args))[-1])
 
     async def order():
         async with AsyncMongoClient(mongo_server.url) as client, client.start_session() as session:

@@ -28,7 +28,7 @@ from outbox_core.worker.slice import run_slice
 from outbox_core.worker.ticks import dispatch_slices
 from tests.harness.base import ACME, OTHER
 from tests.harness.examples import append as append_raw
-from tests.harness.examples import claim, done, ids_of, materialize, run_record, subscription
+from tests.harness.examples import claim, done, ids_of, materialize, run_record, settle_claim, subscription
 from tests.harness.faults import Death, Fault, FaultyStore, When, transient_at, with_calls
 from tests.harness.surroundings import SkewedClock
 from tests.simulation.play import append, drain, drain_whole, run_turn, run_whole, until_all_settled
@@ -397,10 +397,12 @@ def test_a_launch_whose_run_finished_is_recognised_and_not_repeated(harness: Har
     (effect_id,) = owed(harness, "a")
     first = claim(harness.acme, 1, LEASE)
     with pytest.raises(TransientError):
-        FaultyStore(harness.store, transient_at("effects.settle", When.BEFORE)).tenant(ACME).effects.settle(
-            first, {effect_id: done()}
+        settle_claim(
+            FaultyStore(harness.store, transient_at("effects.settle_claims", When.BEFORE)).tenant(ACME).effects,
+            first,
+            {effect_id: done()},
         )
-    harness.acme.effects.settle(first, {effect_id: done(run_record(harness.now(), result="once"))})
+    settle_claim(harness.acme.effects, first, {effect_id: done(run_record(harness.now(), result="once"))})
     harness.change("trigger_effects", effect_id, state="claimed", done_at=None)
     harness.advance(LEASE + timedelta(seconds=1))
     run_whole(harness.acme, harness.runtime({"bot": raising(AssertionError)}))

@@ -29,7 +29,7 @@ Whole = Annotated[int, BeforeValidator(_whole_is_integer)]
 
 
 class StoredDocument(BaseModel):
-    """Base model for stored documents. Unknown fields are ignored and missing fields use defaults (O08)."""
+    """Base model for stored documents. Unknown fields are ignored and missing fields use defaults."""
 
     model_config = ConfigDict(extra="ignore", frozen=True, strict=True, populate_by_name=True)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from outbox_core.common.ids import split_key
 from outbox_core.effects.store import Settled
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class MemoryGroup:
-    """Implements ports.group.TenantGroup and its EffectWriter."""
+    """A `TenantGroup` that is its own `EffectWriter`."""
 
     def __init__(self, database: MemoryDatabase, stores: Iterable[TenantStore]) -> None:
         self._database = database
@@ -39,10 +39,12 @@ class MemoryGroup:
     def read(self, limit: int) -> Mapping[str, Undrained]:
         found = {}
         for tenant, store in self._stores.items():
-            cursor, stored = store.progress.look(), self._database.get("trigger_cursors", tenant) or {}
+            cursor = store.progress.look()
+            stored = self._database.get("trigger_cursors", tenant) or {}
             if cursor is None or "seq" not in stored or stored.get("paused_at"):
                 continue
-            entries, unreadable = store.log.read_after(cursor.seq, limit), list[str]()
+            entries = store.log.read_after(cursor.seq, limit)
+            unreadable: list[str] = []
             subscriptions = store.subscriptions.enabled(unreadable.append)
             if not unreadable and len(subscriptions) <= MAX_SUBSCRIPTIONS:
                 found[tenant] = Undrained(cursor, entries, subscriptions)
@@ -62,7 +64,7 @@ class MemoryGroup:
         return frozenset(store.tenant_id for store in own if not store.log.clear_undrained(reached[store.tenant_id]))
 
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
-        return frozenset(key for one in effects for key in self._outbox(one.effect_id).materialize([one], now))
+        return frozenset(key for one in effects for key in self._store_of(one.effect_id).materialize([one], now))
 
     def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
         return {tenant: store.log.get(wanted[tenant]) for tenant, store in self._stores.items() if tenant in wanted}
@@ -75,47 +77,35 @@ class MemoryGroup:
         return {tenant: store.subscriptions.pauses() for tenant, store in self._stores.items()}
 
     def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
-        return min(self._outbox(task.tenant_id).enqueue([task], transaction) for task in tasks)
+        return min(self._store_of(task.tenant_id).enqueue([task], transaction) for task in tasks)
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
         return [task for store in self._stores.values() for task in store.effects.revoke(task_ids)]
 
-    def claim_due(
-        self,
-        limit: int,
-        *,
-        worker: str,
-        lease: timedelta,
-        crowded: bool = False,
-        queue: str = "",
-        suspects: bool = True,
-    ) -> Claim:
+    def claim_due(self, limit: int, **options: Any) -> Claim:  # noqa: ANN401 - typed in EffectWriter
         """Claims from the first tenant with due effects."""
         remaining = list(self._stores.values())
         while True:
-            effects = remaining.pop(0).effects
-            claim = effects.claim_due(
-                limit, worker=worker, lease=lease, crowded=crowded, queue=queue, suspects=suspects
-            )
+            claim = remaining.pop(0).effects.claim_due(limit, **options)
             if claim.effects or not remaining:
                 return replace(claim, more=claim.more or bool(remaining))
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
-        return sum(self._outbox(key).renew(claim, [key], lease) for key in effect_ids)
+        return sum(self._store_of(key).renew(claim, [key], lease) for key in effect_ids)
 
     def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
-        return sum(self._outbox(key).release(claim, [key]) for key in effect_ids)
+        return sum(self._store_of(key).release(claim, [key]) for key in effect_ids)
 
     def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
         owned: set[str] = set()
         fenced_out: set[str] = set()
         for claim, settlements in claims:
             for key, settlement in settlements.items():
-                settled = self._outbox(key).settle(claim, {key: settlement})
+                settled = self._store_of(key).settle_claims([(claim, {key: settlement})])
                 owned |= settled.owned
                 fenced_out |= settled.fenced_out
         return Settled(frozenset(owned), frozenset(fenced_out))
 
-    def _outbox(self, effect_id: str) -> EffectStore:
-        """Return the outbox of the effect's tenant or, outside the group, one that will refuse the effect."""
+    def _store_of(self, effect_id: str) -> EffectStore:
+        """Return the store of the effect's tenant or, outside the group, one that will refuse the effect."""
         return self._stores.get(split_key(effect_id)[0], next(iter(self._stores.values()))).effects

@@ -6,17 +6,18 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects.limits import Limiter
 from outbox_core.effects.states import State
-from outbox_core.stores.memory.effects.rows import count_of, due_time
+from outbox_core.stores.effects import CLAIM_ORDER
+from outbox_core.stores.memory.expressions import select
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
+    from outbox_core.effects.limits import PermitRequest
     from outbox_core.stores.memory.database import MemoryDatabase
-from outbox_core.effects.limits import PermitRequest
 
 
 class MemoryLimiters:
-    """Implements ports.limiters.Limiters."""
+    """A `LimiterStore` in memory."""
 
     def __init__(self, database: MemoryDatabase) -> None:
         self._database = database
@@ -27,20 +28,20 @@ class MemoryLimiters:
 
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
         with self._database.lock:
-            return [row for one in limiter.permits if (row := self._database.get("trigger_effects", one.effect_id))]
+            found = [self._database.get("trigger_effects", permit.effect_id) for permit in limiter.permits]
+        return [effect for effect in found if effect]
 
     def waiting(
         self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
     ) -> Sequence[Mapping[str, Any]]:
         permitted = {permit.effect_id for permit in limiter.permits}
+        query = {"queue": queue or None, "state": State.PENDING.value, "not_before": {"$lte": limiter.now}}
         with self._database.lock:
-            rows = list(self._database.documents("trigger_effects").values())
-        rows = [row for row in rows if row.get("queue") == (queue or None) and row.get("state") == State.PENDING]
-        due = [row for row in rows if (at := due_time(row)) and at <= limiter.now and row["_id"] not in permitted]
-        tenants = {row["tenant_id"] for row in due}.difference(paused)
+            found = select(self._database.documents("trigger_effects"), query, limiter.now, CLAIM_ORDER)
+        due = [effect for effect in found if effect["_id"] not in permitted]
+        tenants = {effect["tenant_id"] for effect in due}.difference(paused)
         chosen = tenant_id or min(tenants, key=lambda one: (one <= limiter.last_tenant, one), default=None)
-        own = (row for row in due if row["tenant_id"] == chosen)
-        return sorted(own, key=lambda row: (count_of(row, "rank"), row["not_before"]))[:limit]
+        return [effect for effect in due if effect["tenant_id"] == chosen][:limit]
 
     def grant(self, key: str, request: PermitRequest) -> Limiter:
         with self._database.lock:

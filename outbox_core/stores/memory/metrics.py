@@ -13,7 +13,7 @@ from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState, lag
-from outbox_core.stores.memory.effects.rows import due_time
+from outbox_core.stores.memory.effects import due_time
 from outbox_core.telemetry.metrics import (
     ACTIVITY_TTL,
     ALARM_ACTIVE_FOR,

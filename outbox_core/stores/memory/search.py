@@ -2,34 +2,34 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.effects.states import State
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
+from outbox_core.stores.memory.expressions import select
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from datetime import datetime
 
     from outbox_core.stores.memory.database import MemoryDatabase
 
 
 class MemorySearch:
-    """Implements ports.search.Search."""
+    """A `Search` in memory."""
 
     def __init__(self, database: MemoryDatabase) -> None:
         self._database = database
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
+        time = FINISHED_AT.get(state, "not_before")
+        query = {"tenant_id": tenant_id or {"$gt": ""}, "state": state.value, time: {"$gte": first, "$lte": last}}
         with self._database.lock:
-            rows = [row for row in self._database.documents("trigger_effects").values() if row.get("state") == state]
+            effects = select(self._database.documents("trigger_effects"), query, self._database.clock.now())
         found = [
-            FirstEffect(at, row["tenant_id"], row["sub_id"] if state is State.PAUSED else "")
-            for row in rows
-            if tenant_id in {None, row["tenant_id"]}
-            and isinstance(at := row.get(FINISHED_AT.get(state, "not_before")), datetime)
-            and first <= at <= last
+            FirstEffect(effect[time], effect["tenant_id"], effect["sub_id"] if state is State.PAUSED else "")
+            for effect in effects
         ]
         return list({head[1:]: head for head in sorted(found, reverse=state not in FINISHED_AT)}.values())
 
@@ -44,5 +44,5 @@ class MemorySearch:
 
     def owners(self, kind: str, after: str, limit: int) -> Sequence[str]:
         with self._database.lock:
-            found = {row["tenant_id"] for row in self._database.documents(OWNED[kind]).values()}
+            found = {document["tenant_id"] for document in self._database.documents(OWNED[kind]).values()}
         return sorted(tenant for tenant in found if tenant > after)[:limit]

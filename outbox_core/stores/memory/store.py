@@ -10,7 +10,7 @@ from outbox_core.stores.memory.audit import MemoryAuditLog
 from outbox_core.stores.memory.boards import MemoryBoards, MemoryCards
 from outbox_core.stores.memory.database import MemoryDatabase
 from outbox_core.stores.memory.drain_progress import MemoryDrainProgress
-from outbox_core.stores.memory.effects.outbox import MemoryEffectStore
+from outbox_core.stores.memory.effects import MemoryEffectStore
 from outbox_core.stores.memory.event_log import MemoryEventLog
 from outbox_core.stores.memory.group import MemoryGroup
 from outbox_core.stores.memory.lifecycle.consumers import MemoryConsumers

@@ -19,11 +19,11 @@ from outbox_core.events.subscriptions import BOARD_MODE
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.audit import audit_document
 from outbox_core.stores.codec.lifecycle import LETTERS
+from outbox_core.stores.codec.transitions import edge_filter, edge_update
+from outbox_core.stores.effects import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.clock import server_now
-from outbox_core.stores.mongo.effects.rows import LIVE_STATES, STATE_INDEX
-from outbox_core.stores.mongo.effects.transitions import edge_filter, edge_update
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.schema import INDEX_BUILD_S, STEPS, ensure_shard_indexes, require_fit
 from outbox_core.telemetry.metrics import sequence_or_zero

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import LetterGroup
+from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.stores.mongo.documents import raw, readable
-from outbox_core.stores.mongo.effects.transitions import FIRST_DATE, LAST_DATE
 from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
@@ -46,18 +47,19 @@ def dead_page(
             found = raw(collection).find({**query, **times}).sort([(time, 1), ("_id", 1)]).hint(INDEX)
             return list(found.limit(most).batch_size(most))
 
-    times, found = window(asked), list[Any]()
+    times = window(asked)
+    found: list[RawBSONDocument] = []
     if after is not None and not asked.covers(after.parked_at) and after.parked_at >= (asked.since or FIRST_DATE):
         return []
     if after is not None and after.parked_at >= times["$gte"]:
         # A plain comparison would skip keys whose BSON type differs from that of the last key.
         found = read({time: after.parked_at, "$expr": {"$gt": ["$_id", {"$literal": after.key}]}}, limit)
         times = {"$gt": after.parked_at, **{bound: at for bound, at in times.items() if bound != "$gte"}}
-    looked_at = time_chunks(collection, query, time, times, first=_FIRST_LOOK * limit)
-    for stretch in looked_at if query.keys() - _SCOPE else (times,):
+    chunks = time_chunks(collection, query, time, times, first=_FIRST_LOOK * limit)
+    for chunk in chunks if query.keys() - _SCOPE else (times,):
         if len(found) == limit:
             break
-        found += read({time: stretch}, limit - len(found))
+        found += read({time: chunk}, limit - len(found))
     return [readable(document) for document in found]
 
 
@@ -85,16 +87,17 @@ def time_chunks(
             yield {**lower, **upper}
             return
         yield {**lower, "$lte": ends[0][time]}
-        lower, size = {"$gt": ends[0][time]}, min(2 * size, STRETCH)
+        lower = {"$gt": ends[0][time]}
+        size = min(2 * size, STRETCH)
 
 
 def dead_groups(
     collection: Collection[dict[str, Any]], query: dict[str, Any], time: str, asked: DeadFilter, group: dict[str, Any]
 ) -> Iterator[tuple[dict[str, Any], int]]:
     """Yield groups and their sizes, counted from index keys. A group may be yielded more than once."""
-    for stretch in time_chunks(collection, query, time, window(asked)):
+    for chunk in time_chunks(collection, query, time, window(asked)):
         pipeline: list[dict[str, Any]] = [
-            {"$match": {**query, time: stretch}},
+            {"$match": {**query, time: chunk}},
             {"$group": {"_id": group, "letters": {"$sum": 1}}},
         ]
         with translated():
@@ -102,10 +105,9 @@ def dead_groups(
         yield from ((one["_id"], one["letters"]) for one in found)
 
 
-def group_of(kind: LetterKind, said: dict[str, Any]) -> LetterGroup:
+def group_of(kind: LetterKind, keys: dict[str, Any]) -> LetterGroup:
     """Return the group for these index keys. Values that are not strings become empty strings."""
-    name, error_class = (value if isinstance(value := said.get(key), str) else "" for key in ("name", "error_class"))
-    return LetterGroup(kind=kind, name=name, error_class=error_class)
+    return LetterGroup(kind=kind, name=stored_text(keys, "name"), error_class=stored_text(keys, "error_class"))
 
 
 def window(asked: DeadFilter) -> dict[str, Any]:

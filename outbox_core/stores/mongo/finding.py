@@ -5,14 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id
+from outbox_core.common.payload import stored_text
 from outbox_core.effects.model import TASK
 from outbox_core.effects.states import State
+from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE, NOW
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.clock import estimated_now
-from outbox_core.stores.mongo.effects.transitions import FIRST_DATE, LAST_DATE, NOW
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.maintenance import distinct_values
 
@@ -47,33 +48,8 @@ class Inserted:
     blocked: bool = False
 
 
-class WorkFinder(Protocol):
+class WorkFinder:
     """Reads across tenants, in time that does not grow with history. Every call may raise TransientError."""
-
-    def queues(self) -> Sequence[str]:
-        """Return the stored queues that have pending effects, apart from the default one."""
-
-    def due_within(self, queue: str, horizon: timedelta) -> Mapping[str, float]:
-        """Return, by tenant, the seconds until its first pending effect in a queue is due, if within `horizon`."""
-
-    def expired_tenants(self) -> Sequence[str]:
-        """Return the tenants that have an expired lease."""
-
-    def is_tick_overdue(self, name: str, margin: timedelta) -> bool:
-        """Return whether a tick has been due for `margin`, or has no valid time."""
-
-    def scheduled(self, queues: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
-        """Return up to `limit` pending tasks in these queues that are not due yet."""
-
-    def watch(self, watched: Watched) -> Generator[Sequence[Inserted]]:
-        """Yield the inserts committed from now on, in batches. The first batch is empty, and others may be.
-
-        Raises an OutboxError if the deployment or the user's privileges do not allow it.
-        """
-
-
-class MongoWorkFinder:
-    """Implements ports.finding.WorkFinder."""
 
     def __init__(self, database: Database[dict[str, Any]], timeout: timedelta) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
@@ -81,12 +57,14 @@ class MongoWorkFinder:
         self._await_ms = max(1, int(timeout.total_seconds() * 1000 / 2))
 
     def queues(self) -> Sequence[str]:
+        """Return the stored queues that have pending effects, apart from the default one."""
         return distinct_values(self._database, "queue", {"queue": {"$gt": ""}, "state": _PENDING}, "queued")
 
     def due_within(self, queue: str, horizon: timedelta) -> Mapping[str, float]:
-        """Reads a bounded sample and, if there is more, one index key for each tenant with due effects.
+        """Return, by tenant, the seconds until its first pending effect in a queue is due, if within `horizon`.
 
-        A tenant beyond the sample is reported only once it is due, as 0 seconds.
+        Reads a bounded sample and, if there is more, one index key for each tenant with due effects. A tenant beyond
+        the sample is reported only once it is due, as 0 seconds.
         """
         now = estimated_now(self._database)
         # A comparison with null would make the server fetch every document.
@@ -108,20 +86,23 @@ class MongoWorkFinder:
         return delays
 
     def expired_tenants(self) -> Sequence[str]:
+        """Return the tenants that have an expired lease."""
         expired = {"$lte": estimated_now(self._database)}
         query = {"tenant_id": {"$gt": ""}, "state": State.CLAIMED.value, "not_before": expired}
         return list(filter(is_id, distinct_values(self._database, "tenant_id", query, "live")))
 
     def is_tick_overdue(self, name: str, margin: timedelta) -> bool:
-        """A time far ahead means that the server clock has stepped back."""
+        """Return whether a tick has been due for `margin`, or has no valid time."""
         with translated():
             found = self._database["ticks"].find_one({"_id": name}, {"next_at": 1, "now": NOW})
         if found is None or not isinstance(found.get("next_at"), datetime):
             return True
         ahead: timedelta = found["next_at"] - found["now"]
+        # A time far ahead means that the server clock has stepped back.
         return not -margin < ahead < 10 * margin
 
     def scheduled(self, queues: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
+        """Return up to `limit` pending tasks in these queues that are not due yet."""
         later = {"$gt": estimated_now(self._database), "$lte": LAST_DATE}
         stored = [queue or None for queue in queues]
         query = {"queue": {"$in": stored}, "state": _PENDING, "not_before": later, "kind": TASK}
@@ -130,6 +111,10 @@ class MongoWorkFinder:
             return list(self._effects.find(query, fields).hint("queued").limit(limit).batch_size(limit + 1))
 
     def watch(self, watched: Watched) -> Generator[Sequence[Inserted]]:
+        """Yield the inserts committed from now on, in batches. The first batch is empty, and others may be.
+
+        Raises an OutboxError if the deployment or the user's privileges do not allow it.
+        """
         pipeline: list[dict[str, Any]] = [
             {"$match": {"operationType": "insert"}},
             {"$project": {name: f"$fullDocument.{name}" for name in _STREAM_FIELDS}},
@@ -150,11 +135,10 @@ class MongoWorkFinder:
 
 
 def _inserted(change: Mapping[str, Any]) -> Inserted:
-    due, created, queue = change.get("not_before"), change.get("created_at"), change.get("queue")
-    delayed = isinstance(due, datetime) and isinstance(created, datetime)
+    delayed = isinstance(change.get("not_before"), datetime) and isinstance(change.get("created_at"), datetime)
     return Inserted(
         tenant_id=change["tenant_id"],
-        queue=queue if isinstance(queue, str) else "",
+        queue=stored_text(change, "queue"),
         delay_s=(change["not_before"] - change["created_at"]).total_seconds() if delayed else 0.0,
         blocked=change.get("state") == State.BLOCKED,
     )

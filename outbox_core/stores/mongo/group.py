@@ -16,7 +16,7 @@ from outbox_core.events.subscriptions import Subscription
 from outbox_core.store import MAX_SUBSCRIPTIONS, Undrained
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.drain_progress import CURSOR_FIELDS, MongoDrainProgress
-from outbox_core.stores.mongo.effects.outbox import MongoEffectStore
+from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_log import decode_entry
 from outbox_core.stores.mongo.subscriptions import decode_subscription
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class MongoGroup:
-    """Implements ports.group.TenantGroup."""
+    """A `TenantGroup` on MongoDB."""
 
     def __init__(
         self,

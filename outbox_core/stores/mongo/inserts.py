@@ -64,8 +64,12 @@ def insert_in_order(collection: Collection[dict[str, Any]], documents: Sequence[
 
     After a refusal, the tenant's remaining documents are skipped and reported as duplicates are.
     """
-    remaining, rejections = list(enumerate(documents)), []
-    while remaining and (stopped := insert_all(collection, [one for _, one in remaining], ordered=True)):
+    remaining = list(enumerate(documents))
+    rejections = []
+    while remaining:
+        stopped = insert_all(collection, [one for _, one in remaining], ordered=True)
+        if not stopped:
+            break
         (index, rejected), *remaining = remaining[stopped[0].index :]
         rejections.append(replace(stopped[0], index=index))
         skipped = {one["_id"] for _, one in remaining if one["tenant_id"] == rejected["tenant_id"]}

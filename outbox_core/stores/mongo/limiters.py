@@ -8,11 +8,12 @@ from pymongo import ReturnDocument
 
 from outbox_core.common.ids import ID_PATTERN, split_key
 from outbox_core.effects.limits import BURST_S, ROW_FIELDS, Limiter, Permit
+from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
+from outbox_core.stores.codec.transitions import NOW
+from outbox_core.stores.effects import BY_ID, CLAIM_ORDER
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
 from outbox_core.stores.mongo.clock import server_now
-from outbox_core.stores.mongo.effects.rows import BY_ID, CLAIM_ORDER, EPOCH
-from outbox_core.stores.mongo.effects.transitions import NOW
 from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
@@ -26,12 +27,13 @@ _IS_ID = {"$regex": f"^{ID_PATTERN}\\z"}
 
 
 class MongoLimiters:
-    """Implements ports.limiters.Limiters."""
+    """A `LimiterStore` on MongoDB."""
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database
         latest = database.with_options(codec_options=TOLERANT, read_concern=LOCAL)
-        self._limiters, self._rows = latest["limiters"], latest["trigger_effects"]
+        self._limiters = latest["limiters"]
+        self._effects = latest["trigger_effects"]
 
     def read(self, key: str) -> Limiter:
         with translated():
@@ -42,7 +44,7 @@ class MongoLimiters:
         ids = [permit.effect_id for permit in limiter.permits]
         query = {"_id": {"$in": ids}, "tenant_id": {"$in": list({split_key(key)[0] for key in ids})}}
         with translated():
-            return list(self._rows.find(query, ROW_FIELDS).hint(BY_ID).batch_size(len(ids) + 1)) if ids else []
+            return list(self._effects.find(query, ROW_FIELDS).hint(BY_ID).batch_size(len(ids) + 1)) if ids else []
 
     def waiting(
         self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
@@ -57,11 +59,11 @@ class MongoLimiters:
             for after in (limiter.last_tenant, ""):
                 if tenant_id is None:
                     later = {**query, "tenant_id": {"$gt": after, "$nin": list(paused), **_IS_ID}}
-                    first = self._rows.find_one(later, ["tenant_id"], sort=[("tenant_id", 1)], hint="queued")
+                    first = self._effects.find_one(later, ["tenant_id"], sort=[("tenant_id", 1)], hint="queued")
                     tenant_id = None if first is None else first["tenant_id"]
             if tenant_id is None:
                 return []
-            found = self._rows.find({**query, "tenant_id": tenant_id}, ROW_FIELDS).sort(CLAIM_ORDER).hint("queued")
+            found = self._effects.find({**query, "tenant_id": tenant_id}, ROW_FIELDS).sort(CLAIM_ORDER).hint("queued")
             return list(found.limit(limit).batch_size(limit))
 
     def grant(self, key: str, request: PermitRequest) -> Limiter:
@@ -75,7 +77,8 @@ class MongoLimiters:
 
 def _granting(request: PermitRequest) -> list[dict[str, Any]]:
     """Return the update for a request. It computes `Limiter.owed_now` and `Limiter.available` on the server."""
-    flow, burst = request.flow, 1 + request.flow.rate * BURST_S
+    flow = request.flow
+    burst = 1 + flow.rate * BURST_S
     since = {"$cond": [_has_type("$granted_at", "date"), "$granted_at", EPOCH]}
     covered = {"$multiply": [{"$max": [0, {"$subtract": [NOW, since]}]}, flow.rate / 1000]}
     owed = {"$min": [{"$cond": [{"$isNumber": "$owed"}, "$owed", 0]}, burst]}

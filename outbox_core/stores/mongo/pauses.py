@@ -34,9 +34,9 @@ from outbox_core.stores.codec.pauses import (
     scopes_of,
     subscription_keys,
 )
+from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.audit import audited, write_audit
 from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.effects.transitions import NOW
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.lifecycle.documents import BY_ID, before_now

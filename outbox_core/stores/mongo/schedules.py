@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id, join_key
 from outbox_core.errors import InvalidInputError
+from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.effects.transitions import NOW
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import insert_all
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import TASKS, is_id, join_key, task_key
 from outbox_core.effects.states import State
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
+from outbox_core.stores.effects import STATE_INDEX
 from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.effects.rows import STATE_INDEX
 from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class MongoSearch:
-    """Implements ports.search.Search."""
+    """A `Search` on MongoDB."""
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
@@ -27,8 +27,12 @@ class MongoSearch:
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
         time = FINISHED_AT.get(state, "not_before")
         query = {"tenant_id": tenant_id or {"$gt": ""}, "state": state.value, time: {"$gte": first, "$lte": last}}
-        between = () if state in FINISHED_AT else ("sub_id",) if state is State.PAUSED else ("state",)
-        order = dict.fromkeys(("tenant_id", *between, time), -1 if state in FINISHED_AT else 1)
+        if state in FINISHED_AT:
+            order = {"tenant_id": -1, time: -1}
+        elif state is State.PAUSED:
+            order = {"tenant_id": 1, "sub_id": 1, time: 1}
+        else:
+            order = {"tenant_id": 1, "state": 1, time: 1}
 
         def first_by(field: str, **narrowed: object) -> list[tuple[str, datetime]]:
             group = {"_id": f"${field}", "at": {"$first": f"${time}"}}

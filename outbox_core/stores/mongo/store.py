@@ -10,7 +10,7 @@ from outbox_core.store import TenantStore
 from outbox_core.stores.mongo.audit import MongoAuditLog
 from outbox_core.stores.mongo.boards import MongoBoards, MongoCards
 from outbox_core.stores.mongo.drain_progress import MongoDrainProgress
-from outbox_core.stores.mongo.effects.outbox import MongoEffectStore
+from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.event_log import MongoEventLog
 from outbox_core.stores.mongo.group import MongoGroup
 from outbox_core.stores.mongo.lifecycle.consumers import MongoConsumers

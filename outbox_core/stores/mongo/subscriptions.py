@@ -28,9 +28,9 @@ from outbox_core.stores.codec.events import (
     readable_subscriptions,
     subscription_or_error,
 )
+from outbox_core.stores.codec.transitions import NOW
+from outbox_core.stores.effects import BY_ID, prefix_range
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
-from outbox_core.stores.mongo.effects.rows import BY_ID, prefix_range
-from outbox_core.stores.mongo.effects.transitions import NOW
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 
 if TYPE_CHECKING:

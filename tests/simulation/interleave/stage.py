@@ -111,10 +111,8 @@ class SteppedStore(FaultyStore):
     def _stepped(self, name: str, method: str, port: object) -> Callable[..., Any]:
         if (name, method) == ("transactions", "begin"):
             return self._begin(port)
-        if (name, method) == ("effects", "settle_claims"):
-            return partial(_settle_claims, self._stepped(name, "settle", port))
         call = self._call(f"{name}.{method}", getattr(port, method))
-        if (name, method) == ("effects", "settle"):
+        if (name, method) == ("effects", "settle_claims"):
             return partial(_settle_each, self._call("effects.record_run", partial(_record_run, port)), call)
         if (name, method) == ("stream", "read_after"):
             return partial(_head_then_rows, self._call("stream.head", getattr(port, "head")), call)  # noqa: B009 - a port's
@@ -185,22 +183,20 @@ def _materialize_each(call: Callable[..., Any], rows: Sequence[NewEffect], now: 
 
 def _record_run(effects: Any, claim: Claim, effect_id: str, settlement: Settlement) -> None:
     """Write the run alone, as the first of the commands of a settle."""
-    (effect,) = (one for one in claim.effects if one.effect_id == effect_id)
     with effects._database.lock:
-        effects._record_run(claim, effect, settlement, None)
+        effects._record_run(claim, effect_id, settlement, None)
 
 
 def _settle_each(
-    record: Callable[..., Any], call: Callable[..., Any], claim: Claim, settlements: Mapping[str, Settlement]
+    record: Callable[..., Any], call: Callable[..., Any], claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]
 ) -> Settled:
-    for effect_id, one in settlements.items():
-        if one.run is not None:
-            record(claim, effect_id, one)
-    return _merged([call(claim, {effect_id: one}) for effect_id, one in settlements.items()])
-
-
-def _settle_claims(settle: Callable[..., Settled], claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
-    return _merged([settle(claim, settlements) for claim, settlements in claims])
+    settled = []
+    for claim, settlements in claims:
+        for effect_id, one in settlements.items():
+            if one.run is not None:
+                record(claim, effect_id, one)
+        settled += [call([(claim, {effect_id: one})]) for effect_id, one in settlements.items()]
+    return _merged(settled)
 
 
 def _merged(settled: Sequence[Settled]) -> Settled:

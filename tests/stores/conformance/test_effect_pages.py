@@ -22,6 +22,7 @@ from tests.harness.examples import (
     materialize,
     new_effect,
     run_record,
+    settle_claim,
     subscription,
 )
 
@@ -69,7 +70,7 @@ class TestPagesOfAState:
         materialize(store, 6, now=harness.now())
         for edge in (lifecycle.DONE, lifecycle.FAIL, lifecycle.DROP, lifecycle.FAIL, lifecycle.DONE, lifecycle.FAIL):
             held = claim(store, 1, LEASE)
-            store.effects.settle(held, {ids_of(held)[0]: by_edge(edge)})
+            settle_claim(store.effects, held, {ids_of(held)[0]: by_edge(edge)})
             harness.advance(timedelta(seconds=1))
         for limit in (1, 2, 3, 4):
             found = paged(lambda after, n=limit: store.effects.page("done", after=after, limit=n))
@@ -81,10 +82,10 @@ class TestPagesOfAState:
         store = harness.acme
         for _ in range(3):
             held = claim(store, len(materialize(store, 9, now=harness.now())), LEASE)
-            store.effects.settle(held, dict.fromkeys(ids_of(held), done()))
+            settle_claim(store.effects, held, dict.fromkeys(ids_of(held), done()))
         materialize(store, 9, now=harness.now(), first=20)
         held = claim(store, 9, LEASE)
-        store.effects.settle(held, dict.fromkeys(ids_of(held), by_edge(lifecycle.DROP)))
+        settle_claim(store.effects, held, dict.fromkeys(ids_of(held), by_edge(lifecycle.DROP)))
         for limit in (1, 4, 5, 17):
             found = paged(lambda after, n=limit: store.effects.page("done", after=after, limit=n))
             assert len(found) == len(set(found)) == 18
@@ -114,7 +115,7 @@ class TestPagesOfAState:
         if state is not State.PENDING:
             held = claim(store, 200, LEASE)
             edge = lifecycle.FAIL if state is State.FAILED else lifecycle.DONE
-            store.effects.settle(held, dict.fromkeys(ids_of(held), by_edge(edge)))
+            settle_claim(store.effects, held, dict.fromkeys(ids_of(held), by_edge(edge)))
         for limit in (1, 3, 100):
             found = paged(lambda after, n=limit: store.effects.page(state, sub_id="rare", after=after, limit=n))
             assert sorted(found) == sorted(ids([f"e{number}" for number in range(3, 31, 3)], "rare"))
@@ -193,7 +194,7 @@ def test_counts_are_by_state_and_outcome(harness: Harness) -> None:
     store.effects.materialize([new_effect(7, paused=True), dead_event()], harness.now())
     for edge in (lifecycle.DONE, lifecycle.DONE, lifecycle.DROP, lifecycle.FAIL):
         held = claim(store, 1, LEASE)
-        store.effects.settle(held, {ids_of(held)[0]: by_edge(edge)})
+        settle_claim(store.effects, held, {ids_of(held)[0]: by_edge(edge)})
     claim(store, 1, LEASE)
     assert dict(store.effects.counts()) == {
         "pending": 1,
@@ -217,7 +218,7 @@ def test_a_history_is_every_row_of_an_event_with_its_run(harness: Harness) -> No
     materialize(store, 1, now=harness.now(), sub_id="zub")
     store.effects.materialize([dead_event("acme|e1"), dead_event("odd")], harness.now())
     held = claim(store, 1, LEASE)
-    store.effects.settle(held, {"acme|e1|sub": done(run_record(harness.now(), result={"n": 1}))})
+    settle_claim(store.effects, held, {"acme|e1|sub": done(run_record(harness.now(), result={"n": 1}))})
     found = store.effects.history_of(["e1"])
     assert [row["_id"] for row in found] == ["acme|#event|acme|e1", "acme|e1|sub", "acme|e1|zub"]
     assert {key: run["result"] for key, run in store.effects.runs_of(["e1", "e10"]).items()} == {
@@ -245,7 +246,7 @@ def test_rows_by_their_ids(harness: Harness) -> None:
 def test_runs_by_their_ids_whether_or_not_the_row_is_there(harness: Harness) -> None:
     materialize(harness.acme, 2, now=harness.now())
     held = claim(harness.acme, 1, LEASE)
-    harness.acme.effects.settle(held, {"acme|e1|sub": done(run_record(harness.now(), result="r"))})
+    settle_claim(harness.acme.effects, held, {"acme|e1|sub": done(run_record(harness.now(), result="r"))})
     harness.advance(timedelta(days=8))
     harness.expire_now()
     found = harness.acme.effects.runs(["acme|e1|sub", "acme|e2|sub"])

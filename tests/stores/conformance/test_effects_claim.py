@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.effects import states as lifecycle
-from tests.harness.examples import by_edge, claim, done, ids_of, materialize, new_effect
+from tests.harness.examples import by_edge, claim, done, ids_of, materialize, new_effect, settle_claim
 
 if TYPE_CHECKING:
     from outbox_core.effects.model import Claim
@@ -94,7 +94,7 @@ def test_a_lease_that_ran_out_is_reclaimed_with_one_attempt_more_whoever_asks(ha
     (effect,) = second.effects
     assert second.claim_id != first.claim_id
     assert (effect.attempts, effect.claims) == (1, 2)
-    assert harness.acme.effects.settle(first, {effect.effect_id: done()}).fenced_out == {effect.effect_id}
+    assert settle_claim(harness.acme.effects, first, {effect.effect_id: done()}).fenced_out == {effect.effect_id}
 
 
 @pytest.mark.promise("E28")
@@ -122,7 +122,7 @@ def test_a_row_that_runs_alone_does_so_after_its_release_and_shares_again_after_
     assert harness.acme.effects.release(alone, [written[0]]) == 1
     again = claim(harness.acme, 10, LEASE)
     assert ids_of(again) == [written[0]]
-    harness.acme.effects.settle(again, {written[0]: by_edge(lifecycle.RETRY)})
+    settle_claim(harness.acme.effects, again, {written[0]: by_edge(lifecycle.RETRY)})
     assert harness.row(written[0])["runs_alone"] is False
     materialize(harness.acme, 1, now=harness.now(), first=20)
     assert len(claim(harness.acme, 10, LEASE).effects) == 2
@@ -223,7 +223,7 @@ def test_neither_a_retry_nor_a_lease_that_is_over_waits_for_ever_in_a_crowd(harn
         harness.acme.effects.release(held, ids_of(held))
         harness.change("trigger_effects", stuck, not_before=harness.now() + timedelta(seconds=1))
         held = claim(harness.acme, 1, LEASE)
-    harness.acme.effects.settle(held, {retry: by_edge(lifecycle.RETRY, timedelta(seconds=1))})
+    settle_claim(harness.acme.effects, held, {retry: by_edge(lifecycle.RETRY, timedelta(seconds=1))})
     materialize(harness.acme, 40, now=harness.now() - timedelta(minutes=1), first=100)
     harness.advance(timedelta(seconds=2))
     taken: list[str] = []
@@ -291,7 +291,7 @@ def test_a_worker_with_a_longer_lease_is_honoured(harness: Harness) -> None:
     long = take(harness.acme, 1, timedelta(minutes=10))
     harness.advance(timedelta(minutes=5))
     assert ids_of(take(harness.acme, 10, LEASE)) == []
-    assert harness.acme.effects.settle(long, {ids_of(long)[0]: done()}).owned == set(ids_of(long))
+    assert settle_claim(harness.acme.effects, long, {ids_of(long)[0]: done()}).owned == set(ids_of(long))
 
 
 @pytest.mark.promise("E32")
@@ -330,7 +330,7 @@ def test_released_rows_keep_their_place_in_line_and_their_attempts(harness: Harn
         harness.acme.effects.materialize([new_effect(number)], start + timedelta(seconds=number))
     held = claim(harness.acme, 200, LEASE)
     ran, rest = ids_of(held)[:5], ids_of(held)[5:]
-    assert harness.acme.effects.settle(held, {effect_id: done() for effect_id in ran}).owned == set(ran)
+    assert settle_claim(harness.acme.effects, held, {effect_id: done() for effect_id in ran}).owned == set(ran)
     assert harness.acme.effects.release(held, rest) == 195
     materialize(harness.acme, 3, now=start + timedelta(seconds=7, milliseconds=500), first=500)
     again = claim(harness.acme, 200, LEASE)
@@ -352,7 +352,7 @@ def test_a_row_reclaimed_past_its_budget_parks_and_blocks_nothing(harness: Harne
     last = claim(harness.acme, 10, LEASE)
     (effect,) = last.effects
     assert (effect.effect_id, effect.attempts) == (written[0], harness.limits.max_effect_attempts)
-    assert harness.acme.effects.settle(last, {written[0]: by_edge(lifecycle.PARK_HUNG)}).owned == set(written)
+    assert settle_claim(harness.acme.effects, last, {written[0]: by_edge(lifecycle.PARK_HUNG)}).owned == set(written)
     assert (harness.row(written[0])["state"], harness.row(written[0])["attempts"]) == ("failed", effect.attempts)
     assert ids_of(claim(harness.acme, 10, LEASE)) == ["acme|e9|sub"]
 
@@ -462,7 +462,9 @@ def test_a_row_under_another_tenants_key_names_its_owner(harness: Harness) -> No
         ("acme|e1|sub", "acme", "acme"),
         ("other|e1|sub", "other", "acme"),
     }
-    refused = harness.acme.effects.settle(held, {"other|e1|sub": by_edge(lifecycle.REFUSE, error="another tenant's")})
+    refused = settle_claim(
+        harness.acme.effects, held, {"other|e1|sub": by_edge(lifecycle.REFUSE, error="another tenant's")}
+    )
     assert refused.owned == {"other|e1|sub"}
     assert (harness.row("other|e1|sub")["state"], harness.row("other|e1|sub")["last_error"]) == (
         "failed",
@@ -486,7 +488,7 @@ def test_a_row_of_an_older_version_is_a_launch_with_defaults_and_keeps_what_is_n
     harness.acme.effects.release(held, [effect.effect_id])
     again = claim(harness.acme, 10, LEASE)
     assert ids_of(again) == [effect.effect_id]
-    harness.acme.effects.settle(again, {effect.effect_id: done()})
+    settle_claim(harness.acme.effects, again, {effect.effect_id: done()})
     assert harness.row("acme|e1|sub")["of_a_later_version"] == {"x": [1]}
 
 

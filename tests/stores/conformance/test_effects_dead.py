@@ -24,7 +24,7 @@ from outbox_core.effects.outcomes import Settlement
 from outbox_core.errors import ContentionError
 from outbox_core.stores.mongo import dead_pages
 from tests.harness.base import ACME
-from tests.harness.examples import claim, dead_event, materialize
+from tests.harness.examples import claim, dead_event, materialize, settle_claim
 from tests.harness.lifecycle import LETTERS, register
 from tests.stores.conformance.test_dead_letters import parked
 
@@ -45,7 +45,7 @@ def fail(store: TenantStore, count: int, *, error_class: str = "KeyError") -> li
     """Claim and park rows that are due; return their ids."""
     claimed = claim(store, count, LEASE)
     failed = Settlement(edge=lifecycle.FAIL, error="because", error_class=error_class)
-    settled = store.effects.settle(claimed, dict.fromkeys((e.effect_id for e in claimed.effects), failed))
+    settled = settle_claim(store.effects, claimed, dict.fromkeys((e.effect_id for e in claimed.effects), failed))
     assert len(settled.owned) == count
     return sorted(settled.owned)
 

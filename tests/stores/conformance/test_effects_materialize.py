@@ -19,6 +19,7 @@ from tests.harness.examples import (
     materialize,
     new_effect,
     run_record,
+    settle_claim,
 )
 
 if TYPE_CHECKING:
@@ -84,7 +85,7 @@ def test_two_drains_that_insert_the_same_keys_collapse_and_the_batch_goes_on(har
 def test_a_row_that_is_claimed_done_or_failed_is_left_exactly_as_it_is(harness: Harness) -> None:
     materialize(harness.acme, 3, now=harness.now())
     held = claim(harness.acme, 2, LEASE)
-    harness.acme.effects.settle(held, {ids_of(held)[0]: done()})
+    settle_claim(harness.acme.effects, held, {ids_of(held)[0]: done()})
     before = harness.raw("trigger_effects")
     harness.advance(timedelta(seconds=1))
     before = harness.raw("trigger_effects")
@@ -123,7 +124,7 @@ def test_looking_at_rows(harness: Harness) -> None:
     materialize(harness.acme, 2, now=harness.now(), sub_id="zub")
     held = claim(harness.acme, 1, LEASE)
     run = run_record(harness.now(), result={"n": 1})
-    harness.acme.effects.settle(held, {ids_of(held)[0]: done(run)})
+    settle_claim(harness.acme.effects, held, {ids_of(held)[0]: done(run)})
     look = harness.acme.effects
     everything = [row["_id"] for row in look.list()]
     assert everything == sorted(everything)

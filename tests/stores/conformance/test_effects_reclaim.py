@@ -8,7 +8,7 @@ from outbox_core.common.limits import MAX_STOPPED_WORKERS
 from outbox_core.effects import states as lifecycle
 from outbox_core.effects.store import Settled
 from tests.harness.base import ACME, OTHER
-from tests.harness.examples import by_edge, claim, done, ids_of, materialize, run_record
+from tests.harness.examples import by_edge, claim, done, ids_of, materialize, run_record, settle_claim
 
 LEASE = timedelta(seconds=60)
 OVER = timedelta(seconds=61)
@@ -54,7 +54,7 @@ def test_an_expired_claim_keeps_its_effect_until_it_is_reclaimed(harness):
     harness.advance(OVER)
     assert claim(harness.acme, 10, LEASE).effects == ()
     assert harness.acme.effects.renew(renewed, [first], LEASE) == 1
-    assert harness.acme.effects.settle(settled, {second: done()}).owned == {second}
+    assert settle_claim(harness.acme.effects, settled, {second: done()}).owned == {second}
     assert harness.acme.effects.reclaim() == 0
 
 
@@ -66,7 +66,7 @@ def test_a_reclaim_fences_out_the_claim_before_another_takes_the_effect(harness,
     before, effects = harness.row(effect_id), harness.acme.effects
     assert effects.renew(stale, [effect_id], LEASE) == 0
     assert effects.release(stale, [effect_id]) == 0
-    assert effects.settle(stale, {effect_id: by_edge(edge)}) == Settled(frozenset(), frozenset({effect_id}))
+    assert settle_claim(effects, stale, {effect_id: by_edge(edge)}) == Settled(frozenset(), frozenset({effect_id}))
     assert harness.row(effect_id) == before
 
 

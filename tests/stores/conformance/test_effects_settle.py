@@ -14,7 +14,17 @@ from outbox_core.effects.model import Claim
 from outbox_core.effects.states import Attempts, Flag, NotBefore
 from outbox_core.effects.store import Settled
 from outbox_core.errors import ClaimLostError, InvariantError
-from tests.harness.examples import SETTLING, by_edge, claim, dead_event, done, ids_of, materialize, run_record
+from tests.harness.examples import (
+    SETTLING,
+    by_edge,
+    claim,
+    dead_event,
+    done,
+    ids_of,
+    materialize,
+    run_record,
+    settle_claim,
+)
 
 if TYPE_CHECKING:
     from outbox_core.effects.states import Edge
@@ -35,7 +45,7 @@ def test_each_edge_writes_what_the_table_says(harness: Harness, edge: Edge) -> N
     held = claim(harness.acme, 1, LEASE)
     before, earliest = harness.row(effect_id), harness.now()
     settlement = by_edge(edge, DELAY)
-    assert harness.acme.effects.settle(held, {effect_id: settlement}).owned == {effect_id}
+    assert settle_claim(harness.acme.effects, held, {effect_id: settlement}).owned == {effect_id}
     after, latest = harness.row(effect_id), harness.now()
     spent = before["attempts"] + (1 if edge.attempts is Attempts.SPEND else 0)
     assert (after["state"], after["attempts"], after["claims"]) == (edge.target.value, spent, before["claims"])
@@ -76,7 +86,7 @@ def test_waiting_since_keeps_the_first_time_a_bot_asked_to_be_retried_later(harn
     assert first.effects[0].waiting_since is None
     for _ in range(2):
         held = claim(harness.acme, 1, LEASE) if harness.row(effect_id)["state"] == "pending" else first
-        harness.acme.effects.settle(held, {effect_id: by_edge(lifecycle.RETRY_LATER, timedelta(seconds=5))})
+        settle_claim(harness.acme.effects, held, {effect_id: by_edge(lifecycle.RETRY_LATER, timedelta(seconds=5))})
         harness.advance(timedelta(seconds=6))
     (effect,) = (last := claim(harness.acme, 1, LEASE)).effects
     assert effect.waiting_since is not None
@@ -92,7 +102,7 @@ def test_a_batch_of_different_outcomes_is_settled_in_one_call(harness: Harness) 
         effect_id: by_edge(edge, DELAY * number, f"$error{number}")
         for number, (effect_id, edge) in enumerate(zip(written, SETTLING, strict=True))
     }
-    settled = harness.acme.effects.settle(held, settlements)
+    settled = settle_claim(harness.acme.effects, held, settlements)
     assert settled == Settled(frozenset(written), frozenset())
     for effect_id, edge in zip(written, SETTLING, strict=True):
         row = harness.row(effect_id)
@@ -100,7 +110,7 @@ def test_a_batch_of_different_outcomes_is_settled_in_one_call(harness: Harness) 
         # A text that looks like a field of the store's language is a text.
         assert row.get("last_error") == (settlements[effect_id].error or None)
         assert row["claimed_by"] == "$worker"
-    assert harness.acme.effects.settle(held, {}).owned == set()
+    assert settle_claim(harness.acme.effects, held, {}).owned == set()
 
 
 @pytest.mark.promise("E26")
@@ -115,10 +125,10 @@ def test_a_stale_workers_late_settle_changes_nothing_and_is_counted(harness: Har
     claim(harness.acme, 1, LEASE)
     second = claim(harness.acme, 1, LEASE)
     (last,) = ids_of(second)
-    harness.acme.effects.settle(second, {last: done(run_record(harness.now(), result="new"))})
+    settle_claim(harness.acme.effects, second, {last: done(run_record(harness.now(), result="new"))})
     before = harness.raw("trigger_effects"), harness.raw("runs")
     late = replace(by_edge(edge, DELAY), run=run_record(harness.now(), result="late"))
-    settled = harness.acme.effects.settle(stale, dict.fromkeys((running, finished), late))
+    settled = settle_claim(harness.acme.effects, stale, dict.fromkeys((running, finished), late))
     assert settled == Settled(frozenset(), frozenset({running, finished}))
     rows, runs = harness.raw("trigger_effects"), harness.raw("runs", _id=last)
     assert rows == before[0]
@@ -132,10 +142,10 @@ def test_a_settle_whose_reply_was_lost_is_told_from_one_that_was_fenced_out(harn
     mine, theirs = materialize(harness.acme, 2, now=harness.now())
     held = claim(harness.acme, 10, LEASE)
     settlements = {mine: by_edge(edge), theirs: by_edge(edge)}
-    assert harness.acme.effects.settle(held, {mine: settlements[mine]}).owned == {mine}
+    assert settle_claim(harness.acme.effects, held, {mine: settlements[mine]}).owned == {mine}
     before = harness.row(mine)
     harness.change("trigger_effects", theirs, claim_id="another")
-    settled = harness.acme.effects.settle(held, settlements)
+    settled = settle_claim(harness.acme.effects, held, settlements)
     assert settled == Settled(frozenset({mine}), frozenset({theirs}))
     assert harness.row(mine) == before
 
@@ -152,8 +162,8 @@ def test_a_row_that_was_released_or_retried_is_not_settled_by_the_same_claim_aga
     released, retried = materialize(harness.acme, 2, now=harness.now())
     held = claim(harness.acme, 10, LEASE)
     harness.acme.effects.release(held, [released])
-    harness.acme.effects.settle(held, {retried: by_edge(lifecycle.RETRY, DELAY)})
-    settled = harness.acme.effects.settle(held, {released: done(), retried: done()})
+    settle_claim(harness.acme.effects, held, {retried: by_edge(lifecycle.RETRY, DELAY)})
+    settled = settle_claim(harness.acme.effects, held, {released: done(), retried: done()})
     assert settled == Settled(frozenset(), frozenset({released, retried}))
     assert harness.acme.effects.counts() == {"pending": 2}
 
@@ -166,7 +176,7 @@ def test_a_run_record_tells_what_a_launch_came_to(harness: Harness) -> None:
     (effect_id,) = materialize(harness.acme, 1, now=harness.now())
     held = claim(harness.acme, 1, LEASE)
     now = harness.now()
-    harness.acme.effects.settle(held, {effect_id: done(run_record(now, result={"$n": [1, None]}))})
+    settle_claim(harness.acme.effects, held, {effect_id: done(run_record(now, result={"$n": [1, None]}))})
     run = harness.acme.effects.get(effect_id)["run"]
     expected = {
         "bot_id": "bot",
@@ -188,7 +198,7 @@ def test_a_result_over_its_bound_is_not_kept_and_the_record_says_so(harness: Har
     held = claim(harness.acme, 2, LEASE)
     fits, too_long = "x" * (MAX_RESULT_BYTES - 2), "x" * MAX_RESULT_BYTES
     runs = {first: run_record(harness.now(), result=fits), second: run_record(harness.now(), result=too_long)}
-    harness.acme.effects.settle(held, {effect_id: done(run) for effect_id, run in runs.items()})
+    settle_claim(harness.acme.effects, held, {effect_id: done(run) for effect_id, run in runs.items()})
     kept, dropped = (harness.acme.effects.get(effect_id)["run"] for effect_id in (first, second))
     assert (kept["result"], kept["result_dropped"]) == (fits, False)
     assert (dropped["result"], dropped["result_dropped"]) == (None, True)
@@ -203,7 +213,7 @@ def test_a_run_record_is_written_by_a_newer_or_the_same_claim_alone(harness: Har
 
     def settle(held: Claim, result: str, edge: Edge = lifecycle.RETRY) -> None:
         run = run_record(harness.now(), result=result)
-        effects.settle(held, {effect_id: replace(by_edge(edge), run=run)})
+        settle_claim(effects, held, {effect_id: replace(by_edge(edge), run=run)})
 
     def written() -> str:
         return str(harness.raw("runs", _id=effect_id)[0]["result"])
@@ -227,7 +237,8 @@ def test_a_finished_run_is_known_whatever_became_of_its_row(harness: Harness) ->
     fine, failed, fresh = materialize(harness.acme, 3, now=harness.now())
     held = claim(harness.acme, 10, LEASE)
     now = harness.now()
-    harness.acme.effects.settle(
+    settle_claim(
+        harness.acme.effects,
         held,
         {
             fine: done(run_record(now)),
@@ -267,7 +278,7 @@ def test_a_transaction_of_a_claim_that_lost_its_row_is_refused(harness: Harness,
     harness.acme.effects.reclaim()
     holder = claim(harness.acme, 1, LEASE)
     if newer_run:
-        harness.acme.effects.settle(holder, {effect_id: done(run_record(harness.now(), result="new"))})
+        settle_claim(harness.acme.effects, holder, {effect_id: done(run_record(harness.now(), result="new"))})
     before = harness.row(effect_id), harness.raw("runs")
     with harness.acme.transactions.begin() as transaction, pytest.raises(ClaimLostError):
         harness.acme.effects.settle_in(transaction, stale, effect_id, done(run_record(harness.now(), result="late")))
@@ -284,7 +295,7 @@ def test_done_rows_leave_after_a_week_and_live_and_failed_ones_never(harness: Ha
     finished, failed, working = materialize(harness.acme, 3, now=harness.now())
     held = claim(harness.acme, 10, LEASE)
     settlements = {finished: done(run_record(harness.now())), failed: by_edge(lifecycle.FAIL)}
-    harness.acme.effects.settle(held, settlements)
+    settle_claim(harness.acme.effects, held, settlements)
     materialize(harness.acme, 1, now=harness.now(), first=9)
     harness.acme.effects.materialize([dead_event()], harness.now())
     # As forged or replayed by hand: a done time on rows that are not done.

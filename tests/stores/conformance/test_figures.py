@@ -13,7 +13,17 @@ from outbox_core.events.model import Poison
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR, REST, Raised
 from outbox_core.worker.ticks import dispatch_drains
-from tests.harness.examples import append, by_edge, claim, dead_event, done, ids_of, materialize, subscription
+from tests.harness.examples import (
+    append,
+    by_edge,
+    claim,
+    dead_event,
+    done,
+    ids_of,
+    materialize,
+    settle_claim,
+    subscription,
+)
 from tests.harness.lifecycle import CURSORS, begun, tell_many
 from tests.simulation.play import drain_whole
 
@@ -70,7 +80,7 @@ def test_rows_are_counted_by_state_and_dead_letters_by_kind_and_class(harness: H
     materialize(store, 6, now=harness.now())
     held = claim(store, 4, LEASE)
     first, second, third, _ = ids_of(held)
-    store.effects.settle(held, {first: done(), second: by_edge(lifecycle.FAIL), third: by_edge(lifecycle.PAUSE)})
+    settle_claim(store.effects, held, {first: done(), second: by_edge(lifecycle.FAIL), third: by_edge(lifecycle.PAUSE)})
     materialize(harness.other, 2, now=harness.now())
     store.effects.materialize([dead_event()], harness.now())
     tell_many(store, 1)

@@ -45,6 +45,7 @@ from tests.harness.examples import (
     new_effect,
     run_record,
     said,
+    settle_claim,
     subscription,
 )
 from tests.harness.faults import PORTS, port_methods
@@ -111,11 +112,11 @@ class Victim:
             transaction.commit()
         materialize(store, 3, now=harness.now())
         finished = claim(store, 1, LEASE)
-        store.effects.settle(finished, {"other|e1|sub": done(run_record(harness.now()))})
+        settle_claim(store.effects, finished, {"other|e1|sub": done(run_record(harness.now()))})
         self.claim = claim(store, 1, LEASE)
         harness.change("trigger_effects", _HELD, not_before=harness.now() - LEASE)
         failed = claim(store, 1, LEASE)
-        store.effects.settle(failed, {_FAILED: by_edge(lifecycle.FAIL)})
+        settle_claim(store.effects, failed, {_FAILED: by_edge(lifecycle.FAIL)})
         store.effects.materialize([dead_event("other|e9", tenant="other")], harness.now())
         store.effects.materialize([new_effect(8, tenant="other", paused=True)], harness.now())
         assert harness.store.pauses.pause(Scope(PauseKind.BOT, "other", "resting"), SAID)
@@ -214,10 +215,6 @@ ATTACKS: dict[str, Attack] = {
         Settled(frozenset(), frozenset({_HELD})),
     ),
     "effects.finished_runs": (lambda acme, _: acme.effects.finished_runs(["other|e1|sub"]), frozenset()),
-    "effects.settle": (
-        lambda acme, v: acme.effects.settle(v.claim, {_HELD: by_edge(lifecycle.DROP)}),
-        Settled(frozenset(), frozenset({_HELD})),
-    ),
     "effects.settle_in": (
         lambda acme, v: _raises(
             ClaimLostError, lambda: _in_transaction(acme, lambda t: acme.effects.settle_in(t, v.claim, _HELD, done()))
@@ -471,7 +468,7 @@ def test_a_claim_of_one_tenants_rows_settles_no_run_of_another(harness: Harness)
     before = victim.everything()
     forged: Claim = replace(victim.claim, effects=tuple(replace(e, claims=99) for e in victim.claim.effects))
     late = done(run_record(harness.now(), result="forged"))
-    assert harness.acme.effects.settle(forged, {_HELD: late}).owned == frozenset()
+    assert settle_claim(harness.acme.effects, forged, {_HELD: late}).owned == frozenset()
     assert victim.everything() == before
 
 

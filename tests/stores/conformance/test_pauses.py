@@ -13,7 +13,7 @@ from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.lifecycle.consumers import Start
 from tests.harness.base import ACME, OTHER
-from tests.harness.examples import by_edge, claim, ids_of, materialize, new_effect, said, subscription
+from tests.harness.examples import by_edge, claim, ids_of, materialize, new_effect, said, settle_claim, subscription
 from tests.harness.lifecycle import register
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ def park(store: TenantStore, count: int, *, harness: Harness, first: int = 1, su
     materialize(store, count, now=harness.now(), first=first, sub_id=sub_id)
     held = claim(store, count, LEASE)
     assert len(held.effects) == count
-    store.effects.settle(held, {effect_id: by_edge(lifecycle.PAUSE) for effect_id in ids_of(held)})
+    settle_claim(store.effects, held, {effect_id: by_edge(lifecycle.PAUSE) for effect_id in ids_of(held)})
     return ids_of(held)
 
 

@@ -9,7 +9,7 @@ import pytest
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.states import EDGES, Edge, Fence
 from outbox_core.errors import InvariantError
-from outbox_core.stores.mongo.effects.transitions import edge_filter, edge_update
+from outbox_core.stores.codec.transitions import edge_filter, edge_update
 
 
 @pytest.mark.promise("E26")

@@ -102,7 +102,7 @@ def test_no_row_of_a_claim_that_lands_late_waits_for_its_lease(
     """The client gives up; the write begins at the server after that. Too late for its own cutoff, it is void."""
     ids = materialize(mongo_harness.acme, 3, now=mongo_harness.now())
     store = mongo_harness.acme
-    rows = store.effects._rows
+    rows = store.effects._effects
     landed: list[int] = []
 
     class Late:
@@ -117,7 +117,7 @@ def test_no_row_of_a_claim_that_lands_late_waits_for_its_lease(
             threading.Thread(target=land).start()
             raise AutoReconnect
 
-    monkeypatch.setattr(store.effects, "_rows", Late())
+    monkeypatch.setattr(store.effects, "_effects", Late())
     mongo_harness.local_clock.sleeps_really = True
     held = claim(store, 10, LEASE)
     assert landed == [lands]

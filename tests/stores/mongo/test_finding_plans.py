@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import pytest
 
-from outbox_core.stores.mongo.finding import MongoWorkFinder
+from outbox_core.stores.mongo.finding import WorkFinder
 from tests.simulation.play import append
 from tests.stores.mongo.test_query_plans import profiled
 
@@ -40,7 +40,7 @@ def insert(
 
 
 @pytest.fixture
-def finder(mongo_harness: MongoHarness) -> MongoWorkFinder:
+def finder(mongo_harness: MongoHarness) -> WorkFinder:
     """Each tenant has, in each queue, a backlog, delayed and running effects, and a history."""
     for tenant in TENANTS:
         for queue in QUEUES:
@@ -48,7 +48,7 @@ def finder(mongo_harness: MongoHarness) -> MongoWorkFinder:
                 insert(mongo_harness, tenant, queue, state, due_in)
     insert(mongo_harness, "delayed", "", "pending", HOUR)
     insert(mongo_harness, "finished", "retired", "done", -HOUR)
-    return MongoWorkFinder(mongo_harness.database, timedelta(seconds=10))
+    return WorkFinder(mongo_harness.database, timedelta(seconds=10))
 
 
 def cheaply(harness: MongoHarness, call: Callable[[], _T], commands: int = 1) -> _T:
@@ -94,7 +94,7 @@ def test_without_a_backlog_one_command_reports_each_tenants_earliest_due_time(mo
     insert(mongo_harness, "urgent", queue, "pending", -HOUR, count=2)
     insert(mongo_harness, "later", queue, "pending", HOUR, count=2)
     insert(mongo_harness, "elsewhere", "video", "pending", -HOUR, count=2)
-    finder = MongoWorkFinder(mongo_harness.database, timedelta(seconds=10))
+    finder = WorkFinder(mongo_harness.database, timedelta(seconds=10))
     due = cheaply(mongo_harness, lambda: finder.due_within(queue, HOUR / 2))
     quarters = [(tenant, round(seconds / (HOUR / 4).total_seconds())) for tenant, seconds in due.items()]
     assert quarters == [("urgent", -4), ("soon", 1)]

@@ -15,7 +15,7 @@ from outbox_core.events.drain import drain_tenant
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.lifecycle.consumers import Start
-from outbox_core.stores.mongo.effects.pausing import PausedRows
+from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.worker.slice import run_slice
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.base import ACME
@@ -255,14 +255,14 @@ def test_of_two_who_resume_the_same_rows_neither_takes_the_others_for_the_last(
     rows = [new_effect(number, paused=True) for number in range(1, 6)]
     mongo_harness.acme.effects.materialize(rows, mongo_harness.now())
     mine, other = mongo_harness.acme.effects, mongo_harness.other_process().tenant(ACME).effects
-    take, faster = PausedRows._take, [2]
+    take, faster = EffectCollections._move, [2]
 
     def take_after_the_other(*given: Any) -> int:
         if faster:
             assert other.resume("sub", faster.pop()) == 2
         return take(*given)
 
-    monkeypatch.setattr(PausedRows, "_take", take_after_the_other)
+    monkeypatch.setattr(EffectCollections, "_move", take_after_the_other)
     assert [mine.resume("sub", 2) for _ in range(3)] == [2, 1, 0]
 
 

@@ -11,10 +11,10 @@ from bson.datetime_ms import DatetimeMS
 from pymongo.read_concern import ReadConcern
 
 from outbox_core.events.subscribing import add_subscription
-from outbox_core.stores.mongo.effects.transitions import DUE, MALFORMED
+from outbox_core.stores.codec.transitions import DUE, MALFORMED
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
 from tests.harness.base import ACME
-from tests.harness.examples import claim, done, ids_of, materialize, subscription
+from tests.harness.examples import claim, done, ids_of, materialize, settle_claim, subscription
 from tests.simulation.play import append, drain, drain_whole, run_whole
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def test_claiming_settling_renewing_and_releasing_examine_only_their_own_rows(
         effects.renew(held, ids, LEASE)
         effects.release(held, ids[:50])
         settlements: dict[str, Settlement] = {effect_id: done() for effect_id in ids[50:]}
-        effects.settle(held, settlements)
+        settle_claim(effects, held, settlements)
         in_a_crowd = claim(mongo_harness.acme, 200, LEASE, crowded=True)
     assert (len(ids), len(in_a_crowd.effects)) == (200, 200)
     examined = [(op["op"], op.get("docsExamined"), op.get("nMatched", op.get("nreturned"))) for op in found]

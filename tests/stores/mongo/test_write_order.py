@@ -12,7 +12,7 @@ from outbox_core.effects import states as lifecycle
 from outbox_core.errors import TransientError
 from outbox_core.events.model import Poison
 from outbox_core.events.store import JOURNAL_ITEMS, JournalEntry
-from tests.harness.examples import by_edge, claim, done, materialize, run_record
+from tests.harness.examples import by_edge, claim, done, materialize, run_record, settle_claim
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -40,7 +40,7 @@ def test_a_run_is_recorded_before_its_row_is_done(mongo_harness: MongoHarness, t
     held = claim(mongo_harness.acme, 1, LEASE)
     if tried_before:
         failed = replace(by_edge(lifecycle.RETRY), run=run_record(mongo_harness.now(), error="boom"))
-        mongo_harness.acme.effects.settle(held, {effect_id: failed})
+        settle_claim(mongo_harness.acme.effects, held, {effect_id: failed})
         held = claim(mongo_harness.acme, 1, LEASE)
     admin = mongo_harness.database.client.admin
     # The record of a first try is an insert; that of a later one an update, which happens, the next one does not.
@@ -48,7 +48,7 @@ def test_a_run_is_recorded_before_its_row_is_done(mongo_harness: MongoHarness, t
     admin.command("configureFailPoint", "failCommand", mode={"skip": 1} if tried_before else "alwaysOn", data=data)
     try:
         with pytest.raises(TransientError):
-            mongo_harness.acme.effects.settle(held, {effect_id: done(run_record(mongo_harness.now()))})
+            settle_claim(mongo_harness.acme.effects, held, {effect_id: done(run_record(mongo_harness.now()))})
     finally:
         admin.command("configureFailPoint", "failCommand", mode="off")
     assert mongo_harness.row(effect_id)["state"] == "claimed"
@@ -68,11 +68,11 @@ def test_a_run_that_reached_no_majority_settles_no_row(mongo_harness: MongoHarne
     settlements = dict.fromkeys(ids, done(run_record(mongo_harness.now())))
     try:
         with pytest.raises(TransientError):
-            mongo_harness.acme.effects.settle(held, settlements)
+            settle_claim(mongo_harness.acme.effects, held, settlements)
     finally:
         admin.command("configureFailPoint", "failCommand", mode="off")
     assert {row["state"] for row in mongo_harness.raw("trigger_effects")} == {"claimed"}
-    assert mongo_harness.acme.effects.settle(held, settlements).owned == set(ids)
+    assert settle_claim(mongo_harness.acme.effects, held, settlements).owned == set(ids)
     assert [run["claims"] for run in mongo_harness.raw("runs")] == [9, 1]
 
 

@@ -1,4 +1,4 @@
-"""Claiming due effects, renewing their leases, and releasing or reclaiming them."""
+"""Claiming due effects on MongoDB, and reclaiming those whose leases have expired."""
 
 from __future__ import annotations
 
@@ -11,22 +11,23 @@ from bson.raw_bson import RawBSONDocument
 from pymongo.read_concern import ReadConcern
 
 from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME, MAX_STOPPED_WORKERS
-from outbox_core.effects import states as lifecycle
-from outbox_core.effects.model import MALFORMED_ROW, SUSPECT_ATTEMPTS, Claim, Effect
-from outbox_core.effects.order import candidate_limit, select_candidates
-from outbox_core.effects.outcomes import TransitionValues, bounded
+from outbox_core.effects import states
+from outbox_core.effects.model import Claim, Effect
+from outbox_core.effects.order import EPOCH, batchable_ids, candidate_limit, in_run_order, select_candidates
+from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.states import State
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.codec.base import why_invalid
+from outbox_core.stores.codec.effects import EFFECTS, decode_effect
+from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update
+from outbox_core.stores.effects import BY_ID, CLAIM_ORDER, ids_of
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
-from outbox_core.stores.mongo.effects.documents import decode_effect
-from outbox_core.stores.mongo.effects.rows import BY_ID, CLAIM_ORDER, EPOCH, LIVE_STATES, EffectRows
-from outbox_core.stores.mongo.effects.transitions import DUE, MALFORMED, NOW, edge_filter, edge_update
+from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.effects.model import Reservation
@@ -40,8 +41,8 @@ _LOCK_WAIT_S = 0.25
 _LINEARIZABLE = ReadConcern("linearizable")
 
 
-class ClaimingRows(EffectRows):
-    """Claims, renews and releases effects."""
+class Claiming(EffectCollections):
+    """Claims and reclaims effects."""
 
     def claim_due(
         self,
@@ -59,7 +60,7 @@ class ClaimingRows(EffectRows):
         candidates = reserved.rows if reserved else self._candidates(window, queue, suspects=suspects)
         read_at = self._clock.monotonic()
         if not candidates:
-            dead_lettered = 0 if self._others else self._park_unreachable()
+            dead_lettered = 0 if self._others else self._dead_letter_never_due()
             return Claim(
                 claim_id=claim_id,
                 worker=worker,
@@ -69,14 +70,15 @@ class ClaimingRows(EffectRows):
                 more=False,
                 dead_lettered=dead_lettered,
             )
-        shared = _choose(candidates)
+        batchable = batchable_ids(candidates)
         crowded = crowded and len(candidates) == window
-        chosen = shared if limit == 1 else select_candidates(shared, limit, claim_id, crowded=crowded)
+        chosen = batchable if limit == 1 else select_candidates(batchable, limit, claim_id, crowded=crowded)
         wanted = min(limit, len(chosen))
         now = reserved.at if reserved else candidates[0]["now"]
-        sent_at, unclear = self._clock.monotonic(), False
+        sent_at = self._clock.monotonic()
+        unclear = False
         returned: list[RawBSONDocument] | int = 0
-        update = edge_update(lifecycle.CLAIM, TransitionValues(claim_id=claim_id, worker=worker, duration=lease))
+        update = edge_update(states.CLAIM, TransitionValues(claim_id=claim_id, worker=worker, duration=lease))
         try:
             with translated(), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
                 # A retry may have moved a candidate to another queue.
@@ -94,7 +96,7 @@ class ClaimingRows(EffectRows):
         return Claim(
             claim_id=claim_id,
             worker=worker,
-            effects=tuple(effects),
+            effects=in_run_order(effects),
             claimed_at=now,
             lease_ends=sent_at + lease.total_seconds(),
             more=wanted < len(candidates),
@@ -107,9 +109,9 @@ class ClaimingRows(EffectRows):
     ) -> list[RawBSONDocument] | int:
         """Claim the oldest match or all matches. Returns the claimed documents, or a count to read back."""
         if not single:
-            return self._rows.update_many(query, update, hint=BY_ID).modified_count
+            return self._effects.update_many(query, update, hint=BY_ID).modified_count
         # The driver cannot report a write concern error from a raw response.
-        found = self._rows.with_options(codec_options=TOLERANT).find_one_and_update(
+        found = self._effects.with_options(codec_options=TOLERANT).find_one_and_update(
             query, update, sort=CLAIM_ORDER, hint=BY_ID, return_document=pymongo.ReturnDocument.AFTER
         )
         if found is None:
@@ -120,20 +122,14 @@ class ClaimingRows(EffectRows):
 
     def _candidates(self, limit: int, queue: str, *, suspects: bool) -> list[dict[str, Any]]:
         """Return a queue's due pending effects in order, with the server time."""
-        query: dict[str, Any] = {
-            "queue": queue or None,
-            "tenant_id": self._tenants,
-            "state": State.PENDING.value,
-            **DUE,
-        }
-        if not suspects:
-            query["$nor"] = [{"runs_alone": True, "attempts": {"$gte": SUSPECT_ATTEMPTS}}]
+        query = self._due_filter(queue, suspects=suspects)
         fields = {"runs_alone": 1, "now": NOW}
         with translated():
-            return list(self._rows.find(query, fields).sort(CLAIM_ORDER).hint("queued").limit(limit).batch_size(limit))
+            found = self._effects.find(query, fields).sort(CLAIM_ORDER).hint("queued")
+            return list(found.limit(limit).batch_size(limit))
 
     def _claim_filter(self, chosen: Sequence[Any], read_at: datetime) -> dict[str, Any]:
-        found = edge_filter(lifecycle.CLAIM, self._tenants, chosen)
+        found = edge_filter(states.CLAIM, self._tenants, chosen)
         in_time = {"$lt": [NOW, {"$add": [read_at, int(CLAIM_ARRIVAL.total_seconds() * 1000)]}]}
         return {**found, "$expr": {"$and": [found["$expr"], in_time]}}
 
@@ -170,7 +166,7 @@ class ClaimingRows(EffectRows):
         wait for the lease to expire.
         """
         with translated():
-            self._rows.with_options(read_concern=_LINEARIZABLE).find_one({"_id": chosen[0]}, {"_id": 1})
+            self._effects.with_options(read_concern=_LINEARIZABLE).find_one({"_id": chosen[0]}, {"_id": 1})
 
     def _read_back(self, claim_id: str, chosen: Sequence[Any]) -> list[RawBSONDocument]:
         query = {
@@ -180,10 +176,11 @@ class ClaimingRows(EffectRows):
             "state": State.CLAIMED.value,
         }
         with translated():
-            return list(raw(self._rows).find(query).hint(BY_ID).batch_size(len(chosen) + 1))
+            return list(raw(self._effects).find(query).hint(BY_ID).batch_size(len(chosen) + 1))
 
     def _decode(self, claim_id: str, documents: Sequence[RawBSONDocument]) -> tuple[list[Effect], int]:
-        effects, malformed = [], []
+        effects = []
+        malformed = []
         for document in documents:
             try:
                 effects.append(decode_effect(decode(document)))
@@ -191,53 +188,27 @@ class ClaimingRows(EffectRows):
                 # A list of pairs, because an `_id` may be a document, which is not hashable.
                 malformed.append((decode_leniently(document).get("_id"), why_invalid(error)))
         for identity, reason in malformed:
-            self._park_malformed([identity], reason, claim_id)
-        return sorted(effects, key=lambda effect: (effect.rank, effect.due_at, effect.effect_id)), len(malformed)
-
-    def _park_unreachable(self) -> int:
-        """Dead-letter effects whose due time is out of range or not a date (E45)."""
-        query = {"tenant_id": self._tenants, "state": {"$in": LIVE_STATES}, **MALFORMED}
-        with translated():
-            documents = self._rows.find(query, {"_id": 1}).hint("live").limit(self._limits.claim_batch)
-            found = [document["_id"] for document in documents]
-        return self._park_malformed(found, "not_before: not a date in the supported range", "") if found else 0
-
-    def _park_malformed(self, ids: Sequence[Any], reason: str, claim_id: str) -> int:
-        edge = lifecycle.PARK_MALFORMED
-        with translated():
-            dead_lettered = self._rows.update_many(
-                edge_filter(edge, self._tenants, ids, claim_id),
-                edge_update(edge, TransitionValues(error=bounded(f"malformed: {reason}"), error_class=MALFORMED_ROW)),
-                hint=BY_ID,
-            )
-        return dead_lettered.modified_count
+            self._dead_letter_malformed([identity], reason, claim_id)
+        return effects, len(malformed)
 
     def reclaim(self, *, except_worker: str = "") -> int:
-        query = {"tenant_id": self._tenants, "state": State.CLAIMED.value, "claimed_by": {"$ne": except_worker}, **DUE}
+        query = self._expired_filter(except_worker)
         limit = self._limits.claim_batch
-        with translated():
-            found = self._rows.find(query, {"_id": 1}).hint("live").limit(limit).batch_size(limit + 1)
-            ids = [row["_id"] for row in found]
+        ids = ids_of(self._find(EFFECTS, query, ["_id"], hint="live", limit=limit, batch_size=limit + 1))
         if not ids:
             return 0
         values = TransitionValues(stopped_workers=self._stopped_workers())
-        with suppress(TransientError):
-            return self._reclaim(ids, values, CLAIM_WRITE_TIME.total_seconds())
+        with suppress(TransientError), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
+            return self._move(states.RECLAIM, ids, values)
         # The open transaction of a killed worker can lock one effect for a minute. The others must not wait for it.
         reclaimed = 0
         for effect_id in ids:
-            with suppress(TransientError):
-                reclaimed += self._reclaim([effect_id], values, _LOCK_WAIT_S)
+            with suppress(TransientError), pymongo.timeout(_LOCK_WAIT_S):
+                reclaimed += self._move(states.RECLAIM, [effect_id], values)
         return reclaimed
 
-    def _reclaim(self, ids: Sequence[Any], values: TransitionValues, timeout_s: float) -> int:
-        query = edge_filter(lifecycle.RECLAIM, self._tenants, ids)
-        update = edge_update(lifecycle.RECLAIM, values)
-        with translated(), pymongo.timeout(timeout_s):
-            return self._rows.update_many(query, update, hint=BY_ID).modified_count
-
     def _stopped_workers(self) -> tuple[str, ...]:
-        tenants = self._rows.database.get_collection("tenant_slots", codec_options=TOLERANT)
+        tenants = self._database.get_collection("tenant_slots", codec_options=TOLERANT)
         with translated():
             found = tenants.find_one({"_id": self._tenant}, ["stopped_workers"]) or {}
         workers = found.get("stopped_workers")
@@ -248,18 +219,4 @@ class ClaimingRows(EffectRows):
         workers = {"$slice": [{"$concatArrays": [earlier, [{"$literal": worker}]]}, -MAX_STOPPED_WORKERS]}
         update = [{"$set": {"tenant_id": {"$literal": self._tenant}, "stopped_workers": workers}}]
         with translated():
-            self._rows.database["tenant_slots"].update_one({"_id": self._tenant}, update, upsert=True)
-
-    def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
-        return self._move(lifecycle.RENEW, claim, effect_ids, TransitionValues(duration=lease))
-
-    def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
-        return self._move(lifecycle.RELEASE, claim, effect_ids, TransitionValues())
-
-
-def _choose(candidates: Sequence[Mapping[str, Any]]) -> list[Any]:
-    """Choose the oldest effect if it must run alone, otherwise all effects that can share a batch (E28)."""
-    oldest = candidates[0]
-    if oldest.get("runs_alone"):
-        return [oldest["_id"]]
-    return [row["_id"] for row in candidates if not row.get("runs_alone")]
+            self._database["tenant_slots"].update_one({"_id": self._tenant}, update, upsert=True)

@@ -15,9 +15,10 @@ from outbox_core.common.ids import join_key
 from outbox_core.effects.model import Unblocked
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.states import UNBLOCK, State
+from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update
+from outbox_core.stores.effects import ids_of
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
-from outbox_core.stores.mongo.effects.rows import EffectRows
-from outbox_core.stores.mongo.effects.transitions import NOW, edge_filter, edge_update
+from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.inserts import write_unless_duplicate
 
@@ -32,31 +33,32 @@ if TYPE_CHECKING:
 _BY_ID = {"_id": 1}
 
 
-class OrderedRows(EffectRows):
+class Ordering(EffectCollections):
     """Passes each ordering key to its next effect."""
 
     def unblock(self, effect_ids: Collection[str] = ()) -> Unblocked:
-        rows, limit = self._rows.with_options(codec_options=TOLERANT), self._limits.command_rows
+        limit = self._limits.command_rows
+        effects = self._effects.with_options(codec_options=TOLERANT)
         named = {"_id": {"$in": list(effect_ids)}} if effect_ids else {}
         # The session keeps each read at least as recent as the first, across a failover.
-        with translated(), rows.database.client.start_session(causal_consistency=True) as session:
+        with translated(), self._database.client.start_session(causal_consistency=True) as session:
             query: dict[str, Any] = {**named, "tenant_id": self._tenant, "key_changed": True}
-            found = rows.find(query, ["ordering_key", "state", "claims"], session=session)
+            found = effects.find(query, ["ordering_key", "state", "claims"], session=session)
             changed = list(found.hint("_id_" if named else "key_changed").limit(limit).batch_size(limit))
-            keys = sorted({row["ordering_key"] for row in changed if isinstance(row.get("ordering_key"), str)})
-            if any(row.get("state") != State.DONE for row in changed):  # Far cheaper than the duplicate key errors.
+            keys = sorted({one["ordering_key"] for one in changed if isinstance(one.get("ordering_key"), str)})
+            if any(one.get("state") != State.DONE for one in changed):  # Far cheaper than the duplicate key errors.
                 query = {"tenant_id": self._tenant, "ordering_key": {"$in": keys}, "key_held": True}
-                holders = rows.find(query, ["ordering_key"], session=session).hint("key_held").batch_size(limit + 1)
-                keys = sorted(set(keys).difference(str(row["ordering_key"]) for row in holders))
+                holders = effects.find(query, ["ordering_key"], session=session).hint("key_held").batch_size(limit + 1)
+                keys = sorted(set(keys).difference(str(holder["ordering_key"]) for holder in holders))
             pipeline: list[dict[str, Any]] = [
                 {"$match": {"tenant_id": self._tenant, "ordering_key": {"$in": keys}, "state": State.BLOCKED.value}},
                 {"$sort": {"ordering_key": 1, "position": 1, "_id": 1}},
                 {"$group": {"_id": "$ordering_key", "id": {"$first": "$_id"}, "queue": {"$first": "$queue"}}},
             ]
-            heads = list(rows.aggregate(pipeline, session, hint="ordered", batchSize=limit + 1)) if keys else []
+            heads = list(effects.aggregate(pipeline, session, hint="ordered", batchSize=limit + 1)) if keys else []
         update = edge_update(UNBLOCK, TransitionValues())
         writes = [UpdateOne(edge_filter(UNBLOCK, self._tenant, [one["id"]]), update, hint=_BY_ID) for one in heads]
-        held = write_unless_duplicate(self._rows, writes)
+        held = write_unless_duplicate(self._effects, writes)
         self._clear_flags(changed)
         queues = frozenset(str(one["queue"] or "") for index, one in enumerate(heads) if index not in held)
         return Unblocked(queues, more=len(changed) == limit)
@@ -64,21 +66,21 @@ class OrderedRows(EffectRows):
     def _clear_flags(self, changed: Sequence[Mapping[str, Any]]) -> None:
         """Clear the flags that were read. An effect that has moved on since then has set its flag again."""
         groups: dict[str, list[Mapping[str, Any]]] = defaultdict(list)
-        for row in changed:
-            groups[repr((row.get("state"), row.get("claims")))].append(row)
+        for effect in changed:
+            groups[repr((effect.get("state"), effect.get("claims")))].append(effect)
         writes = []
-        for rows in groups.values():
-            unchanged = {name: {"$eq": rows[0].get(name)} for name in ("state", "claims")}
-            query = {"_id": {"$in": [row["_id"] for row in rows]}, "tenant_id": self._tenant, **unchanged}
+        for group in groups.values():
+            unchanged = {name: {"$eq": group[0].get(name)} for name in ("state", "claims")}
+            query = {"_id": {"$in": ids_of(group)}, "tenant_id": self._tenant, **unchanged}
             writes.append(UpdateMany(query, {"$unset": {"key_changed": ""}}, hint=_BY_ID))
         if writes:
             with translated():
-                self._rows.bulk_write(writes, ordered=False)
+                self._effects.bulk_write(writes, ordered=False)
 
     def key_holder(self, key: str) -> Mapping[str, Any] | None:
         query = {"tenant_id": self._tenant, "ordering_key": key, "key_held": True}
         with translated():
-            return self._rows.with_options(codec_options=TOLERANT).find_one(query, ["state"], hint="key_held")
+            return self._effects.with_options(codec_options=TOLERANT).find_one(query, ["state"], hint="key_held")
 
 
 def task_positions(
@@ -109,6 +111,9 @@ def task_positions(
         reached = {one["_id"]: one["last"] for one in found.batch_size(len(writes) + 1)}
     positions = []
     for counter in ids:
-        positions.append(reached[counter[1]] - remaining[counter] if counter else 0)
-        remaining.subtract([counter] if counter else [])
+        if counter is None:
+            positions.append(0)
+        else:
+            positions.append(reached[counter[1]] - remaining[counter])
+            remaining[counter] -= 1
     return positions

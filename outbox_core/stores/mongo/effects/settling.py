@@ -1,51 +1,39 @@
-"""Recording the outcomes of claimed effects. Run records are written first."""
+"""Recording the outcomes of claimed effects on MongoDB. Run records are written first."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from pymongo import UpdateMany
+from pymongo import UpdateMany, UpdateOne
 from pymongo.errors import BulkWriteError
 
-from outbox_core.effects import states as lifecycle
+from outbox_core.effects import states
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.states import State
 from outbox_core.effects.store import Settled
 from outbox_core.errors import ClaimLostError, TransientError
-from outbox_core.stores.mongo.effects.documents import run_document, run_update
-from outbox_core.stores.mongo.effects.rows import BY_ID, EffectRows
-from outbox_core.stores.mongo.effects.transitions import edge_filter, edge_update
+from outbox_core.stores.codec.effects import EFFECTS, run_document, run_fields, run_filter
+from outbox_core.stores.codec.transitions import edge_filter, edge_update
+from outbox_core.stores.effects import BY_ID
+from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import DRIVER_ERRORS, as_outbox_error, is_contention, translated
 from outbox_core.stores.mongo.inserts import insert_all, only_duplicates, write_unless_duplicate
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.model import Claim, Effect
-    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.effects.outcomes import RunRecord, Settlement
     from outbox_core.effects.states import Edge
 
+    _Run = tuple[str, Effect, Claim, RunRecord]
 
-class SettlingRows(EffectRows):
+
+class Settling(EffectCollections):
     """Settles effects, in batches or inside a transaction."""
-
-    def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
-        ids = list(effect_ids)
-        query = {
-            "_id": {"$in": ids},
-            "tenant_id": self._tenant,
-            "finished_at": {"$type": "date"},
-            "error": None,
-        }
-        with translated():
-            found = self._runs.find(query, {"_id": 1}).hint(BY_ID).batch_size(len(ids) + 1)
-            return frozenset(run["_id"] for run in found)
-
-    def settle(self, claim: Claim, settlements: Mapping[str, Settlement]) -> Settled:
-        return self.settle_claims([(claim, settlements)])
 
     def settle_claims(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> Settled:
         groups: dict[tuple[str, Edge, TransitionValues], list[str]] = defaultdict(list)
@@ -63,7 +51,7 @@ class SettlingRows(EffectRows):
         ]
         try:
             with translated():
-                written = self._rows.bulk_write(writes, ordered=False)
+                written = self._effects.bulk_write(writes, ordered=False)
         except TransientError as error:
             return self._check_settled(expected, error)
         if written.matched_count == len(expected):
@@ -71,45 +59,44 @@ class SettlingRows(EffectRows):
         return self._check_settled(expected, None)
 
     def _check_settled(self, expected: Mapping[str, tuple[str, State]], error: TransientError | None) -> Settled:
-        """Given each effect's claim and new state, determine which were settled and which were lost (E26)."""
+        """Given each effect's claim and new state, determine which were settled and which were lost."""
         query = {"_id": {"$in": list(expected)}, "tenant_id": self._tenants}
-        with translated():
-            rows = self._rows.find(query, {"state": 1, "claim_id": 1}).hint(BY_ID).batch_size(len(expected) + 1)
-            states = {row["_id"]: row["state"] for row in rows if row.get("claim_id") == expected[row["_id"]][0]}
-        if any(state == State.CLAIMED.value for state in states.values()):
+        found = self._find(EFFECTS, query, ["state", "claim_id"], hint=BY_ID, batch_size=len(expected) + 1)
+        current = {one["_id"]: one["state"] for one in found if one.get("claim_id") == expected[one["_id"]][0]}
+        if State.CLAIMED.value in current.values():
             raise error or TransientError("some effects of this claim were not settled")
-        owned = {effect_id for effect_id, state in states.items() if state == expected[effect_id][1].value}
+        owned = {effect_id for effect_id, state in current.items() if state == expected[effect_id][1].value}
         return Settled(frozenset(owned), frozenset(expected) - owned)
 
     def _write_runs(self, claims: Sequence[tuple[Claim, Mapping[str, Settlement]]]) -> None:
-        ran = []
+        inserts: list[_Run] = []
+        upserts: list[_Run] = []
         for claim, settlements in claims:
             for effect in claim.effects:
                 settlement = settlements.get(effect.effect_id)
                 if settlement is not None and settlement.run is not None:
-                    ran.append((self._tenant_of(effect), effect, claim, settlement.run))
-        # A first attempt rarely has a run record yet, and an insert costs a seventh of an upsert.
-        inserts = [one for one in ran if not one[1].attempts]
-        upserts = [one for one in ran if one[1].attempts]
+                    # A first attempt rarely has a run record yet, and an insert costs a seventh of an upsert.
+                    runs = upserts if effect.attempts else inserts
+                    runs.append((self._tenant_of(effect), effect, claim, settlement.run))
         if inserts:
             documents = [run_document(*one) for one in inserts]
             upserts += [inserts[rejection.index] for rejection in insert_all(self._runs, documents)]
         # A duplicate key means that a newer claim wrote the record, so this write is fenced out.
-        write_unless_duplicate(self._runs, [run_update(*one) for one in upserts])
+        write_unless_duplicate(self._runs, [_run_update(*one) for one in upserts])
 
     def _tenant_of(self, effect: Effect) -> str:
         return effect.tenant_id if effect.tenant_id in self._others else self._tenant
 
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
         with translated():
-            self._transition_in(transaction, lifecycle.MARK_CONSUMED, claim, effect_id, TransitionValues())
+            self._transition_in(transaction, states.MARK_CONSUMED, claim, effect_id, TransitionValues())
 
     def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> None:
         session = session_of(transaction)
         effect = next(effect for effect in claim.effects if effect.effect_id == effect_id)
         try:
             if settlement.run is not None:
-                self._runs.bulk_write([run_update(self._tenant, effect, claim, settlement.run)], session=session)
+                self._runs.bulk_write([_run_update(self._tenant, effect, claim, settlement.run)], session=session)
             # The state change comes last. If it matches no effect, the transaction must not commit.
             self._transition_in(transaction, settlement.edge, claim, effect_id, settlement.transition_values())
         except BulkWriteError as error:
@@ -123,7 +110,7 @@ class SettlingRows(EffectRows):
         self, transaction: Transaction, edge: Edge, claim: Claim, effect_id: str, values: TransitionValues
     ) -> None:
         """Apply a transition to one effect in a transaction. Raises ClaimLostError if the claim was lost."""
-        written = self._rows.update_one(
+        written = self._effects.update_one(
             edge_filter(edge, self._tenant, [effect_id], claim.claim_id),
             edge_update(edge, values),
             hint=BY_ID,
@@ -131,3 +118,8 @@ class SettlingRows(EffectRows):
         )
         if written.matched_count != 1:
             raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
+
+
+def _run_update(tenant_id: str, effect: Effect, claim: Claim, run: RunRecord) -> UpdateOne:
+    """Build an upsert that fails with a duplicate key error if a newer claim has written the run record."""
+    return UpdateOne(run_filter(tenant_id, effect, claim), {"$set": run_fields(effect, claim, run)}, upsert=True)

@@ -17,11 +17,11 @@ from outbox_core.lifecycle.consumers import ConsumerSnapshot, LetterState
 from outbox_core.stores.codec.consumer_writes import DUE_NOW, NO_VALUE, Computed
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
 from outbox_core.stores.codec.pauses import PAUSES
+from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.consumers import OPEN_STATES, DocumentConsumers
 from outbox_core.stores.mongo.audit import audited, fresh_key, write_audit
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
 from outbox_core.stores.mongo.documents import decode, raw, readable
-from outbox_core.stores.mongo.effects.transitions import NOW
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.event_log import whole_number
 from outbox_core.stores.mongo.lifecycle.documents import (

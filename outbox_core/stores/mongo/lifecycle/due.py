@@ -10,7 +10,7 @@ from bson import ObjectId
 from outbox_core.errors import TransientError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, SEQUENCES
-from outbox_core.stores.mongo.effects.transitions import NOW
+from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.lifecycle.documents import BY_ID, POLLABLE, from_now, lease_expired
 

@@ -1,4 +1,7 @@
-"""Filters and updates for trigger_effects, derived from the edges of the effect state machine."""
+"""The filter and update of each edge in the state machine of an effect.
+
+MongoDB runs them as they are, and the in-memory store evaluates them with `memory.expressions`.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,7 @@ from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
 from outbox_core.effects.model import RESTORED
 from outbox_core.effects.states import RECLAIM, REPLAY, UNBLOCK, Attempts, Edge, Fence, Flag, Guard, NotBefore, State
 from outbox_core.errors import InvariantError
+from outbox_core.stores.codec.effects import call_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -29,6 +33,12 @@ MALFORMED = {
     ]
 }
 
+_DUE_UNLESS_CLAIMED = {
+    "$cond": [{"$eq": ["$state", State.CLAIMED.value]}, "$not_before", {"$min": ["$not_before", NOW]}]
+}
+REVOKE = [{"$set": {"revoked": True, "not_before": _DUE_UNLESS_CLAIMED}}]
+"""The update that revokes a task. It keeps its state, and a waiting one becomes due so that a worker drops it."""
+
 
 def edge_filter(
     edge: Edge, tenant_id: str | dict[str, Any], effect_ids: Iterable[Any], claim_id: str = ""
@@ -36,16 +46,16 @@ def edge_filter(
     """Return a filter that matches the given effects only if they can take this edge."""
     if edge.fence is Fence.HOLD and not claim_id:
         raise InvariantError(f"{edge.name} without a claim_id")
-    fence = {"claim_id": claim_id} if claim_id and edge.fence is not Fence.MINT else {}
+    query: dict[str, Any] = {"_id": {"$in": list(effect_ids)}, "tenant_id": tenant_id}
+    if claim_id and edge.fence is not Fence.MINT:
+        query["claim_id"] = claim_id
     sources = [source.value for source in edge.sources]
-    return {
-        "_id": {"$in": list(effect_ids)},
-        "tenant_id": tenant_id,
-        **fence,
-        "state": sources[0] if len(sources) == 1 else {"$in": sources},
-        **(DUE if edge.guard in {Guard.DUE, Guard.LEASE_OVER} else {}),
-        **(MALFORMED if edge.guard is Guard.MALFORMED and not claim_id else {}),
-    }
+    query["state"] = sources[0] if len(sources) == 1 else {"$in": sources}
+    if edge.guard in {Guard.DUE, Guard.LEASE_OVER}:
+        query |= DUE
+    if edge.guard is Guard.MALFORMED and not claim_id:
+        query |= MALFORMED
+    return query
 
 
 def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
@@ -64,7 +74,8 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
         }
     if edge.attempts is not Attempts.KEEP:
         fields["attempts"] = _plus_one("attempts") if edge.attempts is Attempts.SPEND else 0
-    if (not_before := _not_before(edge, values)) is not None:
+    not_before = _not_before(edge, values)
+    if not_before is not None:
         fields["not_before"] = not_before
     fields |= _flags(edge) | _ordering(edge)
     if edge is RECLAIM:
@@ -75,7 +86,7 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
         fields |= {"last_error": {"$literal": values.error}, "error_class": {"$literal": values.error_class}}
         fields["traceback"] = {"$literal": values.traceback} if values.traceback else "$$REMOVE"
     if values.retry is not None:
-        fields |= {name: {"$literal": value} for name, value in values.retry.call_fields().items()}
+        fields |= {name: {"$literal": value} for name, value in call_fields(values.retry).items()}
     if values.placement is not None:
         fields |= {name: {"$literal": value} for name, value in values.placement.fields().items()}
     if edge.attempts is Attempts.RESET:

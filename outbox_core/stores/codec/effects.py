@@ -1,0 +1,198 @@
+"""The stored form of effects and run records, in MongoDB and in memory.
+
+To add a stored field, declare it on the new and the claimed effect in `effects.model`, write it in `effect_document` or
+`task_document`, and give it a default in `EffectDocument`.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from pydantic import Field
+
+from outbox_core.common.ids import TASKS, split_key, task_key
+from outbox_core.common.limits import MAX_RESULT_BYTES
+from outbox_core.common.payload import json_bytes, stored_text
+from outbox_core.effects.model import LAUNCH, TASK, Effect, StoredCall, key_of
+from outbox_core.effects.states import State
+from outbox_core.effects.store import CreatedEffect
+from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text, document_id
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Mapping
+
+    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.model import Claim, NewEffect, NewTask
+    from outbox_core.effects.outcomes import RunRecord
+
+EFFECTS = "trigger_effects"
+RUNS = "runs"
+
+
+class EffectDocument(StoredDocument):
+    """The fields that a claim reads. Each becomes the field of the same name in `Effect` or `StoredCall`."""
+
+    effect_id: str = Field(alias="_id")
+    tenant_id: str
+    seq: int
+    event_id: str
+    kind: Text = LAUNCH
+    attributes: StoredAttributes
+    sub_id: Text = ""
+    bot_id: Text = ""
+    attempts: int = Field(default=0, ge=0)
+    claims: int = Field(ge=1)
+    due_at: datetime | None = None
+    created_at: datetime
+    waiting_since: datetime | None = None
+    consume_marked: bool = False
+    trace: dict[str, str] | None = None
+    rank: int = 0
+    queue: Text = ""
+    ordering_key: Text = ""
+    message: str = ""
+    retries: int = Field(default=0, ge=0)
+    revoked: bool = False
+    runs_alone: Any = False
+
+
+def decode_effect(document: dict[str, Any]) -> Effect:
+    """Decode a claimed effect. Raises ValueError if it is malformed.
+
+    The key must match the fields, which rejects an effect forged under another event's key. If only the tenant differs,
+    `owner` reports the key's tenant and execution rejects the effect.
+    """
+    fields = vars(EffectDocument.model_validate(document))
+    effect_id = fields["effect_id"]
+    kind = fields["kind"] or LAUNCH
+    owner = split_key(effect_id)[0]
+    if key_of(kind, owner, fields["event_id"], fields["sub_id"]) not in {effect_id, None}:
+        raise ValueError("the key does not match the effect's kind, tenant, event and subscription")
+    call = (fields.pop("message"), fields.pop("retries"), fields.pop("revoked"))
+    fields["call"] = StoredCall(*call) if kind == TASK else None
+    fields["owner"] = owner
+    fields["kind"] = kind
+    fields["attributes"] = fields["attributes"].to_domain()
+    fields["due_at"] = fields["due_at"] or fields["created_at"]
+    fields["trace"] = fields["trace"] or {}
+    fields["runs_alone"] = fields["runs_alone"] is True
+    return Effect(**fields)
+
+
+def decode_created(document: Mapping[str, Any]) -> CreatedEffect:
+    """Decode what an audit compares, from a document that may be malformed."""
+    try:
+        attributes = StoredAttributes.model_validate(document["attributes"]).to_domain()
+    except (KeyError, ValueError):
+        attributes = None
+    seq = document.get("seq")
+    return CreatedEffect(
+        effect_id=document_id(document),
+        seq=seq if isinstance(seq, int) and not isinstance(seq, bool) else None,
+        event_id=stored_text(document, "event_id"),
+        kind=stored_text(document, "kind"),
+        sub_id=stored_text(document, "sub_id"),
+        attributes=attributes,
+    )
+
+
+def effect_document(effect: NewEffect, now: datetime) -> dict[str, Any]:
+    """Build the document for a new effect of an event."""
+    state = effect.birth.target
+    document = {
+        "_id": effect.effect_id,
+        "tenant_id": effect.tenant_id,
+        "seq": effect.seq,
+        "event_id": effect.event_id,
+        "kind": effect.kind,
+        "state": state.value,
+        "attributes": None if effect.attributes is None else effect.attributes.document(),
+        "sub_id": effect.sub_id,
+        "bot_id": effect.bot_id,
+        "attempts": 0,
+        "claims": int(effect.again),
+        "not_before": effect.not_before or now,
+        "due_at": now,
+        "rank": 0,
+        "claim_id": None,
+        "runs_alone": False,
+        "trace": dict(effect.trace),
+        "created_at": now,
+        "updated_at": now,
+    }
+    if effect.placement:
+        document |= effect.placement.fields()
+    if state is State.FAILED:
+        document |= {"last_error": effect.error, "error_class": effect.error_class}
+    return document
+
+
+def restored_document(effect: NewEffect, now: datetime, request: OperatorRequest) -> dict[str, Any]:
+    """Build the document for an effect that an operator recreates."""
+    entry = {"edge": effect.birth.name, "at": now, "by": request.by, "why": request.why, "operation": request.operation}
+    return {**effect_document(effect, now), "history": [entry]}
+
+
+def task_document(task: NewTask, now: datetime, revocations: Container[object], position: int) -> dict[str, Any]:
+    """Build the document for a new task."""
+    document = {
+        "_id": task_key(task.tenant_id, task.task_id),
+        "tenant_id": task.tenant_id,
+        # Release 0.1.0 would dead-letter an effect without `seq`, `event_id` or `attributes`.
+        "seq": 0,
+        "event_id": task.task_id,
+        "kind": TASK,
+        "state": (State.BLOCKED if task.key else State.PENDING).value,
+        "attributes": {"source": TASK, "type": TASK, "snapshot": {"labels": []}},
+        "sub_id": TASKS,
+        "bot_id": task.bot_id,
+        "attempts": 0,
+        "claims": 0,
+        "not_before": now + task.delay(now),
+        "trace": dict(task.trace),
+        "created_at": now,
+        "updated_at": now,
+        **call_fields(task),
+    }
+    if task.key:
+        document |= task.key.fields(position)
+    if any(key in revocations for key in task.revocation_keys()):
+        document["revoked"] = True
+    return document
+
+
+def call_fields(task: NewTask) -> dict[str, Any]:
+    """Return the stored fields of a task that a retry replaces."""
+    return {"message": task.message, "queue": task.queue or None, "rank": task.rank, "retries": task.retries}
+
+
+def run_document(tenant_id: str, effect: Effect, claim: Claim, run: RunRecord) -> dict[str, Any]:
+    """Build the document for a run record."""
+    return {"_id": effect.effect_id, "tenant_id": tenant_id, **run_fields(effect, claim, run)}
+
+
+def run_fields(effect: Effect, claim: Claim, run: RunRecord) -> dict[str, Any]:
+    """Return the fields of a run record that a later run replaces."""
+    result_fits = run.result is None or json_bytes(run.result, "the result") <= MAX_RESULT_BYTES
+    return {
+        "claims": effect.claims,
+        "claim_id": claim.claim_id,
+        "claimed_by": claim.worker,
+        "bot_id": run.bot_id,
+        "args": dict(run.args),
+        "started_at": run.started_at,
+        "finished_at": run.finished_at,
+        "result": run.result if result_fits else None,
+        "result_dropped": not result_fits,
+        "error": run.error,
+    }
+
+
+def run_filter(tenant_id: str, effect: Effect, claim: Claim) -> dict[str, Any]:
+    """Return a filter that matches an effect's run record unless a newer claim wrote it."""
+    return {
+        "_id": effect.effect_id,
+        "tenant_id": tenant_id,
+        "$or": [{"claims": {"$lt": effect.claims}}, {"claims": effect.claims, "claim_id": claim.claim_id}],
+    }

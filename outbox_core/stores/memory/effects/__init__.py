@@ -1,1 +1,0 @@
-"""Effects and run records in memory."""

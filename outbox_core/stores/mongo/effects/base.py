@@ -1,0 +1,62 @@
+"""The reads and fenced updates on which the MongoDB effect store is built."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.stores.codec.effects import EFFECTS, RUNS
+from outbox_core.stores.codec.transitions import edge_filter, edge_update
+from outbox_core.stores.effects import BY_ID, BaseEffectStore
+from outbox_core.stores.mongo.documents import decode_leniently, raw
+from outbox_core.stores.mongo.errors import translated
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from pymongo.database import Database
+
+    from outbox_core.common.limits import Limits
+    from outbox_core.common.system import Clock, Entropy
+    from outbox_core.effects.outcomes import TransitionValues
+    from outbox_core.effects.states import Edge
+
+
+class EffectCollections(BaseEffectStore):
+    """Access to a tenant's documents in trigger_effects and runs."""
+
+    def __init__(
+        self,
+        database: Database[dict[str, Any]],
+        tenant_id: str,
+        limits: Limits,
+        clock: Clock,
+        entropy: Entropy,
+        others: Sequence[str] = (),
+    ) -> None:
+        super().__init__(tenant_id, limits, clock, entropy, others)
+        self._database = database
+        self._effects = database[EFFECTS]
+        self._runs = database[RUNS]
+
+    def _find(
+        self,
+        collection: str,
+        query: Mapping[str, Any],
+        fields: Sequence[str] | None = None,
+        *,
+        lenient: bool = False,
+        **options: Any,  # noqa: ANN401 - typed in the base class
+    ) -> Sequence[dict[str, Any]]:
+        documents = self._runs if collection == RUNS else self._effects
+        with translated():
+            if lenient:
+                return [decode_leniently(document) for document in raw(documents).find(query, fields, **options)]
+            return list(documents.find(query, fields, **options))
+
+    def _move(self, edge: Edge, effect_ids: Iterable[Any], values: TransitionValues, claim_id: str = "") -> int:
+        ids = list(effect_ids)
+        if not ids:
+            return 0
+        query = edge_filter(edge, self._tenants, ids, claim_id)
+        with translated():
+            return self._effects.update_many(query, edge_update(edge, values), hint=BY_ID).matched_count
