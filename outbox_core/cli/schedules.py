@@ -55,7 +55,7 @@ def list_schedules(*, tenant: str, as_json: bool) -> None:
     with opened() as outbox:
         found = outbox.schedules(tenant)
     if as_json:
-        print_json({"schedules": [asdict(one) for one in found]})
+        print_json({"schedules": [asdict(schedule) for schedule in found]})
         return
     missed = {True: "catch up", False: "skip"}
     print_table(

@@ -50,9 +50,7 @@ _PRIMARY_WITHIN = timedelta(seconds=90)
 
 _SERIES_BY_ENGINE = {"WiredTiger 10.0.": "6.0", "WiredTiger 11.2.": "7.0", "WiredTiger 11.3.": "8.0"}
 
-
 _PING_TIMEOUT_S = 0.3
-
 _REPLY_BYTES = 16_384
 
 _AS_USER = (

@@ -97,7 +97,7 @@ class Background:
     def start(self, job_id: str, job: Job, work: Callable[[], str]) -> None:
         """Run a job in its own thread, and wait briefly for it. Raises InvalidInputError if too many are running."""
         with self._lock:
-            finished = [key for key, one in self.jobs.items() if one.result.done()]
+            finished = [key for key, other in self.jobs.items() if other.result.done()]
             if len(self.jobs) - len(finished) >= _MAX_JOBS:
                 raise InvalidInputError(f"{_MAX_JOBS} actions are running; wait for one, or stop it")
             for key in finished[:-_MAX_KEPT]:

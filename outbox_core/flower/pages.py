@@ -58,7 +58,7 @@ class OverviewPage(Page):
         backlog.pop(REST, None)
         overdue = overview.ticks_overdue.get("sweep")
         hours = 24 if self.given("hours") == "24" else 1
-        failures = {failure.effect_id: (one.minute, failure) for one in activity for failure in one.failures}
+        failures = {failure.effect_id: (period.minute, failure) for period in activity for failure in period.failures}
         return {
             "overview": overview,
             "totals": totals,
@@ -66,7 +66,7 @@ class OverviewPage(Page):
             "last_tick": None if overdue is None else overdue + limits.sweep_tick * TICK_SHARE,
             "ticks_late": overdue is None or overdue > 3 * limits.sweep_tick,
             "hours": hours,
-            "bars": _bars(activity, max([overview.now, *(one.minute for one in activity[-1:])]), hours),
+            "bars": _bars(activity, max([overview.now, *(period.minute for period in activity[-1:])]), hours),
             "failures": sorted(failures.values(), reverse=True)[:_TOP],
             "refresh": 3 if self.application.options.auto_refresh else 0,
         }
@@ -77,8 +77,8 @@ def _bars(activity: Sequence[Activity], now: datetime, minutes: int) -> dict[dat
     width = timedelta(minutes=minutes)
     end = now.replace(second=0, microsecond=0) + timedelta(minutes=1)
     bars = {end - (_BARS - index) * width: Counter[str]() for index in range(_BARS)}
-    for one in activity:
-        bars.get(end + (one.minute - end) // width * width, Counter()).update(done=one.done, failed=one.failed)
+    for period in activity:
+        bars.get(end + (period.minute - end) // width * width, Counter()).update(done=period.done, failed=period.failed)
     return bars
 
 
@@ -115,7 +115,7 @@ class EffectPage(Page):
             arguments = effect["run"].get("args")
         else:
             subscriptions = self.outbox.subscriptions(explanation.tenant_id)
-            arguments = next((one.vars for one in subscriptions if one.sub_id == effect.get("sub_id")), None)
+            arguments = next((sub.vars for sub in subscriptions if sub.sub_id == effect.get("sub_id")), None)
         queue = broker_queue(str(effect.get("queue") or ""))
         refresh = 2 if effect.get("state") in (*LIVE, State.BLOCKED) else 0
         return {
@@ -162,10 +162,12 @@ class _PerTenantPage(Page):
         first, _, last_name = self.given("after").partition("|")
 
         def tenants() -> Iterator[str]:
-            if only := self.given("tenant") or first:
-                yield only
-            if not self.given("tenant"):
-                yield from self.outbox.tenants(having=self.template, after=first)
+            if self.given("tenant"):
+                yield self.given("tenant")
+                return
+            if first:
+                yield first
+            yield from self.outbox.tenants(having=self.template, after=first)
 
         found = (
             (f"{tenant}|{name}", row)
@@ -183,8 +185,8 @@ class SubscriptionsPage(_PerTenantPage):
     template = section = "subscriptions"
 
     def _variables(self) -> dict[str, Any]:
-        paused = {(one.scope.kind, one.scope.tenant_id, one.scope.name) for one in self.outbox.paused()}
-        listing = self.listing(lambda tenant: ((one.sub_id, one) for one in self.outbox.subscriptions(tenant)))
+        paused = {(pause.scope.kind, pause.scope.tenant_id, pause.scope.name) for pause in self.outbox.paused()}
+        listing = self.listing(lambda tenant: ((sub.sub_id, sub) for sub in self.outbox.subscriptions(tenant)))
         return {**listing, "paused": paused}
 
 
@@ -199,7 +201,7 @@ class ConsumersPage(_PerTenantPage):
     def _consumers(self, tenant: str) -> list[tuple[str, Any]]:
         consumers = self.outbox.consumers(tenant)
         stream = consumers.state()
-        return [(one.consumer_id, (one, stream)) for one in consumers.all()]
+        return [(consumer.consumer_id, (consumer, stream)) for consumer in consumers.all()]
 
 
 class PausesPage(Page):

@@ -72,7 +72,8 @@ class BothDatabases:
 
     def dead_tenants(self, after: str, limit: int) -> list[str]:
         """Return a page of the tenants with dead letters in either database."""
-        first, second = self.effects.maintenance, self.lifecycle.maintenance
+        first = self.effects.maintenance
+        second = self.lifecycle.maintenance
         return sorted({*first.dead_tenants(after, limit), *second.dead_tenants(after, limit)})[:limit]
 
     def tenant(self, tenant_id: str) -> TenantStore:

@@ -210,9 +210,9 @@ class _Audit:
     def _record(self, findings: Sequence[Finding]) -> None:
         """Count findings, keep the first MAX_FINDINGS, and pass repairable ones to the repair callback."""
         # Pruning may have overtaken the audit. It deletes no effects, so it cannot explain a missing one.
-        if any(finding.fault is not Fault.ROW_MISSING for finding in findings) and (
-            cursor := self._store.progress.look()
-        ):
+        may_be_pruned = any(finding.fault is not Fault.ROW_MISSING for finding in findings)
+        cursor = self._store.progress.look() if may_be_pruned else None
+        if cursor is not None:
             findings = [
                 finding
                 for finding in findings
