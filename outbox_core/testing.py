@@ -17,7 +17,7 @@ from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.model import Event
 from outbox_core.local import LocalOutbox
-from outbox_core.stores.memory.clock import MemoryClock
+from outbox_core.stores.memory.database import MemoryClock
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -213,9 +213,8 @@ class Wiring(OutboxBase):
         return resources
 
     def _open(self) -> ProcessResources:
-        from outbox_core.stores.mongo.client import connect
+        from outbox_core.stores.mongo.client import connect, may_interrupt
         from outbox_core.stores.mongo.finding import WorkFinder
-        from outbox_core.stores.mongo.interrupt import may_interrupt
         from outbox_core.stores.mongo.retention import EventRetention
         from outbox_core.stores.mongo.store import MongoStore
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, ClassVar, Self
 from outbox_core.dev.programs import DEFAULT_MONGODB, check_mongod, find_mongod, find_postgres, find_redis, runnable
 from outbox_core.dev.supervisor import EmbeddedServerError, Process, Supervisor, lock_file
 from outbox_core.errors import OutboxError
-from outbox_core.stores.mongo.replica_set import await_primary
+from outbox_core.stores.mongo.admin import await_primary
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

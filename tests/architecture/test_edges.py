@@ -71,7 +71,7 @@ READ_THE_DRIVERS_ERRORS = {
     "schema.py": "a collection, or a record of a step, that another process made meanwhile",
     "documents.py": "what does not decode becomes a ValueError, document by document",
     "metrics.py": "a duplicate of the upsert that makes a counter or an alarm: another process made it",
-    "replica_set.py": "a member that changes its state refuses anything; it is asked again until a deadline",
+    "admin.py": "a member that changes its state refuses anything; it is asked again until a deadline",
 }
 """Modules of stores/mongo that name an error of pymongo or bson, and what for."""
 

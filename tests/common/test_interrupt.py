@@ -23,8 +23,7 @@ from outbox_core.events.bots import Bot
 from outbox_core.events.drain import drain_tenant
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.runtime import Runtime
-from outbox_core.stores.mongo.client import connect
-from outbox_core.stores.mongo.interrupt import may_interrupt
+from outbox_core.stores.mongo.client import connect, may_interrupt
 from outbox_core.stores.mongo.store import MongoStore
 from outbox_core.worker.slice import run_slice
 from tests.harness.examples import new_event, subscription

@@ -5,9 +5,7 @@ from __future__ import annotations
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.stores.memory.clock import MemoryClock
-from outbox_core.stores.memory.database import UNIQUE
-from outbox_core.stores.memory.documents import storable_document
+from outbox_core.stores.memory.database import UNIQUE, MemoryClock, storable_document
 from outbox_core.stores.memory.store import MemoryStore
 from tests.harness.base import Document, Harness
 

@@ -1,1 +1,1 @@
-"""In-memory implementations of the ports, for a single process with no external services."""
+"""The in-memory store, for a single process with no external services."""

@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import join_key, require_own
 from outbox_core.errors import ContentionError
 from outbox_core.stores.codec.audit import audit_document, decode_audit
-from outbox_core.stores.memory.documents import storable_document
-from outbox_core.stores.memory.transactions import inside
+from outbox_core.stores.memory.database import inside, storable_document
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

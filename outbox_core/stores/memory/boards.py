@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import join_key, require_own
 from outbox_core.errors import BoardNotFoundError, CardNotFoundError, ContentionError
 from outbox_core.stores.codec.boards import binding_or_error, decode_board, decode_card, encode_board, encode_card
-from outbox_core.stores.memory.documents import require_storable
-from outbox_core.stores.memory.transactions import inside
+from outbox_core.stores.memory.database import inside, require_storable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""The in-memory database: collections, unique indexes and transactions behind one lock.
+"""The in-memory database: a clock, and collections, unique indexes and transactions behind one lock.
 
 Writes replace documents and never mutate them, so a snapshot is a shallow copy of the tables. A transaction buffers its
 writes until it commits. As in MongoDB, it locks the keys it writes, and a second transaction that writes them gets
@@ -7,20 +7,25 @@ ContentionError. A non-transactional write, which would block in MongoDB, raises
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from collections.abc import Hashable
-from datetime import datetime
-from threading import RLock
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from threading import Lock, RLock
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
 from outbox_core.effects.states import State
-from outbox_core.errors import ContentionError, TransientError
+from outbox_core.errors import ContentionError, InvalidInputError, InvariantError, TransientError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
+    from contextlib import AbstractContextManager
 
-    from outbox_core.stores.memory.clock import MemoryClock
+    from outbox_core.common.transactions import CallersTransaction, Transaction
+
+FROZEN_START = datetime(2030, 1, 1, tzinfo=UTC)
 
 Document = dict[str, Any]
 Table = dict[Hashable, Any]
@@ -36,6 +41,51 @@ TIME_TO_LIVE = {
     "runs": ("finished_at", RUN_TTL, None),
 }
 """The timestamp field, retention period and required state of each TTL index."""
+
+_MAX_DEPTH = 100
+_INTEGERS = range(-(2**63), 2**63)
+
+
+class MemoryClock:
+    """A server clock that tests can adjust. It also implements the process's Clock.
+
+    A frozen clock moves only through `advance` and `sleep`, so waits are instant. A ticking clock follows real time.
+    """
+
+    def __init__(self, start: datetime | None = None, *, frozen: bool = False) -> None:
+        self._frozen = frozen
+        self._start = start or (FROZEN_START if frozen else datetime.now(UTC))
+        self._began = time.monotonic()
+        self._moved = timedelta(0)
+        self._lock = Lock()
+
+    def now(self) -> datetime:
+        """Return the server's time: aware UTC, whole milliseconds."""
+        return truncated(self._start + timedelta(seconds=self.monotonic()))
+
+    def advance(self, delta: timedelta) -> None:
+        """Advance the clock. A negative delta simulates a server clock that moves backward."""
+        with self._lock:
+            self._moved += delta
+
+    def monotonic(self) -> float:
+        """Return the seconds since the clock was created, including adjustments."""
+        with self._lock:
+            ran = 0.0 if self._frozen else time.monotonic() - self._began
+            return ran + self._moved.total_seconds()
+
+    def sleep(self, seconds: float) -> None:
+        """Sleep, or advance the clock if it is frozen."""
+        if self._frozen:
+            self.advance(timedelta(seconds=seconds))
+        else:
+            time.sleep(seconds)
+
+
+def truncated(instant: datetime) -> datetime:
+    """Convert a time to its stored precision: UTC, whole milliseconds."""
+    utc = instant.astimezone(UTC)
+    return utc.replace(microsecond=utc.microsecond // 1_000 * 1_000)
 
 
 class MemoryDatabase:
@@ -202,3 +252,81 @@ class MemoryTransaction:
 
 def _index(collection: str, pattern: tuple[str, ...]) -> str:
     return f"{collection} by {', '.join(pattern)}"
+
+
+class MemoryTransactions:
+    """The Transactions of the in-memory database."""
+
+    def __init__(self, database: MemoryDatabase) -> None:
+        self._database = database
+
+    @contextmanager
+    def begin(self) -> Iterator[Transaction]:
+        with self._database.lock:
+            transaction = self._database.begin()
+        try:
+            yield transaction
+        finally:
+            transaction.undo()
+
+    def adopt(self, session: object) -> AbstractContextManager[CallersTransaction]:
+        """Raise InvalidInputError: this store has no sessions."""
+        raise InvalidInputError(
+            f"session: the in-memory store does not support sessions, got {type(session).__name__}; "
+            "append with run_in_transaction, or in a bot with run.transaction.append"
+        )
+
+
+def inside(transaction: Transaction | None) -> MemoryTransaction | None:
+    """Narrow a transaction to MemoryTransaction. Raises InvariantError if it belongs to another store."""
+    if transaction is None or isinstance(transaction, MemoryTransaction):
+        return transaction
+    raise InvariantError(f"the in-memory store cannot use a {type(transaction).__name__}")
+
+
+def storable_document(document: Mapping[str, Any]) -> Document:
+    """Return a document as MongoDB would read it back. Raises ValueError if it cannot be stored."""
+    stored: Document = storable(dict(document))
+    return stored
+
+
+def require_storable(document: Mapping[str, Any], what: str) -> Document:
+    """Like `storable_document`, for a caller's data. Raises InvalidInputError that names `what`."""
+    try:
+        return storable_document(document)
+    except ValueError as error:
+        raise InvalidInputError(f"{what} cannot be stored: {error}") from error
+
+
+def storable(value: Any, depth: int = 0) -> Any:  # noqa: ANN401 - any value
+    """Copy a value as MongoDB would read it back, with lists for tuples and times truncated to milliseconds.
+
+    Raises ValueError for non-string keys, integers over 64 bits and unsupported types.
+    """
+    if depth > _MAX_DEPTH:
+        raise ValueError(f"nested deeper than {_MAX_DEPTH}")
+    match value:
+        case None | bool() | float() | bytes():
+            return value
+        case int():
+            if value not in _INTEGERS:
+                raise ValueError("an integer over 64 bits")
+            return int(value)
+        case str():
+            value.encode()  # A lone surrogate is a UnicodeEncodeError, which is a ValueError.
+            return str.__str__(value)  # Bypass the __str__ of subclasses such as enums.
+        case datetime():
+            return truncated(value)
+        case dict():
+            return {_key(key): storable(item, depth + 1) for key, item in value.items()}
+        case list() | tuple():
+            return [storable(item, depth + 1) for item in value]
+        case _:
+            raise ValueError(f"a {type(value).__name__}")
+
+
+def _key(key: object) -> str:
+    if not isinstance(key, str) or "\0" in key:
+        raise ValueError(f"the key {key!r:.80}")
+    key.encode()
+    return key

@@ -38,10 +38,9 @@ from outbox_core.stores.codec.effects import (
 from outbox_core.stores.codec.transitions import REVOKE, edge_filter, edge_update
 from outbox_core.stores.effects import CLAIM_ORDER, BaseEffectStore, ids_of
 from outbox_core.stores.memory.audit import MemoryAuditLog
-from outbox_core.stores.memory.documents import storable_document
+from outbox_core.stores.memory.database import inside, storable_document
 from outbox_core.stores.memory.expressions import matches, select, updated
 from outbox_core.stores.memory.limiters import MemoryLimiters
-from outbox_core.stores.memory.transactions import inside
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS
-from outbox_core.stores.memory.documents import storable_document
+from outbox_core.stores.memory.database import storable_document
 from outbox_core.stores.memory.effects import due_time
 from outbox_core.stores.memory.lifecycle.consumers import is_pollable
 

@@ -8,10 +8,9 @@ from outbox_core.common.ids import require_id
 from outbox_core.store import TenantStore
 from outbox_core.stores.memory.audit import MemoryAuditLog
 from outbox_core.stores.memory.boards import MemoryBoards, MemoryCards
-from outbox_core.stores.memory.database import MemoryDatabase
-from outbox_core.stores.memory.drain_progress import MemoryDrainProgress
+from outbox_core.stores.memory.database import MemoryDatabase, MemoryTransactions
 from outbox_core.stores.memory.effects import MemoryEffectStore
-from outbox_core.stores.memory.event_log import MemoryEventLog
+from outbox_core.stores.memory.events import MemoryDrainProgress, MemoryEventLog, MemorySubscriptions
 from outbox_core.stores.memory.group import MemoryGroup
 from outbox_core.stores.memory.lifecycle.consumers import MemoryConsumers
 from outbox_core.stores.memory.lifecycle.stream import MemoryLifecycleStream
@@ -21,15 +20,13 @@ from outbox_core.stores.memory.metrics import MemoryMetricsStore
 from outbox_core.stores.memory.pauses import MemoryPauses
 from outbox_core.stores.memory.schedules import MemorySchedules
 from outbox_core.stores.memory.search import MemorySearch
-from outbox_core.stores.memory.subscriptions import MemorySubscriptions
-from outbox_core.stores.memory.transactions import MemoryTransactions
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
-    from outbox_core.stores.memory.clock import MemoryClock
+    from outbox_core.stores.memory.database import MemoryClock
 
 
 class MemoryStore:

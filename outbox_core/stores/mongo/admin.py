@@ -1,20 +1,22 @@
-"""Administrative commands: roles, sharding, the checks of `outbox doctor`, and repairs after a restore."""
+"""Administrative commands: roles, sharding, health checks, repairs after a restore, and replica set initiation."""
 
 from __future__ import annotations
 
+import time
 from datetime import timedelta
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import pymongo
-from pymongo import UpdateOne
+from pymongo import MongoClient, UpdateOne
+from pymongo.errors import PyMongoError
 
 from outbox_core.common.ids import is_id, join_key
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.effects.model import RESTORED, TASK
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.states import QUARANTINE, UNFINISHED, State
-from outbox_core.errors import ConfigurationError
+from outbox_core.errors import ConfigurationError, TransientError
 from outbox_core.events.subscriptions import BOARD_MODE
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.audit import audit_document
@@ -22,13 +24,14 @@ from outbox_core.stores.codec.lifecycle import LETTERS
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
 from outbox_core.stores.effects import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.audit import AUDIT
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.clock import server_now
+from outbox_core.stores.mongo.client import TOLERANT, server_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.schema import INDEX_BUILD_S, STEPS, ensure_shard_indexes, require_fit
 from outbox_core.telemetry.metrics import sequence_or_zero
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from pymongo.database import Database
 
     from outbox_core.effects.dead_letters import OperatorRequest
@@ -75,6 +78,9 @@ _COUNTERS = {
     },
 }
 """Each counter, and the fields that hold numbers which it has issued."""
+
+_POLL_S = 0.01
+_CALL_TIMEOUT_MS = 2_000
 
 
 def _actions(role: str) -> dict[str, set[str]]:
@@ -237,3 +243,71 @@ class MongoRestore:
             while batch := list(islice(writes, MAX_COMMAND_ROWS)):
                 effects.bulk_write(batch)
         return total
+
+
+def await_primary(
+    host: str,
+    port: int,
+    *,
+    replica_set: str,
+    within: timedelta,
+    pid: int,
+    alive: Callable[[], bool],
+) -> None:
+    """Initiate the set if it is new, correct its address if that changed, wait for the primary.
+
+    Idempotent, and safe to call after a crash. The set must have exactly one member.
+
+    Args:
+        host: the member's host in the replica set configuration.
+        port: the member's port.
+        replica_set: the name that the server was started with.
+        within: the overall timeout.
+        pid: the server's process id; another server on the port is not modified.
+        alive: whether the server's process still runs.
+
+    Raises:
+        TransientError: there is no primary in time, or the process ended.
+    """
+    deadline = time.monotonic() + within.total_seconds()
+    last: str = "no response"
+    client: MongoClient[dict[str, Any]] = MongoClient(
+        host,
+        port,
+        directConnection=True,
+        serverSelectionTimeoutMS=_CALL_TIMEOUT_MS,
+        connectTimeoutMS=_CALL_TIMEOUT_MS,
+        socketTimeoutMS=_CALL_TIMEOUT_MS,
+    )
+    with client:
+        while alive() and time.monotonic() < deadline:
+            try:
+                if _advance(client, f"{host}:{port}", replica_set, pid):
+                    return
+            except PyMongoError as error:
+                # The member drops connections and rejects commands while it changes state.
+                last = str(error)
+            time.sleep(_POLL_S)
+    raise TransientError(f"the replica set {replica_set} has no primary at {host}:{port}: {last}")
+
+
+def _advance(client: MongoClient[dict[str, Any]], address: str, replica_set: str, pid: int) -> bool:
+    """Perform the next setup step. Return whether the member is primary."""
+    if client.admin.command("serverStatus")["pid"] != pid:
+        return False  # Another server took the port, so ours is about to exit.
+    hello = client.admin.command("hello")
+    if hello.get("isWritablePrimary"):
+        return True
+    if not hello.get("isreplicaset"):
+        return False  # A member of a valid set: its election is under way.
+    # No valid configuration: none stored, or one that does not name this address.
+    stored = client.local["system.replset"].find_one()
+    if stored is None:
+        member = {"_id": 0, "host": address}
+        client.admin.command("replSetInitiate", {"_id": replica_set, "members": [member]})
+    elif [member["host"] for member in stored["members"]] != [address]:
+        stored["members"] = stored["members"][:1]
+        stored["members"][0]["host"] = address
+        stored["version"] += 1
+        client.admin.command("replSetReconfig", stored, force=True)
+    return False

@@ -1,11 +1,16 @@
-"""The MongoDB connection. Every option that correctness depends on is set explicitly."""
+"""The MongoDB connection: its options, the server's time, and when the driver may be interrupted.
+
+Every option that correctness depends on is set explicitly.
+"""
 
 from __future__ import annotations
 
 import logging
-from datetime import UTC
+import sys
+from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 from bson.codec_options import CodecOptions, DatetimeConversion
 from pymongo import MongoClient
@@ -14,10 +19,13 @@ from pymongo.read_preferences import Primary
 from pymongo.uri_parser import split_options
 from pymongo.write_concern import WriteConcern
 
+from outbox_core.common.system import SystemClock
 from outbox_core.errors import ConfigurationError
 from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
+    from types import FrameType
+
     from pymongo.database import Database
 
     from outbox_core.common.limits import Limits
@@ -32,6 +40,14 @@ CODEC = CodecOptions[dict[str, Any]](
 
 TOLERANT = CODEC.with_options(unicode_decode_error_handler="replace")
 """For cross-tenant reads: invalid UTF-8 in one tenant's document must not fail the read for all tenants."""
+
+_MAX_READING_AGE_S = 10.0
+_readings: WeakKeyDictionary[object, tuple[datetime, float]] = WeakKeyDictionary()
+_clock = SystemClock()
+
+_DRIVER = frozenset({"pymongo", "bson", "gridfs"})
+_WAITING = "pymongo.network_layer"
+"""Safe to interrupt: any exception during network I/O makes the driver close the connection."""
 
 
 def connect(url: str, db_name: str, limits: Limits) -> Database[dict[str, Any]]:
@@ -93,3 +109,41 @@ def _require_known_options(url: str) -> None:
             raise ConfigurationError(
                 f"option {name!r} is unknown or has an invalid value; correct or remove it"
             ) from None
+
+
+def server_now(database: Database[dict[str, Any]]) -> datetime:
+    """Read the primary's time."""
+    with translated():
+        now: datetime = database.aggregate([{"$documents": [{"now": "$$NOW"}]}]).next()["now"]
+    return now
+
+
+def estimated_now(database: Database[dict[str, Any]]) -> datetime:
+    """Extrapolate from a recent reading, because an insert cannot use $$NOW. Lags by at most one round trip."""
+    key = database.client.options  # Unlike the client, it is hashed by identity.
+    reading = _readings.get(key)
+    if reading is None or _clock.monotonic() - reading[1] > _MAX_READING_AGE_S:
+        reading = (server_now(database), _clock.monotonic())
+        _readings[key] = reading
+    return reading[0] + timedelta(seconds=_clock.monotonic() - reading[1])
+
+
+def may_interrupt(frame: FrameType | None) -> bool:
+    """Return whether an asynchronous exception may be raised in this frame.
+
+    Between a request and its response, the driver would return the connection to the pool with the response unread. The
+    next command on it, possibly a transaction abort, would fail. In logging code, a lock could stay held. Both windows
+    are brief.
+    """
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__", ""))
+        root = module.partition(".")[0]
+        if module == _WAITING:
+            return True
+        if root in _DRIVER or root == "logging":
+            return False
+        if root not in sys.stdlib_module_names:
+            # User code, even if called by the driver.
+            return True
+        frame = frame.f_back
+    return True

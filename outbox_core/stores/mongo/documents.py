@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any
 
 import bson
 from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.dbref import DBRef
+from bson.decimal128 import Decimal128
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
@@ -67,3 +69,18 @@ def readable(document: RawBSONDocument) -> dict[str, Any]:
         with suppress(BSONError, OverflowError):
             return bson.decode(document.raw, _READABLE)
         return {}
+
+
+def whole_number(number: object) -> int | None:
+    """Convert a stored number to int. Return None if it is not a whole number.
+
+    The unique index treats 2, 2.0 and decimal 2 as equal, so any of them occupies the sequence number.
+    """
+    exact = number.to_decimal() if isinstance(number, Decimal128) else number
+    if not isinstance(exact, int | float | Decimal):
+        return None
+    try:
+        whole = int(exact)
+    except (ValueError, OverflowError):  # NaN or infinity.
+        return None
+    return whole if whole == exact else None

@@ -12,8 +12,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.model import TASK
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE, NOW
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.clock import estimated_now
+from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.maintenance import distinct_values
 

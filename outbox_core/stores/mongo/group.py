@@ -15,10 +15,9 @@ from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.subscriptions import Subscription
 from outbox_core.store import MAX_SUBSCRIPTIONS, Undrained
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
-from outbox_core.stores.mongo.drain_progress import CURSOR_FIELDS, MongoDrainProgress
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.event_log import decode_entry
+from outbox_core.stores.mongo.events import CURSOR_FIELDS, MongoDrainProgress, decode_entry
 from outbox_core.stores.mongo.subscriptions import decode_subscription
 
 if TYPE_CHECKING:

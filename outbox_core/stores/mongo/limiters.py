@@ -12,8 +12,7 @@ from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.effects import BY_ID, CLAIM_ORDER
-from outbox_core.stores.mongo.client import LOCAL, TOLERANT
-from outbox_core.stores.mongo.clock import server_now
+from outbox_core.stores.mongo.client import LOCAL, TOLERANT, server_now
 from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:

@@ -15,8 +15,7 @@ from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.lifecycle import LETTERS, SEQUENCES
 from outbox_core.stores.codec.transitions import LAST_DATE, NOW
 from outbox_core.stores.effects import STATE_INDEX
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.clock import server_now
+from outbox_core.stores.mongo.client import TOLERANT, server_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.lifecycle.due import due_consumers
 from outbox_core.stores.mongo.schema import apply_steps, pending_steps

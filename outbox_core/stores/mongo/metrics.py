@@ -20,8 +20,7 @@ from outbox_core.lifecycle.consumers import LetterState, lag
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
 from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
 from outbox_core.stores.effects import LIVE_STATES, STATE_INDEX
-from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.clock import estimated_now, server_now
+from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.schema import pending_steps
 from outbox_core.telemetry.metrics import (

@@ -9,9 +9,8 @@ from outbox_core.common.ids import require_id
 from outbox_core.store import TenantStore
 from outbox_core.stores.mongo.audit import MongoAuditLog
 from outbox_core.stores.mongo.boards import MongoBoards, MongoCards
-from outbox_core.stores.mongo.drain_progress import MongoDrainProgress
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
-from outbox_core.stores.mongo.event_log import MongoEventLog
+from outbox_core.stores.mongo.events import MongoDrainProgress, MongoEventLog
 from outbox_core.stores.mongo.group import MongoGroup
 from outbox_core.stores.mongo.lifecycle.consumers import MongoConsumers
 from outbox_core.stores.mongo.lifecycle.stream import MongoLifecycleStream

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from outbox_core.events.bots import Bot, Run
     from outbox_core.events.model import Event
     from outbox_core.store import Store, TenantStore
-    from outbox_core.stores.memory.clock import MemoryClock
+    from outbox_core.stores.memory.database import MemoryClock
     from tests.harness.base import Document
     from tests.simulation.interleave.scheduler import Actor, Scheduler
 

@@ -17,11 +17,9 @@ from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, consumer_of, cu
 from outbox_core.stores.codec.pauses import PAUSES
 from outbox_core.stores.consumers import OPEN_STATES, DocumentConsumers
 from outbox_core.stores.memory.audit import MemoryAuditLog
-from outbox_core.stores.memory.database import Document
-from outbox_core.stores.memory.documents import storable_document
+from outbox_core.stores.memory.database import Document, inside, storable_document
 from outbox_core.stores.memory.lifecycle.stream import MemoryLifecycleStream
 from outbox_core.stores.memory.pauses import write_pause, write_resumption
-from outbox_core.stores.memory.transactions import inside
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -10,8 +10,7 @@ from outbox_core.errors import EventConflictError
 from outbox_core.lifecycle.events import LifecycleChange, LifecycleEvent, event_type, numbered
 from outbox_core.lifecycle.store import StreamPage
 from outbox_core.stores.codec.lifecycle import OUTBOX, SEQUENCES, damaged_counter, entry_of, event_document
-from outbox_core.stores.memory.documents import storable_document
-from outbox_core.stores.memory.transactions import inside
+from outbox_core.stores.memory.database import inside, storable_document
 
 if TYPE_CHECKING:
     from datetime import timedelta

@@ -17,10 +17,9 @@ from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE, NOW, edg
 from outbox_core.stores.effects import BY_ID, LIVE_STATES, STATE_INDEX, ids_of
 from outbox_core.stores.mongo.audit import audited, write_audits
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
-from outbox_core.stores.mongo.documents import raw, readable
+from outbox_core.stores.mongo.documents import raw, readable, whole_number
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.event_log import whole_number
 from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.limiters import MongoLimiters
 from outbox_core.stores.mongo.transactions import session_of

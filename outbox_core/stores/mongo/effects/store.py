@@ -14,8 +14,7 @@ from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRo
 from outbox_core.stores.codec.effects import EFFECTS, effect_document, task_document
 from outbox_core.stores.codec.transitions import REVOKE
 from outbox_core.stores.effects import BY_ID
-from outbox_core.stores.mongo.client import TOLERANT, database_of
-from outbox_core.stores.mongo.clock import estimated_now
+from outbox_core.stores.mongo.client import TOLERANT, database_of, estimated_now
 from outbox_core.stores.mongo.effects.claiming import Claiming
 from outbox_core.stores.mongo.effects.operations import Operations
 from outbox_core.stores.mongo.effects.ordering import Ordering, task_positions

@@ -21,9 +21,8 @@ from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.consumers import OPEN_STATES, DocumentConsumers
 from outbox_core.stores.mongo.audit import audited, fresh_key, write_audit
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
-from outbox_core.stores.mongo.documents import decode, raw, readable
+from outbox_core.stores.mongo.documents import decode, raw, readable, whole_number
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.event_log import whole_number
 from outbox_core.stores.mongo.lifecycle.documents import (
     BY_ID,
     POLLABLE,

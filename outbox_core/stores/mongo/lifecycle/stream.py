@@ -14,9 +14,8 @@ from outbox_core.lifecycle.store import StreamPage
 from outbox_core.stores.codec.base import StoredDocument, Whole, why_invalid
 from outbox_core.stores.codec.lifecycle import OUTBOX, SEQUENCES, damaged_counter, event_document
 from outbox_core.stores.codec.transitions import NOW
-from outbox_core.stores.mongo.documents import decode_leniently, raw
+from outbox_core.stores.mongo.documents import decode_leniently, raw, whole_number
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.event_log import whole_number
 from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.lifecycle.documents import before_now, decode_entry
 from outbox_core.stores.mongo.transactions import session_of
