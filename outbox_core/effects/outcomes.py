@@ -210,7 +210,7 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
             return Settlement(edge=states.REFUSE, error=bounded(error), error_class="CrossTenant")
         case Hung():
             error = f"claimed {effect.claims} times without finishing; no attempts remain"
-            return Settlement(edge=states.PARK_HUNG, error=error, error_class="NeverCameBack")
+            return Settlement(edge=states.DEAD_LETTER_HUNG, error=error, error_class="NeverCameBack")
         case Paused():
             return Settlement(edge=states.PAUSE)
         case Rerouted(placement):

@@ -64,7 +64,7 @@ class NotBefore(StrEnum):
     AT_LEAST_NOW = "now, unless later"
     LEASE = "now + lease"
     DELAY = "now + delay"
-    GIVEN_BACK = "due_at"
+    DUE_AT = "due_at"
 
 
 class Flag(StrEnum):
@@ -115,10 +115,10 @@ MATERIALIZE = Edge(name="materialize", sources=(), target=State.PENDING, fence=F
 BORN_PAUSED = Edge(name="born_paused", sources=(), target=State.PAUSED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="O09")  # noqa: E501
 BORN_DEAD = Edge(name="born_dead", sources=(), target=State.FAILED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="E08")  # noqa: E501
 CLAIM = Edge(name="claim", sources=_PENDING, guard=Guard.DUE, target=State.CLAIMED, fence=Fence.MINT, not_before=NotBefore.LEASE, due_at=Flag.SET, promise="E25")  # noqa: E501
-RECLAIM = Edge(name="reclaim", sources=_CLAIMED, guard=Guard.LEASE_OVER, target=State.PENDING, fence=Fence.NONE, attempts=Attempts.SPEND, not_before=NotBefore.GIVEN_BACK, runs_alone=Flag.SET, remembered=True, promise="E28")  # noqa: E501
+RECLAIM = Edge(name="reclaim", sources=_CLAIMED, guard=Guard.LEASE_OVER, target=State.PENDING, fence=Fence.NONE, attempts=Attempts.SPEND, not_before=NotBefore.DUE_AT, runs_alone=Flag.SET, remembered=True, promise="E28")  # noqa: E501
 RENEW = Edge(name="renew", sources=_CLAIMED, target=State.CLAIMED, not_before=NotBefore.LEASE, promise="E32")
 MARK_CONSUMED = Edge(name="mark_consumed", sources=_CLAIMED, target=State.CLAIMED, consumed=Flag.SET, promise="E36")
-PARK_HUNG = Edge(name="park_hung", sources=_CLAIMED, target=State.FAILED, remembered=True, promise="E29")
+DEAD_LETTER_HUNG = Edge(name="park_hung", sources=_CLAIMED, target=State.FAILED, remembered=True, promise="E29")
 DONE = Edge(name="done", sources=_CLAIMED, target=State.DONE, done_at=Flag.SET, promise="E35")
 DROP = Edge(name="drop", sources=_CLAIMED, target=State.DONE, done_at=Flag.SET, promise="E34")
 REFUSE = Edge(name="refuse", sources=_CLAIMED, target=State.FAILED, remembered=True, promise="E24")
@@ -126,10 +126,10 @@ RETRY = Edge(name="retry", sources=_CLAIMED, target=State.PENDING, attempts=Atte
 RETRY_LATER = Edge(name="retry_later", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.DELAY, runs_alone=Flag.CLEAR, waiting=Flag.SET, promise="E33")  # noqa: E501
 RETRY_TASK = Edge(name="retry_task", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.DELAY, runs_alone=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="T04")  # noqa: E501
 PASS_OVER = Edge(name="pass_over", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.DELAY, promise="E23")
-RELEASE = Edge(name="release", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.GIVEN_BACK, promise="E41")
+RELEASE = Edge(name="release", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.DUE_AT, promise="E41")
 FAIL = Edge(name="fail", sources=_CLAIMED, target=State.FAILED, attempts=Attempts.SPEND, remembered=True, promise="E33")
-PARK_MALFORMED = Edge(name="park_malformed", sources=_PENDING + _CLAIMED, guard=Guard.MALFORMED, target=State.FAILED, fence=Fence.NONE, remembered=True, promise="E45")  # noqa: E501
-PAUSE = Edge(name="pause", sources=_CLAIMED, target=State.PAUSED, not_before=NotBefore.GIVEN_BACK, promise="O09")
+DEAD_LETTER_MALFORMED = Edge(name="park_malformed", sources=_PENDING + _CLAIMED, guard=Guard.MALFORMED, target=State.FAILED, fence=Fence.NONE, remembered=True, promise="E45")  # noqa: E501
+PAUSE = Edge(name="pause", sources=_CLAIMED, target=State.PAUSED, not_before=NotBefore.DUE_AT, promise="O09")
 PAUSE_DUE = Edge(name="lay_down", sources=_PENDING, target=State.PAUSED, fence=Fence.NONE, promise="O09")
 RESUME = Edge(name="resume", sources=_PAUSED, target=State.PENDING, fence=Fence.NONE, promise="O09")
 REPLAY = Edge(name="replay", sources=_FAILED, target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, runs_alone=Flag.CLEAR, done_at=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="O01")  # noqa: E501
@@ -139,8 +139,8 @@ CANCEL = Edge(name="cancel", sources=_PENDING + _PAUSED + _BLOCKED, target=State
 RUN_NOW = Edge(name="run_now", sources=_PENDING, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.NOW, remembered=True, promise="O12")  # noqa: E501
 BORN_BLOCKED = Edge(name="born_blocked", sources=(), target=State.BLOCKED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="F03")  # noqa: E501
 UNBLOCK = Edge(name="unblock", sources=_BLOCKED, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.AT_LEAST_NOW, promise="F03")  # noqa: E501
-BLOCK = Edge(name="block", sources=_CLAIMED, target=State.BLOCKED, not_before=NotBefore.GIVEN_BACK, promise="F04")
-REROUTE = Edge(name="reroute", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.GIVEN_BACK, promise="F04")
+BLOCK = Edge(name="block", sources=_CLAIMED, target=State.BLOCKED, not_before=NotBefore.DUE_AT, promise="F04")
+REROUTE = Edge(name="reroute", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.DUE_AT, promise="F04")
 QUARANTINE = Edge(name="quarantine", sources=UNFINISHED, guard=Guard.RESTORED, target=State.FAILED, fence=Fence.NONE, remembered=True, promise="O10")  # noqa: E501
 # fmt: on
 

@@ -163,7 +163,7 @@ class BaseEffectStore(ABC):
 
     def _dead_letter_malformed(self, effect_ids: Sequence[Any], reason: str, claim_id: str = "") -> int:
         values = TransitionValues(error=bounded(f"malformed: {reason}"), error_class=MALFORMED_ROW)
-        return self._move(states.PARK_MALFORMED, effect_ids, values, claim_id)
+        return self._move(states.DEAD_LETTER_MALFORMED, effect_ids, values, claim_id)
 
     # Pauses
 

@@ -50,13 +50,13 @@ def comes_back(edge: Edge) -> set[NotBefore]:
         case lifecycle.REPLAY | lifecycle.RUN_NOW:
             return {NotBefore.NOW}
         case _:
-            return {NotBefore.DELAY, NotBefore.GIVEN_BACK}
+            return {NotBefore.DELAY, NotBefore.DUE_AT}
 
 
 def lies_down(edge: Edge) -> NotBefore:
     """Return where the due time of a row that comes to be paused is from: a claimed one's is its lease's end."""
     if State.CLAIMED in edge.sources:
-        return NotBefore.GIVEN_BACK
+        return NotBefore.DUE_AT
     return NotBefore.KEEP if edge.sources else NotBefore.NOW
 
 
@@ -242,7 +242,7 @@ def test_what_this_worker_does_not_know_is_passed_over_for_as_long_as_it_has_wai
 def test_a_row_of_a_paused_rule_waits_at_its_old_place_with_its_attempts() -> None:
     settled = _settle(Paused(), _effect(attempts=3))
     assert (settled.edge, settled.edge.attempts) == (lifecycle.PAUSE, Attempts.KEEP)
-    assert settled.edge.not_before is NotBefore.GIVEN_BACK
+    assert settled.edge.not_before is NotBefore.DUE_AT
 
 
 @pytest.mark.promise("O01")
@@ -267,7 +267,7 @@ def test_each_failure_has_a_class_that_dead_letters_are_told_apart_by(outcome: O
 def test_another_tenants_row_is_refused_and_a_hung_one_parked() -> None:
     assert _settle(Refused("another tenant's")).edge is lifecycle.REFUSE
     hung = _settle(Hung(), _effect(attempts=5))
-    assert hung.edge is lifecycle.PARK_HUNG
+    assert hung.edge is lifecycle.DEAD_LETTER_HUNG
     assert "6 times" in hung.error
 
 

@@ -135,7 +135,7 @@ SETTLING = (
     lifecycle.RETRY_LATER,
     lifecycle.PASS_OVER,
     lifecycle.FAIL,
-    lifecycle.PARK_HUNG,
+    lifecycle.DEAD_LETTER_HUNG,
     lifecycle.PAUSE,
 )
 """The edges that a settlement may take."""

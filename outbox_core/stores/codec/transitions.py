@@ -156,7 +156,7 @@ def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401 - 
             return {"$max": [kept, NOW]} if edge is REPLAY else NOW
         case NotBefore.AT_LEAST_NOW:
             return {"$max": ["$not_before", NOW]}
-        case NotBefore.GIVEN_BACK:
+        case NotBefore.DUE_AT:
             # An effect claimed by an older version may lack due_at. It then waits for its lease to expire.
             return {"$ifNull": ["$due_at", "$not_before"]}
         case NotBefore.DELAY:

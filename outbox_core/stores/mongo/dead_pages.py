@@ -32,7 +32,7 @@ def dead_page(
     query: dict[str, Any],
     time: str,
     *,
-    asked: DeadFilter,
+    filters: DeadFilter,
     after: LetterPosition | None,
     limit: int,
 ) -> list[dict[str, Any]]:
@@ -47,9 +47,9 @@ def dead_page(
             found = raw(collection).find({**query, **times}).sort([(time, 1), ("_id", 1)]).hint(INDEX)
             return list(found.limit(most).batch_size(most))
 
-    times = window(asked)
+    times = window(filters)
     found: list[RawBSONDocument] = []
-    if after is not None and not asked.covers(after.parked_at) and after.parked_at >= (asked.since or FIRST_DATE):
+    if after is not None and not filters.covers(after.parked_at) and after.parked_at >= (filters.since or FIRST_DATE):
         return []
     if after is not None and after.parked_at >= times["$gte"]:
         # A plain comparison would skip keys whose BSON type differs from that of the last key.
@@ -92,10 +92,10 @@ def time_chunks(
 
 
 def dead_groups(
-    collection: Collection[dict[str, Any]], query: dict[str, Any], time: str, asked: DeadFilter, group: dict[str, Any]
+    collection: Collection[dict[str, Any]], query: dict[str, Any], time: str, filters: DeadFilter, group: dict[str, Any]
 ) -> Iterator[tuple[dict[str, Any], int]]:
     """Yield groups and their sizes, counted from index keys. A group may be yielded more than once."""
-    for chunk in time_chunks(collection, query, time, window(asked)):
+    for chunk in time_chunks(collection, query, time, window(filters)):
         pipeline: list[dict[str, Any]] = [
             {"$match": {**query, time: chunk}},
             {"$group": {"_id": group, "letters": {"$sum": 1}}},
@@ -110,7 +110,7 @@ def group_of(kind: LetterKind, keys: dict[str, Any]) -> LetterGroup:
     return LetterGroup(kind=kind, name=stored_text(keys, "name"), error_class=stored_text(keys, "error_class"))
 
 
-def window(asked: DeadFilter) -> dict[str, Any]:
+def window(filters: DeadFilter) -> dict[str, Any]:
     """Return the filter's time range, which defaults to all representable dates."""
-    first = {"$gte": asked.since or FIRST_DATE}
-    return {**first, **({"$lte": LAST_DATE} if asked.until is None else {"$lt": asked.until})}
+    first = {"$gte": filters.since or FIRST_DATE}
+    return {**first, **({"$lte": LAST_DATE} if filters.until is None else {"$lt": filters.until})}

@@ -352,7 +352,9 @@ def test_a_row_reclaimed_past_its_budget_parks_and_blocks_nothing(harness: Harne
     last = claim(harness.acme, 10, LEASE)
     (effect,) = last.effects
     assert (effect.effect_id, effect.attempts) == (written[0], harness.limits.max_effect_attempts)
-    assert settle_claim(harness.acme.effects, last, {written[0]: by_edge(lifecycle.PARK_HUNG)}).owned == set(written)
+    assert settle_claim(harness.acme.effects, last, {written[0]: by_edge(lifecycle.DEAD_LETTER_HUNG)}).owned == set(
+        written
+    )
     assert (harness.row(written[0])["state"], harness.row(written[0])["attempts"]) == ("failed", effect.attempts)
     assert ids_of(claim(harness.acme, 10, LEASE)) == ["acme|e9|sub"]
 

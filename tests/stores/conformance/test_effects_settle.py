@@ -54,7 +54,7 @@ def test_each_edge_writes_what_the_table_says(harness: Harness, edge: Edge) -> N
     match edge.not_before:
         case NotBefore.DELAY:
             assert earliest + DELAY <= after["not_before"] <= latest + DELAY
-        case NotBefore.GIVEN_BACK:
+        case NotBefore.DUE_AT:
             assert after["not_before"] == before["due_at"]
         case _:
             assert after["not_before"] == before["not_before"]

@@ -81,7 +81,7 @@ class Operations(EffectCollections):
         query = self._dead_filter(filters)
         if query is None:
             return []
-        return dead_page(self._effects, query, "updated_at", asked=filters, after=after, limit=limit)
+        return dead_page(self._effects, query, "updated_at", filters=filters, after=after, limit=limit)
 
     def dead_counts(self, filters: DeadFilter) -> Mapping[LetterGroup, int]:
         query = self._dead_filter(filters)

@@ -238,7 +238,7 @@ class MongoConsumers(DocumentConsumers[RawBSONDocument]):
         if not criteria.asks_for(LetterKind.DELIVERY):
             return []
         query = self._dead_filter(criteria)
-        return dead_page(self._letters, query, "parked_at", asked=criteria, after=after, limit=limit)
+        return dead_page(self._letters, query, "parked_at", filters=criteria, after=after, limit=limit)
 
     def dead_counts(self, criteria: DeadFilter) -> Mapping[LetterGroup, int]:
         if not criteria.asks_for(LetterKind.DELIVERY):
