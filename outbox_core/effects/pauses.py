@@ -30,14 +30,11 @@ class PauseKind(StrEnum):
 
 
 AUDIT_PAUSED = "pause:paused"
-
 AUDIT_RESUMED = "pause:resumed"
 """Audit codes for pausing and resuming."""
 
-
 NOT_RECORDED = "(not recorded)"
 """Placeholder for the operator and reason of a consumer pause that did not record them."""
-
 
 ALL_TENANTS = "*"
 """The audit tenant for a bot paused across all tenants. It is not a valid tenant id."""
@@ -116,11 +113,8 @@ class LiftedPause:
 
 
 MARKS = {PauseKind.TENANT: "paused_at", PauseKind.SUBSCRIPTION: "paused_at", PauseKind.BOT: "bot_paused_at"}
-
 EVERYWHERE_MARK = "everywhere_paused_at"
-
 BOT_MARKS = (MARKS[PauseKind.BOT], EVERYWHERE_MARK)
-
 SUBSCRIPTION_MARKS = (MARKS[PauseKind.SUBSCRIPTION], *BOT_MARKS)
 
 
@@ -160,20 +154,20 @@ class PauseStore(Protocol):
 
     Marks are stored on documents that workers already read, so checking them costs no query. A tenant's are on its
     cursor and, for workers of earlier releases, in tenant_slots; a subscription's or bot's are on the subscriptions.
-    `Consumers.set_paused` pauses consumers. Every call may raise TransientError and is safe to retry.
+    `ConsumerStore.set_paused` pauses consumers. Every call may raise TransientError and is safe to retry.
     """
 
-    def pause(self, scope: Scope, said: OperatorRequest) -> bool:
+    def pause(self, scope: Scope, request: OperatorRequest) -> bool:
         """Pause the scope, or return False if another operation already has. Audited.
 
         Running work finishes normally. A subscription created later with a paused bot or id is paused too. Raises
         SubscriptionNotFoundError; unknown tenants and bots can be paused.
         """
 
-    def resume(self, scope: Scope, said: OperatorRequest) -> bool:
+    def resume(self, scope: Scope, request: OperatorRequest) -> bool:
         """Lift the pause, or return False if there was none for this operation to lift. Audited.
 
-        `EffectOutbox.resume` resumes the effects. A subscription or bot pause leaves a record, so that a sweep can find
+        `EffectStore.resume` resumes the effects. A subscription or bot pause leaves a record, so that a sweep can find
         effects that were paused late.
         """
 

@@ -38,32 +38,29 @@ _WATCHED_LEASES = 2
 _NO_RETRY = timedelta(0)
 
 
-def pause_work(store: Store, runtime: Runtime, scope: Scope, said: OperatorRequest) -> bool:
+def pause_work(store: Store, runtime: Runtime, scope: Scope, request: OperatorRequest) -> bool:
     """Pause a scope and write an audit record. Return False if it is already paused (O09).
 
     Events are still appended and effects keep their order. A running slice or drain continues for about a second, and a
     running bot finishes. Raises SubscriptionNotFoundError, ConsumerNotFoundError, ConsumerRetiredError, or
     TransientError if the store is unavailable for GAP_GRACE.
     """
-    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-    if scope.kind is PauseKind.CONSUMER:
-        changed = retry_transient(runtime.clock, deadline, lambda: set_consumer_paused(store, scope, said, paused=True))
-    else:
-        changed = retry_transient(runtime.clock, deadline, lambda: store.pauses.pause(scope, said))
+    changed = _with_retries(runtime, runtime.limits.gap_grace, lambda: _set_paused(store, scope, request, paused=True))
     if changed:
-        _log.warning("%s is paused by %s: %s", scope, said.by, said.why)
+        _log.warning("%s is paused by %s: %s", scope, request.by, request.why)
     return changed
 
 
-def set_consumer_paused(store: Store, scope: Scope, said: OperatorRequest, *, paused: bool) -> bool:
-    """Pause or resume a consumer. Raises ConsumerNotFoundError or ConsumerRetiredError."""
+def _set_paused(store: Store, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:
+    if scope.kind is not PauseKind.CONSUMER:
+        return store.pauses.pause(scope, request) if paused else store.pauses.resume(scope, request)
     consumers = store.tenant(scope.tenant_id).consumers
     found = consumers.look(scope.name).consumer
     if found is None:
         raise ConsumerNotFoundError(f"tenant {scope.tenant_id} has no consumer {scope.name!r}")
     if found.retired_at is not None:
         raise ConsumerRetiredError(f"consumer {scope.name!r} is retired; register it again to bring it back")
-    return scope.name in consumers.set_paused([scope.name], said, paused=paused)
+    return scope.name in consumers.set_paused([scope.name], request, paused=paused)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +72,12 @@ class Resumed:
 
 
 def resume_work(
-    store: Store, runtime: Runtime, scope: Scope, said: OperatorRequest, *, tell: Callable[[int], object] | None = None
+    store: Store,
+    runtime: Runtime,
+    scope: Scope,
+    request: OperatorRequest,
+    *,
+    tell: Callable[[int], object] | None = None,
 ) -> Resumed:
     """Lift a pause, write an audit record, and resume the paused effects in their original order (O09).
 
@@ -83,36 +85,23 @@ def resume_work(
     that still saw the pause. Idempotent. Raises the same errors as `pause_work`.
     """
     timeout = runtime.limits.gap_grace
-    deadline = runtime.clock.monotonic() + timeout.total_seconds()
-    if scope.kind is PauseKind.CONSUMER:
-        changed = retry_transient(
-            runtime.clock, deadline, lambda: set_consumer_paused(store, scope, said, paused=False)
-        )
-        if changed:
-            runtime.hints.wake(scope.tenant_id)
-    else:
-        changed = retry_transient(runtime.clock, deadline, lambda: store.pauses.resume(scope, said))
-    if not changed:
+    if not _with_retries(runtime, timeout, lambda: _set_paused(store, scope, request, paused=False)):
         return Resumed(changed=False)
-    _log.warning("%s is resumed by %s: %s", scope, said.by, said.why)
+    _log.warning("%s is resumed by %s: %s", scope, request.by, request.why)
+    subscriptions: Iterable[tuple[str, str]] = ()
     match scope.kind:
         case PauseKind.TENANT:
             # If the process dies before this, a worker's next poll finds the work.
             runtime.hints.turn(scope.tenant_id)
             hint_queue(runtime, scope.tenant_id)
+        case PauseKind.CONSUMER:
+            runtime.hints.wake(scope.tenant_id)
         case PauseKind.SUBSCRIPTION:
-            subscription = [(scope.tenant_id, scope.name)]
-            return Resumed(
-                changed=True, rows=release_paused(store, runtime, subscription, patience=timeout, tell=tell).rows
-            )
+            subscriptions = [(scope.tenant_id, scope.name)]
         case PauseKind.BOT:
             subscriptions = resumable_subscriptions(store, runtime, [scope], patience=timeout)
-            return Resumed(
-                changed=True, rows=release_paused(store, runtime, subscriptions, patience=timeout, tell=tell).rows
-            )
-        case PauseKind.CONSUMER:
-            pass
-    return Resumed(changed=True)
+    released = release_paused(store, runtime, subscriptions, patience=timeout, tell=tell)
+    return Resumed(changed=True, rows=released.rows)
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +115,7 @@ class Released:
 def release_paused(
     store: Store,
     runtime: Runtime,
-    rules: Iterable[tuple[str, str]],
+    subscriptions: Iterable[tuple[str, str]],
     *,
     patience: timedelta = _NO_RETRY,
     within: timedelta | None = None,
@@ -138,23 +127,23 @@ def release_paused(
     `patience`.
     """
     deadline = None if within is None else runtime.clock.monotonic() + within.total_seconds()
-    rows = 0
-    for tenant_id, group in groupby(rules, key=lambda rule: rule[0]):
+    total = 0
+    for tenant_id, group in groupby(subscriptions, key=lambda ids: ids[0]):
         handle = store.tenant(tenant_id)
         resumed = 0
         for _, sub_id in group:
             while moved := _with_retries(runtime, patience, partial(_release_some, handle, sub_id)):
                 resumed += moved
                 if tell is not None:
-                    tell(rows + resumed)
+                    tell(total + resumed)
                 if runtime.stopping() or (deadline is not None and runtime.clock.monotonic() >= deadline):
                     hint_queue(runtime, tenant_id)
-                    return Released(rows + resumed, whole=False)
+                    return Released(total + resumed, whole=False)
         if resumed:
             _log.info("tenant %s: resumed %d paused effects", tenant_id, resumed)
             hint_queue(runtime, tenant_id)
-        rows += resumed
-    return Released(rows, whole=True)
+        total += resumed
+    return Released(total, whole=True)
 
 
 def _release_some(store: TenantStore, sub_id: str) -> int:
@@ -163,15 +152,15 @@ def _release_some(store: TenantStore, sub_id: str) -> int:
     A removed subscription may be recreated under the same id, so its effects wait while that id or their bot is paused.
     Otherwise they resume and are dropped. An unreadable subscription is treated as paused.
     """
-    rule = store.subscriptions.get([sub_id]).get(sub_id)
-    if rule is None:
+    subscription = store.subscriptions.get([sub_id]).get(sub_id)
+    if subscription is None:
         pauses = store.subscriptions.pauses()
         if holds(pauses, sub_id, bot_id=""):
             return 0
         return store.effects.resume(
             sub_id, EFFECTS_PER_WRITE, [pause.name for pause in pauses if pause.kind is PauseKind.BOT]
         )
-    if isinstance(rule, str) or rule.paused:
+    if isinstance(subscription, str) or subscription.paused:
         return 0
     return store.effects.resume(sub_id, EFFECTS_PER_WRITE)
 
@@ -184,8 +173,8 @@ def sweep_lifted(store: Store, runtime: Runtime) -> int:
     watched = store.pauses.lifted(runtime.limits.effect_lease * _WATCHED_LEASES)
     if not watched:
         return 0
-    rules = resumable_subscriptions(store, runtime, [pause.scope for pause in watched])
-    released = release_paused(store, runtime, rules, within=runtime.limits.slice_time)
+    subscriptions = resumable_subscriptions(store, runtime, [pause.scope for pause in watched])
+    released = release_paused(store, runtime, subscriptions, within=runtime.limits.slice_time)
     if released.whole:
         for pause in watched:
             if pause.over:
@@ -196,7 +185,7 @@ def sweep_lifted(store: Store, runtime: Runtime) -> int:
 def resumable_subscriptions(
     store: Store, runtime: Runtime, scopes: Collection[Scope] = (), *, patience: timedelta = _NO_RETRY
 ) -> Iterator[tuple[str, str]]:
-    """Yield (tenant id, subscription id) for each unpaused subscription with paused effects; see `Pauses.free`."""
+    """Yield (tenant id, subscription id) for each unpaused subscription with paused effects; see `PauseStore.free`."""
     after = ""
     while page := _with_retries(runtime, patience, partial(store.pauses.holding, after, _TENANT_PAGE)):
         yield from _with_retries(runtime, patience, partial(store.pauses.free, list(filter(is_id, page)), scopes))

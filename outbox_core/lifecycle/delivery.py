@@ -1,4 +1,4 @@
-"""Deliver the events after a consumer's cursor, in order, while holding its lease."""
+"""Deliver the events after a consumer's cursor in order, or reconcile the consumer, while holding its lease."""
 
 from __future__ import annotations
 
@@ -19,10 +19,9 @@ from outbox_core.errors import (
     UnreadableEventError,
 )
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
-from outbox_core.lifecycle.consumers import Poll, PollReport, resume_after
+from outbox_core.lifecycle.consumers import Poll, PollReport, Start, resume_after
 from outbox_core.lifecycle.events import LifecycleEvent, UnreadableEvent
-from outbox_core.lifecycle.observers import Observation, observing
-from outbox_core.lifecycle.reconcile import reconcile_consumer, why_reconcile
+from outbox_core.lifecycle.observers import Observation, Reconciliation, observing
 from outbox_core.lifecycle.states import MAX_ATTEMPTS, failure_class, retry_delay
 from outbox_core.store import TenantStore
 from outbox_core.telemetry.meters import Alarm
@@ -35,8 +34,8 @@ if TYPE_CHECKING:
     from outbox_core.events.bots import BotTransaction
     from outbox_core.lifecycle.consumers import Consumer, Lease
     from outbox_core.lifecycle.events import StreamEntry
-    from outbox_core.lifecycle.heartbeat import ConsumerHeartbeat
     from outbox_core.lifecycle.observers import Observer
+    from outbox_core.lifecycle.poll import ConsumerHeartbeat
     from outbox_core.lifecycle.store import LifecycleStore, StreamPage
     from outbox_core.runtime import Runtime
 
@@ -44,7 +43,9 @@ if TYPE_CHECKING:
 CONTENDED = timedelta(seconds=1)
 """Delay after a transaction conflict, which does not count as a failed attempt."""
 
-_NOW = timedelta(0)
+RECONCILING = "#reconcile"
+"""Placeholder event id for a failed reconciliation."""
+
 _log = logging.getLogger("outbox.lifecycle")
 
 
@@ -52,6 +53,17 @@ def retry_wait(consumer: Consumer, now: datetime) -> timedelta | None:
     """Return the time until a failing consumer's next attempt, or None if it need not wait."""
     failing = consumer.failing
     return None if failing is None or failing.next_attempt_at <= now else failing.next_attempt_at - now
+
+
+def why_reconcile(consumer: Consumer, head: int) -> str:
+    """Return why the consumer's stored state requires reconciliation, or "" if it does not (L12)."""
+    if consumer.must_reconcile:
+        return "reconciliation was requested"
+    if consumer.cursor is None:
+        return "it starts at the latest event" if consumer.start is Start.LATEST else ""
+    if consumer.cursor < 0:
+        return "its cursor is invalid"
+    return f"its cursor {consumer.cursor} is above the head {head}" if consumer.cursor > head else ""
 
 
 class ConsumerPoll:
@@ -100,12 +112,15 @@ class ConsumerPoll:
         """Release the lease and schedule the next poll, unless the lease was lost."""
         if self.report.poll is Poll.LOST:
             return
-        interval = self.runtime.limits.consumer_poll * self.runtime.entropy.jitter()
-        delay = _NOW if self.report.more else interval if self.report.wait is None else self.report.wait
+        delay = self.runtime.limits.consumer_poll * self.runtime.entropy.jitter()
+        if self.report.more:
+            delay = timedelta(0)
+        elif self.report.wait is not None:
+            delay = self.report.wait
         try:
             self.store.consumers.release(self.lease, idle=False, delay=delay)
         except TransientError as error:
-            _log.warning("%s: could not release the lease, which will expire instead: %s", self.named, error)
+            _log.warning("%s: could not release the lease, which will expire instead: %s", self.log_prefix, error)
 
     # Reading the stream.
 
@@ -128,11 +143,9 @@ class ConsumerPoll:
         A gap means that events were pruned before or during the read. A second read confirms it (L12).
         """
         page = self.store.stream.read_after(self._after, self.runtime.limits.observe_batch)
-        return (
-            page
-            if self._is_contiguous(page)
-            else self.store.stream.read_after(self._after, self.runtime.limits.observe_batch)
-        )
+        if self._is_contiguous(page):
+            return page
+        return self.store.stream.read_after(self._after, self.runtime.limits.observe_batch)
 
     def _is_contiguous(self, page: StreamPage) -> bool:
         last = min(page.head, self._after + self.runtime.limits.observe_batch)
@@ -143,16 +156,56 @@ class ConsumerPoll:
         """Whether the lease is known to be held. User code is called only while it is."""
         return self._heartbeat.holds
 
+    # Reconciling.
+
     def _reconcile(self, head: int, why: str) -> None:
+        """Pass every live card to the observer, then set the cursor to `head`, which was read before the cards.
+
+        Concurrent changes commit above that head and are delivered afterwards. Failures are retried indefinitely with
+        the same backoff as events.
+        """
         if not self.holds:
             self.ended(Poll.LOST)
             return
-        poll, wait = reconcile_consumer(
-            self.store, self.runtime, self.observer, self.lease, self._heartbeat, head=head, why=why
+        if self.observer.reconcile is None:
+            self._stop(why)
+            return
+        reconciliation = Reconciliation(
+            tenant=self.store.tenant_id,
+            consumer_id=self.observer.consumer_id,
+            why=why,
+            cards=self.store.entities.live(),
         )
-        self.ended(poll, wait)
-        if poll is Poll.OBSERVED:
-            self.report = replace(self.report, reconciled=True, more=True, lag=0)
+        try:
+            with self._user_code(RECONCILING, self.runtime.limits.max_time_limit):
+                require_finished(self.observer.reconcile(reconciliation), "reconcile")
+        except BaseException as error:  # noqa: BLE001 - user code may raise anything
+            reraise_shutdown(error)
+            failing = self.lease.consumer.failing
+            attempts = 1 + (failing.attempts if failing and failing.event_id == RECONCILING else 0)
+            message = "%s could not reconcile (%s), attempt %d: %s"
+            log_failure(_log, error, message, self.log_prefix, why, attempts, type(error).__name__)
+            self._retry_later(RECONCILING, attempts, error)
+            return
+        if not self.store.consumers.reconciled(self.lease, head=head, why=why):
+            self.ended(Poll.LOST)
+            return
+        _log.info("%s reconciled (%s) and continues after event %d", self.log_prefix, why, head)
+        self.report = replace(self.report, reconciled=True, more=True, lag=0)
+
+    def _stop(self, why: str) -> None:
+        """Stop a consumer that cannot reconcile, until an operator intervenes."""
+        self.runtime.meters.alarm(Alarm.CONSUMER_STOPPED, self.log_prefix, why)
+        if not self.lease.consumer.stopped_for:
+            _log.error(
+                "%s must reconcile (%s) and its observer has no reconcile=; give it one, or accept the loss with "
+                "`outbox consumers reconcile --tenant %s %s --skip`",
+                self.log_prefix,
+                why,
+                self.store.tenant_id,
+                self.observer.consumer_id,
+            )
+        self.ended(Poll.STOPPED if self.store.consumers.stop(self.lease, why) else Poll.LOST)
 
     # Delivering events.
 
@@ -177,7 +230,8 @@ class ConsumerPoll:
         """Call a non-transactional observer, then acknowledge. A crash in between causes redelivery (L06)."""
         superseded = self.store.entities.superseded(events)
         skipped: list[str] = []
-        reached, observed = self._after, 0
+        reached = self._after
+        observed = 0
         failed: tuple[LifecycleEvent, BaseException] | None = None
         for event in events:
             if event.sequence in superseded:
@@ -195,12 +249,14 @@ class ConsumerPoll:
             reached = event.sequence
         if reached > self._after and not self._acknowledged(reached, skipped, observed):
             return False
-        return failed is None or self._failed(failed[0], failed[1])
+        return failed is None or self._failed(*failed)
 
     def _transact(self, events: Sequence[LifecycleEvent]) -> bool:
         """Commit a transactional observer's writes and the cursor together: it sees each event exactly once (L06)."""
         skipped: list[str] = []
-        reached, observed, event = self._after, 0, events[0]
+        reached = self._after
+        observed = 0
+        event = events[0]
         try:
             with self.transaction() as txn:
                 superseded = self.store.entities.superseded(events, txn.transaction)
@@ -219,7 +275,7 @@ class ConsumerPoll:
             self.ended(Poll.LOST)
             return False
         except (TransientError, EventConflictError) as error:
-            _log.warning("%s: transaction aborted and will be retried: %s", self.named, error)
+            _log.warning("%s: transaction aborted and will be retried: %s", self.log_prefix, error)
             self.ended(Poll.RETRYING, wait=CONTENDED * self.runtime.entropy.jitter())
             return False
         except BaseException as error:  # noqa: BLE001 - user code may raise anything
@@ -237,7 +293,7 @@ class ConsumerPoll:
         """Open a transaction, suspending lease renewals that would conflict with it. Raises LeaseLostError."""
         with self._heartbeat.quiet(self.observer.limit(self.runtime.limits) + TRANSACTIONAL_MARGIN) as held:
             if not held:
-                raise LeaseLostError(f"{self.named}: the lease was lost")
+                raise LeaseLostError(f"{self.log_prefix}: the lease was lost")
             with observer_transaction(self.store, self.runtime) as transaction:
                 yield transaction
 
@@ -249,28 +305,32 @@ class ConsumerPoll:
 
     def call(self, event: LifecycleEvent, transaction: BotTransaction | None = None, *, replayed: bool = False) -> None:
         """Call the observer. Propagates its exceptions, and raises BotOverstayedError if it times out."""
-        limit, event_id = self.observer.limit(self.runtime.limits), event.event_id
         observation = Observation(
             event=event,
             consumer_id=self.observer.consumer_id,
             own=event.writer_process_id == self.runtime.writer,
-            attempt=1 + self._attempts(event_id),
+            attempt=1 + self._attempts(event.event_id),
             replayed=replayed,
             transaction=transaction,
         )
+        with self._user_code(event.event_id, self.observer.limit(self.runtime.limits)):
+            require_finished(self.observer.function(observation), "the observer")
+
+    @contextmanager
+    def _user_code(self, event_id: str, limit: timedelta) -> Iterator[None]:
         with (
             self.runtime.scope(self.observer.consumer_id, event_id),
             observing(self.observer.consumer_id),
             self._heartbeat.call(limit),
             self.runtime.interrupt.limit(limit),
         ):
-            require_finished(self.observer.function(observation), "the observer")
+            yield
 
     def _unreadable(self, entry: UnreadableEvent) -> bool:
         if not entry.unknown:
             return self._failed(entry, UnreadableEventError(entry.why))
-        message = f"{self.named}: {entry.why}"
-        self.runtime.meters.alarm(Alarm.UNKNOWN_LIFECYCLE_EVENT, self.named, entry.why)
+        message = f"{self.log_prefix}: {entry.why}"
+        self.runtime.meters.alarm(Alarm.UNKNOWN_LIFECYCLE_EVENT, self.log_prefix, entry.why)
         if self.runtime.log_throttle.is_time(message, self.runtime.clock.monotonic()):
             _log.error("%s; waiting for a process of the version that wrote it", message)
         self.ended(Poll.UNKNOWN, wait=self.runtime.limits.consumer_idle_cap)
@@ -282,21 +342,10 @@ class ConsumerPoll:
         kind = failure_class(error)
         self.report = replace(self.report, failed=self.report.failed + 1)
         if attempts < MAX_ATTEMPTS:
-            delay = retry_delay(attempts)
-            log_failure(
-                _log,
-                error,
-                "%s: event %s failed on attempt %d, retrying in %d s: %s",
-                self.named,
-                entry.event_id,
-                attempts,
-                delay.total_seconds(),
-                kind,
-            )
-            recorded = self.store.consumers.fail(
-                self.lease, event_id=entry.event_id, attempts=attempts, delay=delay, failure_class=kind
-            )
-            self.ended(Poll.RETRYING if recorded else Poll.LOST, wait=delay if recorded else None)
+            message = "%s: event %s failed on attempt %d, retrying in %d s: %s"
+            delay_s = retry_delay(attempts).total_seconds()
+            log_failure(_log, error, message, self.log_prefix, entry.event_id, attempts, delay_s, kind)
+            self._retry_later(entry.event_id, attempts, error)
             return False
         if not self.store.consumers.dead_letter(
             self.lease,
@@ -308,13 +357,27 @@ class ConsumerPoll:
         ):
             self.ended(Poll.LOST)
             return False
-        self.runtime.meters.alarm(Alarm.CONSUMER_DEAD_LETTER, self.named, kind)
+        self.runtime.meters.alarm(Alarm.CONSUMER_DEAD_LETTER, self.log_prefix, kind)
         log_failure(
-            _log, error, "%s: event %s dead-lettered after %d attempts: %s", self.named, entry.event_id, attempts, kind
+            _log,
+            error,
+            "%s: event %s dead-lettered after %d attempts: %s",
+            self.log_prefix,
+            entry.event_id,
+            attempts,
+            kind,
         )
-        self._cursor, self._failing = entry.sequence, None
+        self._advance(entry.sequence, (), 0)
         self.report = replace(self.report, parked=self.report.parked + 1)
         return True
+
+    def _retry_later(self, event_id: str, attempts: int, error: BaseException) -> None:
+        delay = retry_delay(attempts)
+        kind = failure_class(error)
+        if self.store.consumers.fail(self.lease, event_id=event_id, attempts=attempts, delay=delay, failure_class=kind):
+            self.ended(Poll.RETRYING, wait=delay)
+        else:
+            self.ended(Poll.LOST)
 
     def _acknowledged(self, reached: int, skipped: Sequence[str], observed: int) -> bool:
         if not self.store.consumers.acknowledge(self.lease, read=self._cursor, sequence=reached, superseded=skipped):
@@ -324,7 +387,8 @@ class ConsumerPoll:
         return True
 
     def _advance(self, sequence: int, skipped: Sequence[str], observed: int) -> None:
-        self._cursor, self._failing = sequence, None
+        self._cursor = sequence
+        self._failing = None
         self.report = replace(
             self.report, observed=self.report.observed + observed, superseded=self.report.superseded + len(skipped)
         )
@@ -336,8 +400,8 @@ class ConsumerPoll:
         return resume_after(self._cursor)
 
     @property
-    def named(self) -> str:
-        """The consumer's prefix in log messages."""
+    def log_prefix(self) -> str:
+        """The tenant and the consumer, as log messages and alarms name them."""
         return f"tenant {self.store.tenant_id}: consumer {self.observer.consumer_id}"
 
     def _attempts(self, event_id: str) -> int:

@@ -47,7 +47,7 @@ class ProcessListeners(LifecycleListeners):
         return unregister
 
     def committed(self, event: LifecycleEvent) -> None:
-        """See the port."""
+        """Report a change that this process has just committed to the listeners, then to `notice`."""
         for listener in self._listeners:
             try:
                 require_finished(listener(event), "the listener")
@@ -60,7 +60,7 @@ class ProcessListeners(LifecycleListeners):
             self._notice.call(event)
 
     def polled(self, report: PollReport) -> None:
-        """See the port."""
+        """Report a poll's result to `sink`."""
         if self._sink is not None:
             self._sink.call(report)
 

@@ -1,4 +1,4 @@
-"""Poll one consumer: take its lease, replay requested dead letters, then deliver and acknowledge new events.
+"""Poll one consumer: take and renew its lease, replay requested dead letters, then deliver new events.
 
 `ConsumerPoll.work` checks for gaps, skips superseded events and calls the observer. Nothing on this path can delete a
 card, audit a deletion or send a notification (L08).
@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import logging
 import threading
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from outbox_core.common.system import Heartbeat
 from outbox_core.common.user_code import log_failure, reraise_shutdown, stored_traceback
 from outbox_core.errors import (
     EventConflictError,
@@ -20,15 +22,16 @@ from outbox_core.errors import (
     UnreadableEventError,
 )
 from outbox_core.lifecycle.consumers import LetterState, Poll, PollReport, lag
-from outbox_core.lifecycle.delivery import CONTENDED, ConsumerPoll, retry_wait
-from outbox_core.lifecycle.heartbeat import ConsumerHeartbeat
-from outbox_core.lifecycle.reconcile import why_reconcile
+from outbox_core.lifecycle.delivery import CONTENDED, ConsumerPoll, retry_wait, why_reconcile
 from outbox_core.lifecycle.states import failure_class
 from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
-    from outbox_core.lifecycle.consumers import Consumer, ConsumerSnapshot, DeliveryLetter
+    from collections.abc import Iterator
+    from datetime import timedelta
+
+    from outbox_core.lifecycle.consumers import Consumer, ConsumerSnapshot, DeliveryLetter, Lease
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.observers import Observer
     from outbox_core.lifecycle.store import LifecycleStore
@@ -69,14 +72,14 @@ def _poll(store: LifecycleStore, runtime: Runtime, observer: Observer) -> PollRe
         # Do not back off: the other process may release the lease soon (L15).
         return replace(report, poll=Poll.BUSY, wait=runtime.limits.consumer_poll)
     with ConsumerHeartbeat(store, runtime, lease, sent_at) as heartbeat:
-        turn = ConsumerPoll(store, runtime, observer, lease, heartbeat)
-        turn.report = replace(turn.report, lag=report.lag)
+        leased = ConsumerPoll(store, runtime, observer, lease, heartbeat)
+        leased.report = replace(leased.report, lag=report.lag)
         try:
-            if replay_letters(turn):
-                turn.work()
+            if _replay_letters(leased):
+                leased.work()
         finally:
-            turn.release()
-    return turn.report
+            leased.release()
+    return leased.report
 
 
 def _skip_reason(consumer: Consumer, snapshot: ConsumerSnapshot, observer: Observer) -> Poll | None:
@@ -97,72 +100,150 @@ def _skip_reason(consumer: Consumer, snapshot: ConsumerSnapshot, observer: Obser
 
 
 def _alarm(store: LifecycleStore, runtime: Runtime, consumer: Consumer) -> None:
+    prefix = f"tenant {store.tenant_id}: consumer {consumer.consumer_id}"
     message = (
-        f"tenant {store.tenant_id}: consumer {consumer.consumer_id} is stopped: {consumer.stopped_for}; "
+        f"{prefix} is stopped: {consumer.stopped_for}; "
         "repair its document, or retire the consumer and register it again"
     )
-    prefix = f"tenant {store.tenant_id}: consumer {consumer.consumer_id}"
     runtime.meters.alarm(Alarm.CONSUMER_STOPPED, prefix, consumer.stopped_for)
     if runtime.log_throttle.is_time(message, runtime.clock.monotonic()):
         _log.error(message)
 
 
-def replay_letters(turn: ConsumerPoll) -> bool:
+def _replay_letters(leased: ConsumerPoll) -> bool:
     """Redeliver dead letters marked for replay and record the results (L11). Return False if the poll must end."""
-    letters = turn.store.consumers.letters(
-        consumer_id=turn.observer.consumer_id,
+    letters = leased.store.consumers.letters(
+        consumer_id=leased.observer.consumer_id,
         state=LetterState.REPLAYING,
-        limit=turn.runtime.limits.observe_batch,
+        limit=leased.runtime.limits.observe_batch,
     )
     for letter in letters:
-        if not turn.may_continue():
+        if not leased.may_continue():
             return False
-        poll = _replay(turn, letter)
+        poll = _replay(leased, letter)
         if poll is not Poll.OBSERVED:
-            turn.ended(poll, wait=CONTENDED if poll is Poll.RETRYING else None)
+            leased.ended(poll, wait=CONTENDED if poll is Poll.RETRYING else None)
             return False
     return True
 
 
-def _replay(turn: ConsumerPoll, letter: DeliveryLetter) -> Poll:
-    consumers, event, event_id = turn.store.consumers, letter.event, letter.event_id
+def _replay(leased: ConsumerPoll, letter: DeliveryLetter) -> Poll:
+    consumers = leased.store.consumers
+    event = letter.event
+    event_id = letter.event_id
     if event is None:
-        return _failed(turn, event_id, UnreadableEventError("the dead letter has no readable event"))
-    if turn.store.entities.superseded([event]):
-        return _held(consumers.replayed(turn.lease, event_id, why="superseded"))
+        return _failed(leased, event_id, UnreadableEventError("the dead letter has no readable event"))
+    if leased.store.entities.superseded([event]):
+        return _held(consumers.replayed(leased.lease, event_id, why="superseded"))
     try:
-        _observe(turn, event)
+        _observe(leased, event)
     except (LeaseLostError, UnclearCommitError):
         return Poll.LOST
     except BaseException as error:  # noqa: BLE001 - user code may raise anything
         reraise_shutdown(error)
         # After a transaction conflict, the dead letter stays marked for replay.
-        conflict = turn.observer.transactional and isinstance(error, TransientError | EventConflictError)
-        return Poll.RETRYING if conflict else _failed(turn, event_id, error)
-    turn.report = replace(turn.report, replayed=turn.report.replayed + 1)
-    return _held(turn.observer.transactional or consumers.replayed(turn.lease, event_id, why="observed"))
+        conflict = leased.observer.transactional and isinstance(error, TransientError | EventConflictError)
+        return Poll.RETRYING if conflict else _failed(leased, event_id, error)
+    leased.report = replace(leased.report, replayed=leased.report.replayed + 1)
+    return _held(leased.observer.transactional or consumers.replayed(leased.lease, event_id, why="observed"))
 
 
-def _observe(turn: ConsumerPoll, event: LifecycleEvent) -> None:
+def _observe(leased: ConsumerPoll, event: LifecycleEvent) -> None:
     """Call the observer. A transactional one settles the dead letter in its transaction. Raises LeaseLostError."""
-    if not turn.observer.transactional:
-        if not turn.holds:
-            raise LeaseLostError(f"{turn.named}: the lease expired before dead letter {event.event_id} was observed")
-        turn.call(event, replayed=True)
+    if not leased.observer.transactional:
+        if not leased.holds:
+            raise LeaseLostError(
+                f"{leased.log_prefix}: the lease expired before dead letter {event.event_id} was observed"
+            )
+        leased.call(event, replayed=True)
         return
-    consumers, lease = turn.store.consumers, turn.lease
-    with turn.transaction() as txn:
-        turn.call(event, txn, replayed=True)
-        txn.commit(lambda open_: consumers.replayed_in(open_, lease, event.event_id, why="observed"))
+    consumers = leased.store.consumers
+    with leased.transaction() as txn:
+        leased.call(event, txn, replayed=True)
+        txn.commit(lambda open_: consumers.replayed_in(open_, leased.lease, event.event_id, why="observed"))
 
 
-def _failed(turn: ConsumerPoll, event_id: str, error: BaseException) -> Poll:
+def _failed(leased: ConsumerPoll, event_id: str, error: BaseException) -> Poll:
     kind = failure_class(error)
-    turn.report = replace(turn.report, failed=turn.report.failed + 1)
-    log_failure(_log, error, "%s: dead letter %s failed again: %s", turn.named, event_id, kind)
+    leased.report = replace(leased.report, failed=leased.report.failed + 1)
+    log_failure(_log, error, "%s: dead letter %s failed again: %s", leased.log_prefix, event_id, kind)
     traceback = stored_traceback(error, messages=False)
-    return _held(turn.store.consumers.replay_failed(turn.lease, event_id, failure_class=kind, traceback=traceback))
+    return _held(leased.store.consumers.replay_failed(leased.lease, event_id, failure_class=kind, traceback=traceback))
 
 
 def _held(matched: bool) -> Poll:  # noqa: FBT001 - the result of a fenced write
     return Poll.OBSERVED if matched else Poll.LOST
+
+
+class ConsumerHeartbeat(Heartbeat):
+    """A context manager that renews a lease every third of its duration, unless a call has timed out.
+
+    `_held_until` is the monotonic time until which the lease is known to be held. No work starts after it.
+    """
+
+    def __init__(self, store: LifecycleStore, runtime: Runtime, lease: Lease, sent_at: float) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._lease = lease
+        self._duration = runtime.limits.consumer_lease
+        self._lock = threading.Lock()
+        self._held_until = sent_at + self._duration.total_seconds()
+        self._call_deadline: float | None = None
+        self._suspended = False
+        super().__init__("outbox-lease-heart")
+
+    @property
+    def holds(self) -> bool:
+        """Whether the lease is known to be held."""
+        return self._runtime.clock.monotonic() < self._held_until
+
+    @contextmanager
+    def call(self, limit: timedelta) -> Iterator[None]:
+        """Wrap a call to user code. Renewal stops after `limit`, and the fence rejects stale writes."""
+        self._call_deadline = self._runtime.clock.monotonic() + limit.total_seconds()
+        try:
+            yield
+        finally:
+            self._call_deadline = None
+
+    @contextmanager
+    def quiet(self, duration: timedelta) -> Iterator[bool]:
+        """Renew once for `duration`, then suspend renewals, which would abort the acknowledging transaction.
+
+        Yields whether the lease was still held.
+        """
+        # Taking the lock waits for any renewal in progress.
+        with self._lock:
+            self._suspended = True
+        try:
+            yield self._renew(duration)
+        finally:
+            self._suspended = False
+
+    def _beat(self) -> None:
+        clock = self._runtime.clock
+        period = self._duration.total_seconds() / 3
+        renew_at = clock.monotonic() + period
+        while not self._stopped_within(renew_at - clock.monotonic()):
+            now = clock.monotonic()
+            if now < renew_at:
+                continue
+            renew_at = now + period
+            try:
+                with self._lock:
+                    if not self._suspended and not self._timed_out(now):
+                        self._renew(self._duration)
+            except Exception:  # noqa: BLE001 - the heartbeat must survive a failed renewal
+                # If renewals keep failing, the lease expires.
+                _log.exception("tenant %s: a lease could not be renewed", self._store.tenant_id)
+
+    def _timed_out(self, now: float) -> bool:
+        deadline = self._call_deadline
+        return deadline is not None and now >= deadline
+
+    def _renew(self, duration: timedelta) -> bool:
+        sent_at = self._runtime.clock.monotonic()
+        held = self._store.consumers.renew(self._lease, duration)
+        # A rejected renewal means that the lease was taken over or revoked, so no more work may start.
+        self._held_until = max(self._held_until, sent_at + duration.total_seconds()) if held else float("-inf")
+        return held

@@ -30,17 +30,17 @@ class Entities(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class CardEntities:
-    """Implements Entities for cards."""
+    """Implements `Entities` for cards."""
 
     cards: CardStore
 
     def superseded(self, events: Sequence[LifecycleEvent], transaction: Transaction | None = None) -> set[int]:
-        """See Entities."""
+        """Return the sequence numbers of the deletions that are no longer in effect."""
         deletions = self.cards.deletions({event.task_id for event in events}, transaction)
         return {event.sequence for event in events if superseded(event, deletions.get(event.task_id))}
 
     def live(self) -> Iterator[Card]:
-        """See Entities."""
+        """Yield the cards that are not deleted, in id order."""
         after = ""
         while page := self.cards.live(after=after):
             yield from page
@@ -48,7 +48,7 @@ class CardEntities:
 
 
 class LifecycleStore(Protocol):
-    """The ports of one tenant. They never read or change another tenant's data."""
+    """One tenant's handle. It never reads or changes another tenant's data."""
 
     @property
     def tenant_id(self) -> str: ...  # noqa: D102 - see the types
@@ -241,7 +241,7 @@ class ConsumerStore(Protocol):
     ) -> Sequence[str]:
         """Pause or resume these consumers (None for all) and return the ids this operation changed (O09). Audited.
 
-        Retired consumers are skipped. `Pauses.all` lists each pause.
+        Retired consumers are skipped. `PauseStore.all` lists each pause.
         """
 
     def letters(
@@ -265,14 +265,7 @@ class ConsumerStore(Protocol):
         """Count what `dead` would return, by consumer and error class, using only the index."""
 
     def ask_replay(
-        self,
-        consumer_id: str,
-        event_id: str,
-        by: str,
-        why: str,
-        operation: str = "",
-        *,
-        upto: datetime | None = None,
+        self, consumer_id: str, event_id: str, by: str, why: str, operation: str = "", *, upto: datetime | None = None
     ) -> bool:
         """Queue an unresolved dead letter for the consumer's next poll. Audited as `consumer-replayed` (L11).
 
@@ -291,14 +284,7 @@ class ConsumerStore(Protocol):
         """Mark a dead letter unresolved after a failed replay, and set `parked_at` to now."""
 
     def resolve(
-        self,
-        consumer_id: str,
-        event_id: str,
-        by: str,
-        why: str,
-        operation: str = "",
-        *,
-        upto: datetime | None = None,
+        self, consumer_id: str, event_id: str, by: str, why: str, operation: str = "", *, upto: datetime | None = None
     ) -> bool:
         """Resolve a dead letter, even a damaged one, without delivering it. Audited.
 

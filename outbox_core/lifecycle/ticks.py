@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
 
 _MAX_POLLS = 1_000
-
-
 _log = logging.getLogger("outbox.lifecycle")
 
 
@@ -26,7 +24,8 @@ def dispatch_polls(store: LifecycleDatabase, runtime: Runtime) -> int:
 
     Idle consumers are deferred without a poll (L15). Workers with different observers have separate ticks.
     """
-    limits, ids = runtime.limits, sorted(runtime.observers.ids())
+    limits = runtime.limits
+    ids = sorted(runtime.observers.ids())
     if not ids:
         return 0
     digest = hashlib.sha256("|".join(ids).encode()).hexdigest()[:16]
@@ -59,7 +58,8 @@ def prune_lifecycle(store: LifecycleDatabase, runtime: Runtime, what: str = "lif
 
 def prune_streams(store: LifecycleDatabase, runtime: Runtime, start: Pass) -> Pruned:
     """Continue a pass. A consumer that registers concurrently and finds its events pruned reconciles (L12)."""
-    total, limit = Pruned(0, 0), runtime.limits.prune_batch
+    total = Pruned(0, 0)
+    limit = runtime.limits.prune_batch
 
     def prune(tenant_id: str) -> bool:
         nonlocal total

@@ -2,66 +2,53 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from outbox_core.common.ids import is_id, join_key, require_id
-from outbox_core.effects.pauses import AUDIT_PAUSED, AUDIT_RESUMED, PauseKind, Scope
+from outbox_core.effects.pauses import AUDIT_PAUSED, AUDIT_RESUMED
 from outbox_core.errors import ContentionError, DefinitiveError, InvariantError, LeaseLostError, LetterNotFoundError
 from outbox_core.lifecycle import states
 from outbox_core.lifecycle.consumers import Lease, LetterState, lag, require_active, require_registered, resume_after
 from outbox_core.lifecycle.events import LifecycleEvent
 from outbox_core.lifecycle.states import MAX_FAILURE_CLASS_CHARS, MAX_WHY_CHARS
 from outbox_core.stores.codec.base import why_invalid
-from outbox_core.stores.codec.consumer_writes import DUE_NOW, Computed, FromNow, edge_changes, edge_condition
-from outbox_core.stores.codec.lifecycle import damaged_letter, event_document, letter_of
+from outbox_core.stores.codec.lifecycle import damaged_letter, event_document, letter_detail, letter_of
+from outbox_core.stores.consumer_documents import (
+    DUE_NOW,
+    OPEN_STATES,
+    Computed,
+    ConsumerAudit,
+    ConsumerDocuments,
+    FromNow,
+    edge_changes,
+    edge_condition,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
     from datetime import timedelta
 
-    from outbox_core.common.limits import Limits
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.lifecycle.consumers import Consumer, DeliveryLetter, Start
     from outbox_core.lifecycle.events import StreamEntry
     from outbox_core.lifecycle.states import DeliveryEdge
-    from outbox_core.stores.codec.consumer_writes import Changes, Condition
+    from outbox_core.stores.consumer_documents import Changes
 
-_T = TypeVar("_T")
 _Stored = TypeVar("_Stored")
 
-OPEN_STATES = [LetterState.UNRESOLVED.value, LetterState.REPLAYING.value]
 _UNRESOLVED = [LetterState.UNRESOLVED.value]
 _REPLAYING = [LetterState.REPLAYING.value]
-
-
-@dataclass(frozen=True, slots=True)
-class ConsumerAudit:
-    """An audit record about a consumer. If `key` is empty, the store chooses a unique one."""
-
-    code: str
-    consumer_id: str
-    at: datetime
-    detail: Mapping[str, str | int]
-    by: str = ""
-    why: str = ""
-    key: str = ""
 
 
 class _AlreadyCommittedError(Exception):
     """Aborts a transaction because an earlier attempt of the same call has committed."""
 
 
-class DocumentConsumers(ABC, Generic[_Stored]):
-    """The decisions of `ConsumerStore`. A subclass reads and writes the documents, which it holds as `_Stored`."""
-
-    def __init__(self, tenant_id: str, limits: Limits) -> None:
-        self._tenant_id = tenant_id
-        self._limits = limits
+class BaseConsumers(ConsumerDocuments[_Stored]):
+    """The decisions of `ConsumerStore`. A subclass provides the reads and writes of `ConsumerDocuments`."""
 
     # Registration and operator actions.
 
@@ -321,7 +308,8 @@ class DocumentConsumers(ABC, Generic[_Stored]):
     ) -> bool:
         """Makes the consumer due immediately."""
         edge = states.ASK_REPLAY
-        key, detail = _letter_operation(edge.audit, consumer_id, event_id, operation)
+        key = join_key(edge.audit, consumer_id, event_id, operation) if operation else ""
+        detail = letter_detail(event_id, operation)
 
         def write(transaction: Transaction) -> bool:
             stored = self._require_letter(consumer_id, event_id, transaction)
@@ -351,7 +339,8 @@ class DocumentConsumers(ABC, Generic[_Stored]):
         self, consumer_id: str, event_id: str, by: str, why: str, operation: str = "", *, upto: datetime | None = None
     ) -> bool:
         code = states.AUDIT_RESOLVED
-        key, detail = _letter_operation(code, consumer_id, event_id, operation)
+        key = join_key(code, consumer_id, event_id, operation) if operation else ""
+        detail = letter_detail(event_id, operation)
 
         def write(transaction: Transaction) -> bool:
             self._require_letter(consumer_id, event_id, transaction)
@@ -458,107 +447,6 @@ class DocumentConsumers(ABC, Generic[_Stored]):
         except LeaseLostError:
             return False
         return True
-
-    def _key(self, *ids: str) -> str:
-        """Return the key of a consumer or, with an event id too, of its dead letter."""
-        return join_key(self._tenant_id, *ids)
-
-    def _scope(self, consumer_id: str) -> Scope:
-        return Scope(PauseKind.CONSUMER, self._tenant_id, consumer_id)
-
-    # The reads and writes of a store. An update that returns a time returns the server's, or None if nothing matched.
-
-    @abstractmethod
-    def all(self) -> Sequence[Consumer]:
-        """Includes malformed registrations, which block pruning of the stream."""
-
-    @abstractmethod
-    def _transact(self, write: Callable[[Transaction], _T]) -> _T:
-        """Run `write` atomically. It may run more than once."""
-
-    @abstractmethod
-    def _head(self, transaction: Transaction | None = None) -> int: ...
-
-    @abstractmethod
-    def _event_times(self, sequences: list[int]) -> Mapping[int, object]:
-        """Return `occurred_at` by sequence number, for at least these events and the oldest stored one."""
-
-    @abstractmethod
-    def _find(self, consumer_id: str, transaction: Transaction | None = None) -> Consumer | None: ...
-
-    @abstractmethod
-    def _upsert(self, transaction: Transaction, consumer_id: str, changes: Changes) -> tuple[Consumer, datetime]: ...
-
-    @abstractmethod
-    def _update(self, consumer_id: str, condition: Condition, changes: Changes) -> bool: ...
-
-    @abstractmethod
-    def _update_in(
-        self, transaction: Transaction, consumer_id: str, condition: Condition, changes: Changes
-    ) -> datetime | None: ...
-
-    @abstractmethod
-    def _update_if_free(
-        self, consumer_id: str, owner: str, longest: timedelta, condition: Condition, changes: Changes
-    ) -> tuple[Consumer, datetime] | None:
-        """Update a consumer in one atomic write, unless another owner has a lease that ends within `longest`."""
-
-    @abstractmethod
-    def _find_by_pause(
-        self, transaction: Transaction, consumer_ids: list[str] | None, *, paused: bool
-    ) -> Sequence[Mapping[str, Any]]:
-        """Return those of the consumers (None for all) that are paused, or not. Omits retired ones."""
-
-    @abstractmethod
-    def _write_paused(
-        self, transaction: Transaction, document: Mapping[str, Any], request: OperatorRequest, *, paused: bool
-    ) -> None:
-        """Pause or resume a consumer from `_find_by_pause`, with its pause document and audit record."""
-
-    @abstractmethod
-    def _delete_pause(self, transaction: Transaction, scope: Scope) -> None: ...
-
-    @abstractmethod
-    def _find_letter(self, key: str, transaction: Transaction | None) -> _Stored | None: ...
-
-    @abstractmethod
-    def _list_letters(
-        self, consumer_id: str | None, state: LetterState | None, after: str, limit: int
-    ) -> Sequence[_Stored]: ...
-
-    @abstractmethod
-    def _decode(self, stored: _Stored) -> Mapping[str, Any]:
-        """Return the fields of a document, or raise ValueError."""
-
-    @abstractmethod
-    def _readable(self, stored: _Stored) -> Mapping[str, Any]:
-        """Return as many fields of a document as can be read."""
-
-    @abstractmethod
-    def _put_letter(self, transaction: Transaction, key: str, constants: Changes) -> None: ...
-
-    @abstractmethod
-    def _update_letter(
-        self, transaction: Transaction, key: str, among: list[str], changes: Changes, *, upto: datetime | None = None
-    ) -> datetime | None:
-        """Update a dead letter if its state is `among` these and it did not fail after `upto`."""
-
-    @abstractmethod
-    def _update_open_letters(self, transaction: Transaction, consumer_id: str, constants: Changes) -> None: ...
-
-    @abstractmethod
-    def _audit(self, transaction: Transaction, record: ConsumerAudit) -> bool:
-        """Write an audit record. Return False if its key exists."""
-
-    @abstractmethod
-    def _was_audited(self, transaction: Transaction, key: str) -> bool: ...
-
-
-def _letter_operation(code: str, consumer_id: str, event_id: str, operation: str) -> tuple[str, dict[str, str | int]]:
-    """Return the audit key and detail of an action on a dead letter. The key is "" without an operation id."""
-    if not operation:
-        return "", {"event_id": event_id}
-    return join_key(code, consumer_id, event_id, operation), {"event_id": event_id, "operation": operation}
 
 
 def _failed(failure_class: str, traceback: str) -> Changes:

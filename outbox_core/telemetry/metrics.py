@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from math import isfinite
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeGuard, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -117,26 +117,6 @@ def with_consumers(effects: Overview, consumers: Overview) -> Overview:
         schema_steps_pending=effects.schema_steps_pending + consumers.schema_steps_pending,
         alarms=summed(effects.alarms, consumers.alarms),
         conditions=[*effects.conditions, *consumers.conditions],
-    )
-
-
-def activity_of(stored: Mapping[str, Any]) -> Activity:
-    """Decode a stored minute, omitting what is damaged."""
-    listed = stored["failures"] if isinstance(stored.get("failures"), list) else []
-    failures = [Failure(*map(str, one)) for one in listed if isinstance(one, list) and len(one) == len(Failure._fields)]
-    return Activity(
-        stored["minute"], sequence_or_zero(stored.get("done")), sequence_or_zero(stored.get("failed")), failures
-    )
-
-
-def active_alarm_of(alarm: str, stored: Mapping[str, Any]) -> ActiveAlarm:
-    """Decode a stored alarm condition."""
-    since = stored.get("since")
-    return ActiveAlarm(
-        alarm=alarm,
-        subject=str(stored.get("subject", "")),
-        text=str(stored.get("text", "")),
-        since=since if isinstance(since, datetime) else None,
     )
 
 

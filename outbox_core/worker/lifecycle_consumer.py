@@ -66,8 +66,8 @@ class LifecycleConsumer:
         self._outbox.require_schema(lifecycle=True)
         if not self._registered:
             self.register()
-        store, runtime = self._outbox.lifecycle.tenant(self._tenant), self._outbox.runtime
-        report = observe_lifecycle(store, runtime, self._observer)
+        store = self._outbox.lifecycle.tenant(self._tenant)
+        report = observe_lifecycle(store, self._outbox.runtime, self._observer)
         # Back off when idle or waiting for an operator, but not after errors or a busy lease (L15).
         self._idle_polls = self._idle_polls + 1 if report.poll in _NOTHING_TO_DO else 0
         return report

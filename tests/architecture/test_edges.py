@@ -22,20 +22,15 @@ ROOT = Path(__file__).parents[2]
 ANYTHING = {"Exception", "BaseException"}
 
 NAMED_EDGES = {
-    "outbox_core/stores/postgres/listener.py": (1, "a failing callback must not end the shared thread"),
+    "outbox_core/stores/postgres/database.py": (1, "a failing callback must not end the shared thread"),
     "outbox_core/events/launching.py": (3, "a bot, a transactional bot, and a bot's ordering_key function"),
     "outbox_core/boards/projectors.py": (1, "a projector"),
     "outbox_core/effects/running.py": (1, "str() of an error from user code"),
     "outbox_core/events/matching.py": (2, "matching one event, and a bot's ordering_key function"),
     "outbox_core/worker/slice.py": (1, "the thread that renews leases survives a failed renewal"),
     "outbox_core/worker/loop.py": (1, "the dispatcher's threads survive a failed step"),
-    "outbox_core/lifecycle/delivery.py": (2, "an observer's call, in a transaction and not: counted, parked"),
-    "outbox_core/lifecycle/reconcile.py": (1, "an observer's reconcile: tried again"),
-    "outbox_core/lifecycle/poll.py": (1, "an observer's call at a replay: the letter is put back"),
-    "outbox_core/lifecycle/heartbeat.py": (
-        1,
-        "the heart of a consumer's lease: a beat that fails must not stop it",
-    ),
+    "outbox_core/lifecycle/delivery.py": (3, "an observer's call, in a transaction and not, and its reconcile"),
+    "outbox_core/lifecycle/poll.py": (2, "an observer's call at a replay, and the thread that renews the lease"),
     "outbox_core/lifecycle/listeners.py": (2, "a listener, and a notice or a sink: foreign code, after the commit"),
     "outbox_core/telemetry/otel.py": (2, "tracers and exporters, when they are created and when they are used"),
     "outbox_core/operations/metrics.py": (1, "the exporter reports a failed read, and reads again"),

@@ -11,9 +11,8 @@ import pytest
 from outbox_core.errors import TransientError
 from outbox_core.lifecycle.api import Consumers
 from outbox_core.lifecycle.consumers import Poll
-from outbox_core.lifecycle.heartbeat import ConsumerHeartbeat
-from outbox_core.lifecycle.poll import observe_lifecycle
-from outbox_core.lifecycle.reconcile import RECONCILING
+from outbox_core.lifecycle.delivery import RECONCILING
+from outbox_core.lifecycle.poll import ConsumerHeartbeat, observe_lifecycle
 from outbox_core.runtime import LifecycleListeners
 from outbox_core.worker.lifecycle_consumer import LifecycleConsumer
 from tests.harness.base import ACME

@@ -214,3 +214,8 @@ def damaged_letter(tenant_id: str, consumer_id: str, event_id: str, document: Ma
         settled_by=stored_text(document, "settled_by"),
         settled_why=stored_text(document, "settled_why"),
     )
+
+
+def letter_detail(event_id: str, operation: str) -> dict[str, str | int]:
+    """Return the audit detail of an operator's action on a dead letter."""
+    return {"event_id": event_id, "operation": operation} if operation else {"event_id": event_id}

@@ -1,4 +1,4 @@
-"""Connections, transactions and error translation.
+"""Connections, transactions, notifications and error translation.
 
 Every statement is sent together with the settings that it needs, including its tenant for row-level security. That
 costs no extra round trip and leaves no tenant on the connection.
@@ -6,8 +6,11 @@ costs no extra round trip and leaves no tenant on the connection.
 
 from __future__ import annotations
 
+import logging
 import math
 import select
+import threading
+import time
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -19,6 +22,7 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
+from outbox_core.common.ids import is_id
 from outbox_core.common.redaction import redact
 from outbox_core.errors import (
     AccessDeniedError,
@@ -45,6 +49,9 @@ _MS = timedelta(milliseconds=1)
 _CONFLICTS = (errors.SerializationFailure, errors.DeadlockDetected, errors.LockNotAvailable)
 _SERVER_FAULTS = ("08", "25", "26", "28", "40", "53", "55", "57", "58", "72", "F0", "XX")
 """The SQLSTATE classes that describe the connection or the server rather than the data."""
+
+_RECONNECT_S = 1.0
+_log = logging.getLogger("outbox.lifecycle")
 
 
 def quoted(*names: str) -> str:
@@ -126,7 +133,8 @@ class Database:
     def _reusable(self) -> Connection | None:
         with suppress(IndexError):
             while True:
-                connection, readable = self._idle.pop(), select.poll()
+                connection = self._idle.pop()
+                readable = select.poll()
                 readable.register(connection, select.POLLIN)
                 if not readable.poll(0):  # Otherwise the server has closed it.
                     return connection
@@ -141,7 +149,7 @@ class Database:
 
 @dataclass(frozen=True, slots=True)
 class PostgresTransaction:
-    """Implements ports.transactions.Transaction. `session` is the psycopg connection."""
+    """Implements `Transaction`. `session` is the psycopg connection."""
 
     session: Connection
     finish: Callable[[], object]
@@ -151,9 +159,9 @@ class PostgresTransaction:
         try:
             self.finish()
         except psycopg.Error as error:
-            raise (
-                UnclearCommitError(str(translated(error))) if self.session.closed else translated(error, user_code=True)
-            ) from error
+            if self.session.closed:
+                raise UnclearCommitError(str(translated(error))) from error
+            raise translated(error, user_code=True) from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,3 +217,56 @@ class Queries:
         with self.begin() as transaction:
             yield transaction
             transaction.commit()
+
+
+class Listener:
+    """Receives the writers' notifications, which only shorten the wait for the next poll.
+
+    It uses one thread and one connection for all of a process's callbacks, while there are any.
+    """
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._lock = threading.Lock()
+        self._callbacks: list[Callable[[str | None], object]] = []
+        self._running = False
+
+    def watch(self, callback: Callable[[str | None], object]) -> Callable[[], None]:
+        """Call back with the tenant of each commit, or None if some may have been missed. Return an undo function."""
+        with self._lock:
+            self._callbacks.append(callback)
+            if not self._running:
+                threading.Thread(target=self._run, name="outbox-listener", daemon=True).start()
+                self._running = True
+        return lambda: self._callbacks.remove(callback)
+
+    def _run(self) -> None:
+        reported = False
+        while self._is_needed():
+            try:
+                with self._database.connect() as connection:
+                    connection.execute(f"LISTEN {quoted(self._database.schema)}")
+                    reported = False
+                    self._call(None)
+                    while self._callbacks:
+                        received = {one.payload for one in connection.notifies(timeout=_RECONNECT_S, stop_after=1)}
+                        for tenant_id in filter(is_id, received):
+                            self._call(tenant_id)
+            except (psycopg.Error, TransientError) as error:
+                if not reported:
+                    cause = translated(error) if isinstance(error, psycopg.Error) else error
+                    _log.warning("notifications are unavailable, so consumers rely on polling: %s", cause)
+                reported = True
+                time.sleep(_RECONNECT_S)
+
+    def _is_needed(self) -> bool:
+        with self._lock:
+            self._running = bool(self._callbacks)
+            return self._running
+
+    def _call(self, tenant_id: str | None) -> None:
+        for callback in tuple(self._callbacks):
+            try:
+                callback(tenant_id)
+            except Exception:  # noqa: BLE001 - the other callbacks still need this thread
+                _log.exception("a notification callback failed")

@@ -1,30 +1,57 @@
-"""The PostgreSQL store and its per-tenant handles."""
+"""The PostgreSQL store, its handle for one tenant, and its maintenance and metrics across tenants."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections import Counter
+from dataclasses import asdict, dataclass
+from datetime import timedelta
 from functools import cache
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import require_id
 from outbox_core.effects.pauses import ALL_TENANTS, Pause, PauseKind, Scope
-from outbox_core.stores.postgres.consumers import PostgresConsumers
-from outbox_core.stores.postgres.database import Database, Queries
-from outbox_core.stores.postgres.listener import Listener
-from outbox_core.stores.postgres.maintenance import PostgresMaintenance
-from outbox_core.stores.postgres.metrics import PostgresMetrics
-from outbox_core.stores.postgres.schema import schema_sql
+from outbox_core.stores.codec.metrics import active_alarm_of
+from outbox_core.stores.postgres.consumers import POLLABLE, PROGRESS, REPLAYS, PostgresConsumers
+from outbox_core.stores.postgres.database import Database, Listener, Queries
+from outbox_core.stores.postgres.schema import migrate, pending, schema_sql
 from outbox_core.stores.postgres.stream import PostgresStream
-from outbox_core.stores.postgres.table import TableNames, TableRows
-from outbox_core.stores.postgres.writer import PostgresWriter
+from outbox_core.stores.postgres.table import OBSERVED, PostgresWriter, TableNames, TableRows
+from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR, REST, Overview, first_of, latest_ticks, longest_of
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime
+
     from outbox_core.common.limits import Limits
+    from outbox_core.telemetry.metrics import Activity, Failure, Raised
+
+
+_DUE = f"""
+WITH due AS (
+    SELECT tenant_id, consumer_id, next_poll_at, CASE
+        WHEN {REPLAYS} THEN 'work'
+        WHEN next_attempt_at > now() THEN 'retry'
+        WHEN must_reconcile OR last_acked_sequence IS DISTINCT FROM coalesce(last_sequence, 0) THEN 'work'
+        ELSE 'idle' END AS state
+    FROM OUTBOX.consumers c LEFT JOIN OUTBOX.sequences USING (tenant_id)
+    WHERE consumer_id = ANY(%(ids)s) AND next_poll_at <= now() AND {POLLABLE} FOR UPDATE OF c SKIP LOCKED
+), chosen AS (
+    (SELECT * FROM due WHERE state = 'work' ORDER BY next_poll_at LIMIT %(limit)s)
+    UNION ALL SELECT * FROM due WHERE state <> 'work'
+), postponed AS (
+    UPDATE OUTBOX.consumers c SET idle_polls = CASE state WHEN 'idle' THEN idle_polls + 1 ELSE 0 END,
+        next_poll_at = CASE state WHEN 'work' THEN now() + %(hold)s WHEN 'retry' THEN next_attempt_at
+            ELSE now() + least(%(poll)s + idle_polls * %(step)s, %(cap)s) * (0.8 + 0.4 * random()) END
+    FROM chosen WHERE (c.tenant_id, c.consumer_id) = (chosen.tenant_id, chosen.consumer_id)
+)
+SELECT tenant_id, consumer_id FROM chosen WHERE state = 'work'"""
+
+_ZERO = timedelta(0)
 
 
 @dataclass(frozen=True, slots=True)
 class PostgresTenant:
-    """Implements ports.lifecycle.LifecycleStore."""
+    """Implements `LifecycleStore`."""
 
     tenant_id: str
     stream: PostgresStream
@@ -34,7 +61,7 @@ class PostgresTenant:
 
 
 class PostgresStore:
-    """Implements ports.lifecycle.LifecycleDatabase. Construction does not connect."""
+    """Implements `LifecycleDatabase`. Construction does not connect."""
 
     def __init__(
         self, url: str, schema: str, table: tuple[str, str, str, str], limits: Limits, *, notify: bool
@@ -71,3 +98,108 @@ class PostgresStore:
     def schema_sql(self) -> str:
         """Return the migrations as a script, without connecting."""
         return schema_sql(self.database)
+
+
+class PostgresMaintenance:
+    """Implements `LifecycleMaintenance`."""
+
+    def __init__(self, query: Queries, names: TableNames) -> None:
+        self._query = query
+        self._names = names
+        self._limits = query.database.limits
+
+    def now(self) -> datetime:
+        now: datetime = self._query("SELECT date_trunc('milliseconds', now()) AS now")[0]["now"]
+        return now
+
+    def tick_due(self, name: str, interval: timedelta) -> bool:
+        statement = """INSERT INTO OUTBOX.ticks AS t (name, next_at) VALUES (%(name)s, now() + %(interval)s)
+            ON CONFLICT (name) DO UPDATE SET next_at = excluded.next_at
+            WHERE t.next_at NOT BETWEEN now() AND excluded.next_at + %(margin)s RETURNING 1"""
+        return bool(self._query(statement, name=name, interval=interval, margin=self._limits.op_timeout))
+
+    def due_consumers(self, consumer_ids: Sequence[str], hold: timedelta, limit: int) -> list[tuple[str, str]]:
+        limits = self._limits
+        backoff = {"poll": limits.consumer_poll, "step": limits.consumer_idle_step, "cap": limits.consumer_idle_cap}
+        longest = limits.longest_consumer_lease + limits.op_timeout
+        rows = self._query(_DUE, ids=list(consumer_ids), hold=hold, limit=limit, longest=longest, **backoff)
+        return [(row["tenant_id"], row["consumer_id"]) for row in rows]
+
+    def dead_tenants(self, after: str, limit: int) -> list[str]:
+        return self._tenants("dead_letters", "state = 'unresolved'", after, limit)
+
+    def lifecycle_tenants(self, after: str, limit: int) -> list[str]:
+        return self._tenants("sequences", "true", after, limit)
+
+    def consumer_tenants(self, after: str, limit: int) -> list[str]:
+        """Return a page of the tenants that have consumers."""
+        return self._tenants("consumers", "true", after, limit)
+
+    def _tenants(self, table: str, condition: str, after: str, limit: int) -> list[str]:
+        statement = f"""SELECT DISTINCT tenant_id FROM OUTBOX.{table} WHERE {condition} AND tenant_id > %(after)s
+            ORDER BY tenant_id LIMIT %(limit)s"""
+        return [row["tenant_id"] for row in self._query(statement, after=after, limit=limit)]
+
+    def ensure_schema(self) -> list[str]:
+        """Apply pending migrations. If a table is configured, check it first and record it afterwards."""
+        table = self._names.inspect(self._query) if self._names.table else None
+        applied = migrate(self._query)
+        if table:
+            self._query("INSERT INTO OUTBOX.observed_table VALUES (%(name)s) ON CONFLICT DO NOTHING", name=table.sql)
+            table.require_observed(self._query(OBSERVED))
+        return applied
+
+    def pending_schema(self) -> list[str]:
+        return pending(self._query)
+
+
+class PostgresMetrics:
+    """Implements `MetricsStore`. Counters and activity describe effects, so none are stored here."""
+
+    def __init__(self, query: Queries) -> None:
+        self._query = query
+
+    def add(self, counts: Mapping[tuple[str, str], float]) -> None:
+        pass
+
+    def add_activity(self, done: int, failed: int, failures: Sequence[Failure]) -> None:
+        pass
+
+    def activity(self) -> Sequence[Activity]:
+        return ()
+
+    def raised(self, conditions: Iterable[Raised]) -> None:
+        self._query("DELETE FROM OUTBOX.alarms WHERE last_at < now() - %(age)s", age=ALARM_ACTIVE_FOR)
+        statement = """INSERT INTO OUTBOX.alarms (alarm, subject, text) VALUES (%(alarm)s, %(subject)s, %(text)s)
+            ON CONFLICT (alarm, subject) DO UPDATE SET text = excluded.text, last_at = now()"""
+        for condition in conditions:
+            self._query(statement, **asdict(condition))
+
+    def read(self, top: int) -> Overview:
+        query = self._query
+        now = query("SELECT now()")[0]["now"]
+        if steps := pending(query):
+            return Overview(now=now, schema_steps_pending=len(steps))
+        consumers = {(row["tenant_id"], row["consumer_id"]): row for row in query(PROGRESS)}
+        waiting = {key: row["waiting_since"] for key, row in consumers.items() if not row["paused_at"]}
+        pauses = [now - row["paused_at"] for row in consumers.values() if row["paused_at"]]
+        dead = query("SELECT failure_class, count(*) FROM OUTBOX.dead_letters WHERE state <> 'resolved' GROUP BY 1")
+        ticks = query("SELECT name, greatest(now() - next_at, '0') AS overdue FROM OUTBOX.ticks")
+        alarms = query(
+            """SELECT *, row_number() OVER (PARTITION BY alarm ORDER BY since) FROM OUTBOX.alarms
+            WHERE last_at > now() - %(age)s""",
+            age=ALARM_ACTIVE_FOR,
+        )
+        return Overview(
+            now=now,
+            dead={"delivery": sum(row["count"] for row in dead)},
+            dead_by_class=first_of(((row["failure_class"], row["count"]) for row in dead), top, REST),
+            ticks_overdue=latest_ticks((row["name"], row["overdue"]) for row in ticks),
+            paused={"consumer": len(pauses)},
+            oldest_pause=max([_ZERO, *pauses]),
+            lags=first_of(((key, row["lag"]) for key, row in consumers.items() if row["lag"]), top, (REST, REST)),
+            waiting=longest_of({key: max(_ZERO, now - since) for key, since in waiting.items() if since}, top),
+            consumers_stopped=sum(bool(row["stopped_for"]) for row in consumers.values()),
+            alarms=dict(Counter(row["alarm"] for row in alarms)),
+            conditions=[active_alarm_of(row["alarm"], row) for row in alarms if row["row_number"] <= top],
+        )

@@ -9,8 +9,10 @@ from __future__ import annotations
 from datetime import UTC
 from typing import TYPE_CHECKING
 
-from outbox_core.lifecycle.events import EVENT_TYPES, PAYLOAD_VERSION, LifecycleEvent, PriorStatus, UnreadableEvent
+from outbox_core.lifecycle.events import EVENT_TYPES, PAYLOAD_VERSION, LifecycleEvent, UnreadableEvent
 from outbox_core.lifecycle.store import StreamPage
+from outbox_core.stores.codec import lifecycle as codec
+from outbox_core.stores.codec.base import why_invalid
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -36,7 +38,7 @@ counter AS (
 
 
 class PostgresStream:
-    """Implements ports.lifecycle_stream.StreamReader."""
+    """Implements `StreamReader`."""
 
     def __init__(self, query: Queries) -> None:
         self._query = query
@@ -74,20 +76,8 @@ class PostgresStream:
 
 def event_of(row: Row) -> LifecycleEvent:
     """Decode an event. Raises ValueError if it is malformed."""
-    event = LifecycleEvent(
-        tenant_id=row["tenant_id"],
-        sequence=row["sequence"],
-        event_type=row["event_type"],
-        task_id=row["task_id"],
-        deleted_at=row["deleted_at"].astimezone(UTC),
-        prior_column=row["prior_column"],
-        prior_status=PriorStatus(row["prior_status"]),
-        writer_process_id=row["writer_process_id"],
-        occurred_at=row["occurred_at"].astimezone(UTC),
-    )
-    if event.event_id != row["event_id"]:
-        raise ValueError("event_id: does not match the event's fields")
-    return event
+    times = {name: row[name].astimezone(UTC) for name in ("deleted_at", "occurred_at")}
+    return codec.event_of({**row, **times})
 
 
 def _entry(row: Row) -> StreamEntry:
@@ -97,6 +87,4 @@ def _entry(row: Row) -> StreamEntry:
     try:
         return event_of(row)
     except ValueError as error:
-        return UnreadableEvent(
-            row["sequence"], row["event_id"], f"the stored event is malformed: {error}", unknown=False
-        )
+        return codec.unreadable_entry(row, row["sequence"], why_invalid(error))

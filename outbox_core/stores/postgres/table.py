@@ -1,25 +1,41 @@
-"""The application's table: check its definition, and read which of its rows are live."""
+"""The application's table: check its definition, read which rows are live, and delete or restore a row."""
 
 from __future__ import annotations
 
 import re
+import sys
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
+from weakref import WeakKeyDictionary
+
+import psycopg
+from psycopg.pq import TransactionStatus
+from psycopg.rows import dict_row
 
 from outbox_core.boards.model import Card
 from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.errors import AccessDeniedError, ConfigurationError, DefinitiveError, InvalidInputError, TransientError
-from outbox_core.lifecycle.events import event_type
-from outbox_core.stores.postgres.database import quoted
+from outbox_core.errors import (
+    AccessDeniedError,
+    ConfigurationError,
+    DefinitiveError,
+    InvalidInputError,
+    RowNotFoundError,
+    TransientError,
+)
+from outbox_core.lifecycle.events import CARD_DELETED, EVENT_TYPES, PriorStatus, event_type
+from outbox_core.stores.postgres.database import quoted, translated
+from outbox_core.stores.postgres.stream import APPEND, event_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.lifecycle.events import LifecycleEvent
-    from outbox_core.stores.postgres.database import Queries, Row
+    from outbox_core.lifecycle.store import RowChange
+    from outbox_core.stores.postgres.database import Connection, Database, Queries, Row
 
 OBSERVED = "SELECT name FROM OUTBOX.observed_table"
 
@@ -38,6 +54,42 @@ SELECT n.nspname, a.attname, coalesce(base.typname, t.typname) AS type, current_
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_attribute a ON a.attrelid = c.oid
     JOIN pg_type t ON t.oid = a.atttypid LEFT JOIN pg_type base ON base.oid = t.typbasetype
 WHERE c.relname = %(table)s AND (n.nspname = %(schema)s OR %(schema)s = '' AND pg_table_is_visible(c.oid))"""
+
+_SET_TENANT = "SELECT set_config('outbox.tenant', %(tenant)s, true)"
+
+# Locking the tenant before the row prevents deadlocks between transactions that delete several rows, and lets the next
+# statement see the previous writer's event.
+_LOCK = f"""{_SET_TENANT}, pg_advisory_xact_lock(hashtextextended(%(key)s, 0)), callers
+FROM (SELECT current_setting('outbox.tenant', true) AS callers OFFSET 0) before"""
+
+# Event ids must be unique, so each deletion of a row gets a later millisecond. A restore has the time of its deletion,
+# taken from the row if the deletion has no event.
+_CHANGE = f"""
+WITH previous AS (
+    SELECT deleted_at, event_type FROM OUTBOX.events WHERE row_key = %(tenant)s || '|' || %(task_id)s
+    ORDER BY deleted_at DESC, event_type DESC LIMIT 1
+), stamp AS (
+    SELECT coalesce(
+        (SELECT deleted_at FROM previous WHERE event_type = '{CARD_DELETED}' AND event_type <> %(event_type)s),
+        greatest(date_trunc('milliseconds', {{time}}), (SELECT deleted_at + interval '1 ms' FROM previous))
+    ) AS deleted_at
+), updated AS (
+    UPDATE {{table}} t SET {{column}} = {{value}} WHERE {{row}} AND t.{{column}} IS {{before}} RETURNING 1
+), change AS (
+    SELECT deleted_at FROM stamp WHERE EXISTS (SELECT FROM updated)
+), {APPEND}, audited AS (
+    INSERT INTO OUTBOX.audit (tenant_id, code, subject, by, why, detail)
+    SELECT %(tenant)s, %(event_type)s, %(task_id)s, %(by)s, %(why)s,
+        jsonb_build_object('event_id', event_id, 'sequence', sequence) FROM event
+)
+SELECT *{{notify}} FROM event"""
+
+_PRIVILEGES = """
+SELECT name, privilege, current_user AS role,
+    has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, privilege) AS granted
+FROM (VALUES ('sequences', 'SELECT'), ('sequences', 'INSERT'), ('sequences', 'UPDATE'), ('events', 'SELECT'),
+    ('events', 'INSERT'), ('audit', 'INSERT'), ('observed_table', 'SELECT')) AS needed(name, privilege)
+JOIN pg_class c ON c.relname = name JOIN pg_namespace n ON n.oid = c.relnamespace AND n.nspname = %(schema)s"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,8 +156,10 @@ class TableNames:
             raise ConfigurationError(f"OUTBOX_POSTGRES_TABLE: there is no table {self.table!r} that this role can see")
 
         def column(field: str, types: Sequence[str], *privileges: str) -> Column:
-            setting, wanted = f"OUTBOX_POSTGRES_{field.upper()}_COLUMN", getattr(self, field)
-            if (found := columns.get(wanted)) is None:
+            setting = f"OUTBOX_POSTGRES_{field.upper()}_COLUMN"
+            wanted = getattr(self, field)
+            found = columns.get(wanted)
+            if found is None:
                 advice = "; set it to an empty string if the table has no tenants" if field == "tenant" else ""
                 raise ConfigurationError(f"{setting}: table {self.table!r} has no column {wanted!r}{advice}")
             if found["type"] not in types:
@@ -126,7 +180,7 @@ class TableNames:
 
 
 class TableRows:
-    """Implements ports.lifecycle.Entities."""
+    """Implements `Entities`."""
 
     def __init__(self, query: Queries, table: Callable[[], Table]) -> None:
         self._query = query
@@ -139,7 +193,8 @@ class TableRows:
         """
         deletions = [event for event in events if event_type(event.event_type).superseded_by_restore]
         try:
-            table, tenant = self._table(), self._query.tenant_id
+            table = self._table()
+            tenant = self._query.tenant_id
             rows = self._query(
                 f"""SELECT id, EXISTS (
                     SELECT FROM {table.sql} t WHERE t.{table.id.sql} = asked.id::{table.id.type}
@@ -158,7 +213,9 @@ class TableRows:
         return {event.sequence for event in deletions if latest[event.task_id] > event.sequence}
 
     def live(self) -> Iterator[Card]:
-        table, tenant, after = self._table(), self._query.tenant_id, None
+        table = self._table()
+        tenant = self._query.tenant_id
+        after = None
         while rows := self._query(
             f"""SELECT t.{table.id.sql}::text AS id FROM {table.sql} t
             WHERE {table.of_tenant(tenant)} AND t.{table.deleted_at.sql} IS NULL
@@ -169,3 +226,111 @@ class TableRows:
         ):
             yield from (Card(tenant_id=tenant, card_id=row["id"]) for row in rows)
             after = rows[-1]["id"]
+
+
+class PostgresWriter:
+    """Implements `RowWriter`, using only the caller's connection.
+
+    One statement changes the row and writes its event and audit record, so no exception can separate them.
+    """
+
+    def __init__(self, database: Database, names: TableNames, *, notify: bool) -> None:
+        self._database = database
+        self._names = names
+        self._notify = f", pg_notify('{database.schema}', %(tenant)s)" if notify else ""
+        self._checked: WeakKeyDictionary[Connection, Table] = WeakKeyDictionary()
+
+    def write(self, connection: object, change: RowChange) -> LifecycleEvent | None:
+        driver = _driver_connection(connection)
+        table = self._table(driver)
+        tenant = change.tenant_id
+        deleting = change.event_type == CARD_DELETED
+        row_id = table.id.canonical(change.row_id, "row id")
+        row = f"t.{table.id.sql} = %(row_id)s AND {table.of_tenant(tenant)}"
+        values = {
+            **change._asdict(),
+            # The application's columns have other types than ours, so they need their own parameters.
+            **dict.fromkeys(("tenant", "row_tenant"), tenant),
+            **dict.fromkeys(("task_id", "row_id"), row_id),
+            "id_prefix": EVENT_TYPES[change.event_type].id_prefix,
+            "prior_column": "",
+            "prior_status": (PriorStatus.ACTIVE if deleting else PriorStatus.DELETED).value,
+        }
+        column = table.deleted_at.sql
+        zone = " AT TIME ZONE 'UTC'" if table.deleted_at.type == "timestamp" else ""
+        stored = f"(SELECT max(t.{column}){zone} FROM {table.sql} t WHERE {row} AND t.{column} >= 'epoch')"
+        statement = self._database.qualified(_CHANGE).format(
+            table=table.sql,
+            column=column,
+            row=row,
+            time="clock_timestamp()" if deleting else f"least({stored}, clock_timestamp())",
+            value=f"(SELECT deleted_at{zone} FROM stamp)" if deleting else "NULL",
+            before="NULL" if deleting else "NOT NULL",
+            notify=self._notify,
+        )
+        callers_tenant = _run(driver, _LOCK, tenant=tenant, key=f"{self._database.schema}|{tenant}")[0]["callers"]
+        written = _run(driver, statement, **values)
+        found = written or _run(driver, f"SELECT t.{column} IS NULL AS live FROM {table.sql} t WHERE {row}", **values)
+        if callers_tenant and callers_tenant != tenant:
+            _run(driver, _SET_TENANT, tenant=callers_tenant)
+        if written:
+            return event_of({**values, **written[0]})
+        if not found:
+            raise RowNotFoundError(f"tenant {tenant} has no row {row_id!r} in {self._names.table!r}")
+        if found[0]["live"] == deleting:
+            raise DefinitiveError(
+                f"a trigger or policy of {self._names.table!r} prevented the change of row {row_id!r}"
+            )
+        return None
+
+    def _table(self, connection: Connection) -> Table:
+        """Check the tables and privileges once per connection, without aborting its transaction."""
+        if connection not in self._checked:
+            table = self._names.inspect(partial(_run, connection), writing=True)
+            schema = self._database.schema
+            needed = _run(connection, _PRIVILEGES, schema=schema)
+            if not needed:
+                raise ConfigurationError(f"this database has no tables in schema {schema}: run `outbox schema` first")
+            missing = [f"{one['privilege']} on {schema}.{one['name']}" for one in needed if not one["granted"]]
+            if missing:
+                raise AccessDeniedError(
+                    f"role {needed[0]['role']!r} needs USAGE on schema {schema}, {', '.join(missing)}"
+                )
+            table.require_observed(_run(connection, self._database.qualified(OBSERVED)))
+            self._checked[connection] = table
+        return self._checked[connection]
+
+
+def _run(connection: Connection, statement: str, /, **values: object) -> list[Row]:
+    try:
+        # Binary results do not depend on the caller's DateStyle.
+        return psycopg.Cursor(connection, row_factory=dict_row).execute(statement, values, binary=True).fetchall()
+    except psycopg.Error as error:
+        raise translated(error, user_code=True) from error
+
+
+def _driver_connection(given: Any) -> Connection:  # noqa: ANN401 - SQLAlchemy is optional
+    """Return the psycopg connection that holds the caller's transaction. Raises InvalidInputError."""
+    if (orm := sys.modules.get("sqlalchemy.orm")) and isinstance(given, (orm.Session, orm.scoped_session)):
+        given.flush()
+        try:
+            given = given.connection()
+        except sys.modules["sqlalchemy.exc"].UnboundExecutionError:
+            raise InvalidInputError(
+                'connection: the session has no single engine; pass session.connection({"mapper": YourModel})'
+            ) from None
+    if (engine := sys.modules.get("sqlalchemy.engine")) and isinstance(given, engine.Connection):
+        if not given.in_transaction():
+            given.begin()  # Otherwise its commit() would do nothing.
+        given = given.connection.driver_connection
+    if not isinstance(given, psycopg.Connection):
+        raise InvalidInputError(
+            "connection: expected a synchronous psycopg 3 connection, or a SQLAlchemy session or connection on "
+            f"postgresql+psycopg://, not {type(given).__module__}.{type(given).__name__}"
+        )
+    status = given.pgconn.transaction_status
+    if status in (TransactionStatus.UNKNOWN, TransactionStatus.INERROR):
+        raise InvalidInputError("connection: it is closed, or its transaction has failed")
+    if status == TransactionStatus.IDLE and given.autocommit:
+        raise InvalidInputError("connection: it is outside a transaction; use `with connection.transaction():`")
+    return given

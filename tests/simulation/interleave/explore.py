@@ -13,7 +13,6 @@ from unittest.mock import patch
 
 from outbox_core.common import system
 from outbox_core.errors import TransientError
-from outbox_core.lifecycle import heartbeat as lease_heart
 from outbox_core.lifecycle import poll as observe_lifecycle
 from tests.simulation.interleave import casts, consumer_casts, letter_casts
 from tests.simulation.interleave.cast import CASTS
@@ -138,7 +137,6 @@ def play(cast: str, strategy: Strategy, *, budget: Budget | None = None) -> Sche
     threads = HeartThreads(stage)
     with (
         patch.object(system, "threading", threads),
-        patch.object(lease_heart, "threading", threads),
         patch.object(observe_lifecycle, "threading", threads),
         _silent(),
     ):

@@ -12,10 +12,10 @@ from outbox_core.common.ids import join_key
 from outbox_core.effects.dead_letters import LetterGroup, LetterKind, order_of
 from outbox_core.errors import LeaseLostError
 from outbox_core.lifecycle.consumers import ConsumerSnapshot, LetterState
-from outbox_core.stores.codec.consumer_writes import DUE_NOW, Computed, FromNow
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, consumer_of, cursor_of
 from outbox_core.stores.codec.pauses import PAUSES
-from outbox_core.stores.consumers import OPEN_STATES, DocumentConsumers
+from outbox_core.stores.consumer_documents import DUE_NOW, OPEN_STATES, Computed, FromNow
+from outbox_core.stores.consumers import BaseConsumers
 from outbox_core.stores.memory.audit import MemoryAuditLog
 from outbox_core.stores.memory.database import Document, inside, storable_document
 from outbox_core.stores.memory.lifecycle.stream import MemoryLifecycleStream
@@ -30,8 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
     from outbox_core.effects.pauses import Scope
     from outbox_core.lifecycle.consumers import Consumer, Lease
-    from outbox_core.stores.codec.consumer_writes import Changes, Condition
-    from outbox_core.stores.consumers import ConsumerAudit
+    from outbox_core.stores.consumer_documents import Changes, Condition, ConsumerAudit
     from outbox_core.stores.memory.database import MemoryDatabase, MemoryTransaction
 
 _T = TypeVar("_T")
@@ -47,7 +46,7 @@ class _Locked:
         pass
 
 
-class MemoryConsumers(DocumentConsumers[Document]):
+class MemoryConsumers(BaseConsumers[Document]):
     """Implements `ConsumerStore`."""
 
     def __init__(self, database: MemoryDatabase, tenant_id: str, limits: Limits) -> None:

@@ -14,11 +14,11 @@ from pymongo import ReturnDocument
 from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.errors import InvariantError
 from outbox_core.lifecycle.consumers import ConsumerSnapshot, LetterState
-from outbox_core.stores.codec.consumer_writes import DUE_NOW, NO_VALUE, Computed
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
 from outbox_core.stores.codec.pauses import PAUSES
 from outbox_core.stores.codec.transitions import NOW
-from outbox_core.stores.consumers import OPEN_STATES, DocumentConsumers
+from outbox_core.stores.consumer_documents import DUE_NOW, NO_VALUE, OPEN_STATES, Computed
+from outbox_core.stores.consumers import BaseConsumers
 from outbox_core.stores.mongo.audit import audited, fresh_key, write_audit
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
 from outbox_core.stores.mongo.documents import decode, raw, readable, whole_number
@@ -49,8 +49,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
     from outbox_core.effects.pauses import Scope
     from outbox_core.lifecycle.consumers import Consumer
-    from outbox_core.stores.codec.consumer_writes import Changes, Condition
-    from outbox_core.stores.consumers import ConsumerAudit
+    from outbox_core.stores.consumer_documents import Changes, Condition, ConsumerAudit
     from outbox_core.stores.mongo.transactions import MongoTransactions
 
 _T = TypeVar("_T")
@@ -59,7 +58,7 @@ _RAW = CodecOptions(document_class=RawBSONDocument)
 _BATCH = 1_000
 
 
-class MongoConsumers(DocumentConsumers[RawBSONDocument]):
+class MongoConsumers(BaseConsumers[RawBSONDocument]):
     """Implements `ConsumerStore` over lifecycle_consumer_cursors and lifecycle_dead_letters."""
 
     def __init__(

@@ -9,9 +9,9 @@ from bson.datetime_ms import DatetimeMS
 
 from outbox_core.errors import InvariantError
 from outbox_core.stores.codec.base import why_invalid
-from outbox_core.stores.codec.consumer_writes import Computed, FromNow
 from outbox_core.stores.codec.lifecycle import consumer_of, damaged_consumer, entry_of, unreadable_entry
 from outbox_core.stores.codec.transitions import NOW
+from outbox_core.stores.consumer_documents import Computed, FromNow
 from outbox_core.stores.mongo.client import CODEC
 from outbox_core.stores.mongo.documents import decode, decode_leniently
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from outbox_core.lifecycle.consumers import Consumer
     from outbox_core.lifecycle.events import StreamEntry
-    from outbox_core.stores.codec.consumer_writes import Changes
+    from outbox_core.stores.consumer_documents import Changes
 
 BY_ID = [("_id", 1)]
 """Hint for all writes by id. Without it, the planner may scan all of the tenant's documents."""
