@@ -112,6 +112,7 @@ def test_a_tenant_with_an_obstacle_is_drained_by_itself(three, obstacle):
 
 
 @pytest.mark.long
+@pytest.mark.long
 @pytest.mark.parametrize("value", ["INVALID", None, -1.5, [{"a": []}], bson.DatetimeMS(2**60)], ids=str)
 @pytest.mark.parametrize(
     ("collection", "key", "field"),
