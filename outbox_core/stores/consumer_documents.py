@@ -1,10 +1,12 @@
-"""The reads and writes that a store provides for consumers, and their derivation from the delivery state table."""
+"""The reads and writes that a store provides for consumers, and their derivation from the delivery state table.
+
+MongoDB runs the filters and pipelines as they are, and the in-memory store evaluates them with `memory.expressions`.
+"""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
 
 from outbox_core.common.ids import join_key
@@ -17,6 +19,7 @@ from outbox_core.lifecycle.states import (
     DeliveryFence,
     FailureChange,
 )
+from outbox_core.stores.codec.transitions import NOW
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -33,66 +36,60 @@ _Stored = TypeVar("_Stored")
 
 OPEN_STATES = [LetterState.UNRESOLVED.value, LetterState.REPLAYING.value]
 
-Changes: TypeAlias = dict[str, Any]
-"""The fields to set. Each value is a constant, `Computed`, `FromNow` or nested `Changes`. Other fields are kept."""
+DUE_NOW: dict[str, Any] = {"idle_polls": 0, "next_poll_at": NOW}
 
-Condition: TypeAlias = dict[str, Any]
-"""The values that fields must have. None also matches a missing field, and NO_VALUE matches nothing."""
-
-NO_VALUE = object()
+Filter: TypeAlias = dict[str, Any]
+Pipeline: TypeAlias = list[dict[str, Any]]
 
 
-class Computed(Enum):
-    """A value that the store computes as it writes."""
-
-    NOW = auto()
-    INCREMENT = auto()
-    """The stored value plus one, or 1 if it is not a number."""
-
-    STORED_OR_ZERO = auto()
-
-
-@dataclass(frozen=True, slots=True)
-class FromNow:
-    """The server time plus `delay`. With `keep_later`, a later stored time stays."""
-
-    delay: timedelta
-    keep_later: bool = False
-
-
-DUE_NOW: Changes = {"idle_polls": 0, "next_poll_at": Computed.NOW}
-
-
-def edge_condition(edge: DeliveryEdge, lease: Lease | None = None, read: int | None = None) -> Condition:
+def edge_filter(edge: DeliveryEdge, lease: Lease | None = None, read: int | None = None) -> Filter:
     """Return what a consumer must match to take this edge. `read` is its cursor as last read."""
-    condition: Condition = {} if edge is REGISTER else {"retired_at": None}
+    query: Filter = {} if edge is REGISTER else {"retired_at": None}
     if edge.fence is DeliveryFence.HOLD:
         if lease is None:
             raise InvariantError(f"{edge.name} without a lease")
         # Also check the owner, because a released or revoked lease keeps its fence.
-        condition |= {"fence": lease.fence, "lease_owner": lease.consumer.lease_owner}
+        query |= {"fence": lease.fence, "lease_owner": lease.consumer.lease_owner}
     if edge.cursor is CursorChange.EVENT:
         # An invalid cursor cannot advance. It must be reconciled.
-        condition["last_acked_sequence"] = read if read is None or read >= 0 else NO_VALUE
-    return condition
+        query["last_acked_sequence"] = read if read is None or read >= 0 else {"$in": []}
+    return query
 
 
-def edge_changes(
-    edge: DeliveryEdge, *, cursor: int | None = None, failing: Changes | None = None, **more: object
-) -> Changes:
-    """Return what this edge writes. `more` holds fields outside the state table."""
-    changes: Changes = dict(more)
+def edge_update(edge: DeliveryEdge, *, cursor: int | None = None, failing: object = None, **more: object) -> Pipeline:
+    """Return an edge's update pipeline. `more` holds expressions for fields outside the state table."""
+    fields = dict(more)
     if edge.fence is DeliveryFence.MINT:
-        changes["fence"] = Computed.INCREMENT
+        fields["fence"] = plus_one("fence")
     if edge.cursor is not CursorChange.KEEP:
-        changes["last_acked_sequence"] = cursor
+        fields["last_acked_sequence"] = cursor
     if edge.failing is FailureChange.COUNT:
-        changes["failing"] = failing
+        fields["failing"] = failing
     elif edge.failing is FailureChange.CLEAR:
-        changes["failing"] = None
+        fields["failing"] = None
     if edge.releases_lease:
-        changes |= {"lease_owner": "", "lease_until": None}
-    return changes
+        fields |= {"lease_owner": "", "lease_until": None}
+    return setting(**fields)
+
+
+def setting(**expressions: object) -> Pipeline:
+    """Return a pipeline that sets these fields and `updated_at`. Other fields, even unknown ones, are kept."""
+    return [{"$set": {"updated_at": NOW, **expressions}}]
+
+
+def literal(text: str) -> dict[str, Any]:
+    """Wrap a string so that a pipeline does not read a leading $ as a field path."""
+    return {"$literal": text}
+
+
+def plus_one(field: str) -> dict[str, Any]:
+    """Increment a counter, resetting it first if it is not numeric."""
+    return {"$add": [{"$cond": [{"$isNumber": f"${field}"}, f"${field}", 0]}, 1]}
+
+
+def from_now(duration: timedelta) -> dict[str, Any]:
+    """Return an expression for the server time plus `duration`."""
+    return {"$add": [NOW, int(duration.total_seconds() * 1_000)]}
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,19 +141,19 @@ class ConsumerDocuments(ABC, Generic[_Stored]):
     def _find(self, consumer_id: str, transaction: Transaction | None = None) -> Consumer | None: ...
 
     @abstractmethod
-    def _upsert(self, transaction: Transaction, consumer_id: str, changes: Changes) -> tuple[Consumer, datetime]: ...
+    def _upsert(self, transaction: Transaction, consumer_id: str, update: Pipeline) -> tuple[Consumer, datetime]: ...
 
     @abstractmethod
-    def _update(self, consumer_id: str, condition: Condition, changes: Changes) -> bool: ...
+    def _update(self, consumer_id: str, query: Filter, update: Pipeline) -> bool: ...
 
     @abstractmethod
     def _update_in(
-        self, transaction: Transaction, consumer_id: str, condition: Condition, changes: Changes
+        self, transaction: Transaction, consumer_id: str, query: Filter, update: Pipeline
     ) -> datetime | None: ...
 
     @abstractmethod
     def _update_if_free(
-        self, consumer_id: str, owner: str, longest: timedelta, condition: Condition, changes: Changes
+        self, consumer_id: str, owner: str, longest: timedelta, query: Filter, update: Pipeline
     ) -> tuple[Consumer, datetime] | None:
         """Update a consumer in one atomic write, unless another owner has a lease that ends within `longest`."""
 
@@ -192,16 +189,17 @@ class ConsumerDocuments(ABC, Generic[_Stored]):
         """Return as many fields of a document as can be read."""
 
     @abstractmethod
-    def _put_letter(self, transaction: Transaction, key: str, constants: Changes) -> None: ...
+    def _put_letter(self, transaction: Transaction, key: str, constants: Mapping[str, object]) -> None: ...
 
     @abstractmethod
     def _update_letter(
-        self, transaction: Transaction, key: str, among: list[str], changes: Changes, *, upto: datetime | None = None
-    ) -> datetime | None:
-        """Update a dead letter if its state is `among` these and it did not fail after `upto`."""
+        self, transaction: Transaction, key: str, query: Filter, update: Pipeline
+    ) -> datetime | None: ...
 
     @abstractmethod
-    def _update_open_letters(self, transaction: Transaction, consumer_id: str, constants: Changes) -> None: ...
+    def _update_open_letters(
+        self, transaction: Transaction, consumer_id: str, constants: Mapping[str, object]
+    ) -> None: ...
 
     @abstractmethod
     def _audit(self, transaction: Transaction, record: ConsumerAudit) -> bool:

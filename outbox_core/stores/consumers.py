@@ -15,15 +15,18 @@ from outbox_core.lifecycle.events import LifecycleEvent
 from outbox_core.lifecycle.states import MAX_FAILURE_CLASS_CHARS, MAX_WHY_CHARS
 from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.lifecycle import damaged_letter, event_document, letter_detail, letter_of
+from outbox_core.stores.codec.transitions import NOW
 from outbox_core.stores.consumer_documents import (
     DUE_NOW,
     OPEN_STATES,
-    Computed,
     ConsumerAudit,
     ConsumerDocuments,
-    FromNow,
-    edge_changes,
-    edge_condition,
+    edge_filter,
+    edge_update,
+    from_now,
+    literal,
+    plus_one,
+    setting,
 )
 
 if TYPE_CHECKING:
@@ -35,12 +38,12 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.consumers import Consumer, DeliveryLetter, Start
     from outbox_core.lifecycle.events import StreamEntry
     from outbox_core.lifecycle.states import DeliveryEdge
-    from outbox_core.stores.consumer_documents import Changes
+    from outbox_core.stores.consumer_documents import Filter, Pipeline
 
 _Stored = TypeVar("_Stored")
 
-_UNRESOLVED = [LetterState.UNRESOLVED.value]
-_REPLAYING = [LetterState.REPLAYING.value]
+_UNRESOLVED = {"state": {"$in": [LetterState.UNRESOLVED.value]}}
+_REPLAYING = {"state": {"$in": [LetterState.REPLAYING.value]}}
 
 
 class _AlreadyCommittedError(Exception):
@@ -59,22 +62,22 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
             before = self._find(consumer_id, transaction)
             if before is not None and before.retired_at is None:
                 return before
-            changes = edge_changes(
+            update = edge_update(
                 states.REGISTER,
-                tenant_id=self._tenant_id,
-                consumer_id=consumer_id,
+                tenant_id=literal(self._tenant_id),
+                consumer_id=literal(consumer_id),
                 last_acked_sequence=None,
-                start=start,
-                registered_at=Computed.NOW,
+                start=start.value,
+                registered_at=NOW,
                 retired_at=None,
                 paused_at=None,
                 must_reconcile=before is not None,
                 stopped_for="",
-                fence=Computed.STORED_OR_ZERO,
+                fence={"$ifNull": ["$fence", 0]},
                 heartbeat_at=None,
                 **DUE_NOW,
             )
-            consumer, at = self._upsert(transaction, consumer_id, changes)
+            consumer, at = self._upsert(transaction, consumer_id, update)
             self._audit(transaction, ConsumerAudit(states.REGISTER.audit, consumer_id, at, {"start": start.value}, by))
             return consumer
 
@@ -108,8 +111,14 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
             before = require_registered(self._find(consumer_id, transaction), self._tenant_id, consumer_id)
             if before.retired_at is not None:
                 return False
-            at = self._take_as_operator(transaction, states.RETIRE, consumer_id, retired_at=Computed.NOW)
-            self._update_open_letters(transaction, consumer_id, _resolved(at, by, "its consumer was retired"))
+            at = self._take_as_operator(transaction, states.RETIRE, consumer_id, retired_at=NOW)
+            resolved = {
+                "state": LetterState.RESOLVED.value,
+                "settled_at": at,
+                "settled_by": by[:MAX_WHY_CHARS],
+                "settled_why": "its consumer was retired",
+            }
+            self._update_open_letters(transaction, consumer_id, resolved)
             # A consumer that is registered again starts unpaused.
             self._delete_pause(transaction, self._scope(consumer_id))
             detail = {"cursor": str(before.cursor)}
@@ -169,12 +178,10 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
     def lease(self, consumer_id: str, owner: str, duration: timedelta) -> Lease | None:
         if not owner:
             raise InvariantError("a lease requires an owner; an empty owner marks it as released")
-        condition = {**edge_condition(states.LEASE), "paused_at": None}
-        changes = edge_changes(
-            states.LEASE, lease_owner=owner, lease_until=FromNow(duration), heartbeat_at=Computed.NOW
-        )
+        query = {**edge_filter(states.LEASE), "paused_at": None}
+        update = edge_update(states.LEASE, lease_owner=literal(owner), lease_until=from_now(duration), heartbeat_at=NOW)
         longest = max(duration, self._limits.longest_consumer_lease) + self._limits.op_timeout
-        written = self._update_if_free(consumer_id, owner, longest, condition, changes)
+        written = self._update_if_free(consumer_id, owner, longest, query, update)
         if written is None:
             return None
         consumer, at = written
@@ -184,8 +191,8 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
         return Lease(consumer=consumer, fence=consumer.fence, taken_at=at)
 
     def renew(self, lease: Lease, duration: timedelta) -> bool:
-        until = FromNow(duration, keep_later=True)
-        return self._take(states.RENEW, lease, lease_until=until, heartbeat_at=Computed.NOW)
+        until = {"$max": ["$lease_until", from_now(duration)]}
+        return self._take(states.RENEW, lease, lease_until=until, heartbeat_at=NOW)
 
     def begin(self, lease: Lease) -> bool:
         return self._take(states.BEGIN, lease, cursor=0, done=lambda consumer: consumer.cursor == 0)
@@ -215,10 +222,10 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
     def fail(self, lease: Lease, *, event_id: str, attempts: int, delay: timedelta, failure_class: str) -> bool:
         """Idempotent: the attempt count is set, not incremented."""
         failing = {
-            "event_id": event_id,
+            "event_id": literal(event_id),
             "attempts": attempts,
-            "next_attempt_at": FromNow(delay),
-            "failure_class": failure_class[:MAX_FAILURE_CLASS_CHARS],
+            "next_attempt_at": from_now(delay),
+            "failure_class": literal(failure_class[:MAX_FAILURE_CLASS_CHARS]),
         }
         return self._take(states.FAIL, lease, failing=failing)
 
@@ -242,11 +249,11 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
             return True
 
     def stop(self, lease: Lease, why: str) -> bool:
-        return self._take(states.STOP, lease, stopped_for=why[:MAX_WHY_CHARS])
+        return self._take(states.STOP, lease, stopped_for=literal(why[:MAX_WHY_CHARS]))
 
     def release(self, lease: Lease, *, idle: bool, delay: timedelta) -> bool:
-        polls = Computed.INCREMENT if idle else 0
-        return self._take(states.RELEASE, lease, idle_polls=polls, next_poll_at=FromNow(delay), done=lambda _: True)
+        polls = plus_one("idle_polls") if idle else 0
+        return self._take(states.RELEASE, lease, idle_polls=polls, next_poll_at=from_now(delay), done=lambda _: True)
 
     # Dead letters.
 
@@ -269,7 +276,9 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
             "sequence": entry.sequence,
             "event": event_document(entry) if isinstance(entry, LifecycleEvent) else None,
             "attempts": attempts,
-            **_failed(failure_class, traceback),
+            "failure_class": failure_class[:MAX_FAILURE_CLASS_CHARS],
+            "traceback": traceback,
+            "state": LetterState.UNRESOLVED.value,
             "replays": 0,
             "settled_at": None,
             "settled_by": "",
@@ -323,10 +332,10 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
             if letter.state is not LetterState.UNRESOLVED or (upto is not None and letter.parked_at > upto):
                 return False
             # Also write the consumer document, so that a concurrent retirement conflicts.
-            at = self._update_in(transaction, consumer_id, edge_condition(edge), edge_changes(edge, **DUE_NOW))
+            at = self._update_in(transaction, consumer_id, edge_filter(edge), edge_update(edge, **DUE_NOW))
             if at is None:
                 return False
-            replaying = {"state": LetterState.REPLAYING, "replays": Computed.INCREMENT}
+            replaying = setting(state=LetterState.REPLAYING.value, replays=plus_one("replays"))
             self._update_letter(transaction, self._key(consumer_id, event_id), _UNRESOLVED, replaying)
             record = ConsumerAudit(edge.audit, consumer_id, at, detail | {"replays": letter.replays + 1}, by, why, key)
             if not self._audit(transaction, record):
@@ -338,6 +347,9 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
     def resolve(
         self, consumer_id: str, event_id: str, by: str, why: str, operation: str = "", *, upto: datetime | None = None
     ) -> bool:
+        query: Filter = {"state": {"$in": OPEN_STATES}}
+        if upto is not None:
+            query["parked_at"] = {"$not": {"$gt": upto}}
         code = states.AUDIT_RESOLVED
         key = join_key(code, consumer_id, event_id, operation) if operation else ""
         detail = letter_detail(event_id, operation)
@@ -346,8 +358,7 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
             self._require_letter(consumer_id, event_id, transaction)
             if key and self._was_audited(transaction, key):
                 return True
-            resolved = _resolved(Computed.NOW, by, why)
-            at = self._update_letter(transaction, self._key(consumer_id, event_id), OPEN_STATES, resolved, upto=upto)
+            at = self._update_letter(transaction, self._key(consumer_id, event_id), query, _resolving(NOW, by, why))
             if at is None:
                 return False
             if not self._audit(transaction, ConsumerAudit(code, consumer_id, at, detail, by, why, key)):
@@ -366,19 +377,24 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
             raise LeaseLostError(f"{lease.consumer_id}: dead letter {event_id} is no longer awaiting replay")
 
     def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
-        unresolved = {**_failed(failure_class, traceback), "parked_at": Computed.NOW}
+        unresolved = setting(
+            state=LetterState.UNRESOLVED.value,
+            failure_class=literal(failure_class[:MAX_FAILURE_CLASS_CHARS]),
+            traceback=literal(traceback),
+            parked_at=NOW,
+        )
 
         def write(transaction: Transaction) -> None:
-            self._take_in(transaction, states.RENEW, lease, heartbeat_at=Computed.NOW)
+            self._take_in(transaction, states.RENEW, lease, heartbeat_at=NOW)
             self._update_letter(transaction, self._key(lease.consumer_id, event_id), _REPLAYING, unresolved)
 
         return self._under_lease(write)
 
     def _resolve_replayed(self, transaction: Transaction, lease: Lease, event_id: str, why: str) -> bool:
         """Return whether the dead letter still awaited its replay. Writing the consumer fences the transaction."""
-        at = self._take_in(transaction, states.RENEW, lease, heartbeat_at=Computed.NOW)
+        at = self._take_in(transaction, states.RENEW, lease, heartbeat_at=NOW)
         key = self._key(lease.consumer_id, event_id)
-        return self._update_letter(transaction, key, _REPLAYING, _resolved(at, lease.consumer_id, why)) is not None
+        return self._update_letter(transaction, key, _REPLAYING, _resolving(at, lease.consumer_id, why)) is not None
 
     def _require_letter(self, consumer_id: str, event_id: str, transaction: Transaction | None = None) -> _Stored:
         stored = self._find_letter(self._key(consumer_id, event_id), transaction)
@@ -386,7 +402,7 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
             raise LetterNotFoundError(f"consumer {consumer_id!r} has no dead letter {event_id!r}")
         return stored
 
-    # Taking an edge of the state table. `fields` are the arguments of `edge_changes`.
+    # Taking an edge of the state table. `fields` are the arguments of `edge_update`.
 
     def _take(
         self,
@@ -398,7 +414,7 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
         **fields: Any,  # noqa: ANN401
     ) -> bool:
         """Take an edge under a lease. If nothing matches, return whether an earlier attempt has `done` so."""
-        if self._update(lease.consumer_id, edge_condition(edge, lease, read), edge_changes(edge, **fields)):
+        if self._update(lease.consumer_id, edge_filter(edge, lease, read), edge_update(edge, **fields)):
             return True
         return self._was_done(edge, lease, done)
 
@@ -419,8 +435,8 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
         **fields: Any,  # noqa: ANN401
     ) -> datetime:
         """Take an edge under a lease and return the server time. Raises LeaseLostError."""
-        condition = edge_condition(edge, lease, read)
-        at = self._update_in(transaction, lease.consumer_id, condition, edge_changes(edge, **fields))
+        query = edge_filter(edge, lease, read)
+        at = self._update_in(transaction, lease.consumer_id, query, edge_update(edge, **fields))
         if at is not None:
             return at
         if edge.cursor is states.CursorChange.EVENT:
@@ -435,7 +451,7 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
         **fields: Any,  # noqa: ANN401
     ) -> datetime:
         """Take an edge of a consumer that the transaction has read, and return the server time."""
-        at = self._update_in(transaction, consumer_id, edge_condition(edge), edge_changes(edge, **fields))
+        at = self._update_in(transaction, consumer_id, edge_filter(edge), edge_update(edge, **fields))
         if at is None:
             raise InvariantError("a consumer document disappeared during the transaction")
         return at
@@ -449,18 +465,10 @@ class BaseConsumers(ConsumerDocuments[_Stored]):
         return True
 
 
-def _failed(failure_class: str, traceback: str) -> Changes:
-    return {
-        "failure_class": failure_class[:MAX_FAILURE_CLASS_CHARS],
-        "traceback": traceback,
-        "state": LetterState.UNRESOLVED,
-    }
-
-
-def _resolved(at: datetime | Computed, by: str, why: str) -> Changes:
-    return {
-        "state": LetterState.RESOLVED,
-        "settled_at": at,
-        "settled_by": by[:MAX_WHY_CHARS],
-        "settled_why": why[:MAX_WHY_CHARS],
-    }
+def _resolving(at: datetime | str, by: str, why: str) -> Pipeline:
+    return setting(
+        state=LetterState.RESOLVED.value,
+        settled_at=at,
+        settled_by=literal(by[:MAX_WHY_CHARS]),
+        settled_why=literal(why[:MAX_WHY_CHARS]),
+    )

@@ -14,10 +14,12 @@ from outbox_core.errors import LeaseLostError
 from outbox_core.lifecycle.consumers import ConsumerSnapshot, LetterState
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, consumer_of, cursor_of
 from outbox_core.stores.codec.pauses import PAUSES
-from outbox_core.stores.consumer_documents import DUE_NOW, OPEN_STATES, Computed, FromNow
+from outbox_core.stores.codec.transitions import NOW
+from outbox_core.stores.consumer_documents import DUE_NOW, OPEN_STATES, setting
 from outbox_core.stores.consumers import BaseConsumers
 from outbox_core.stores.memory.audit import MemoryAuditLog
 from outbox_core.stores.memory.database import Document, inside, storable_document
+from outbox_core.stores.memory.expressions import matches, updated
 from outbox_core.stores.memory.lifecycle.stream import MemoryLifecycleStream
 from outbox_core.stores.memory.pauses import write_pause, write_resumption
 
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
     from outbox_core.effects.pauses import Scope
     from outbox_core.lifecycle.consumers import Consumer, Lease
-    from outbox_core.stores.consumer_documents import Changes, Condition, ConsumerAudit
+    from outbox_core.stores.consumer_documents import ConsumerAudit, Filter, Pipeline
     from outbox_core.stores.memory.database import MemoryDatabase, MemoryTransaction
 
 _T = TypeVar("_T")
@@ -124,47 +126,36 @@ class MemoryConsumers(BaseConsumers[Document]):
                 cursor = cursor_of(document.get("last_acked_sequence"))
                 has_work = document.get("failing") is None and (cursor is None or cursor < head)
                 if document["consumer_id"] in wanted and has_work and is_pollable(document, now, self._limits):
-                    self._write(CURSORS, document, DUE_NOW)
+                    self._write(CURSORS, document, setting(**DUE_NOW))
                     woken.append(document["consumer_id"])
         return woken
 
-    def _upsert(self, transaction: Transaction, consumer_id: str, changes: Changes) -> tuple[Consumer, datetime]:
+    def _upsert(self, transaction: Transaction, consumer_id: str, update: Pipeline) -> tuple[Consumer, datetime]:
         key = self._key(consumer_id)
         before = self._get(CURSORS, key, transaction) or {"_id": key}
-        written, at = self._write(CURSORS, before, changes, transaction)
+        written, at = self._write(CURSORS, before, update, transaction)
         return consumer_of(written), at
 
-    def _update(self, consumer_id: str, condition: Condition, changes: Changes) -> bool:
-        return self._transact(lambda locked: self._update_in(locked, consumer_id, condition, changes)) is not None
+    def _update(self, consumer_id: str, query: Filter, update: Pipeline) -> bool:
+        return self._transact(lambda locked: self._update_in(locked, consumer_id, query, update)) is not None
 
     def _update_in(
-        self, transaction: Transaction, consumer_id: str, condition: Condition, changes: Changes
+        self, transaction: Transaction, consumer_id: str, query: Filter, update: Pipeline
     ) -> datetime | None:
-        found = self._matching(consumer_id, condition, transaction)
-        if found is None:
-            return None
-        _, at = self._write(CURSORS, found, changes, transaction)
-        return at
+        return self._update_matching(CURSORS, self._key(consumer_id), query, update, transaction)
 
     def _update_if_free(
-        self, consumer_id: str, owner: str, longest: timedelta, condition: Condition, changes: Changes
+        self, consumer_id: str, owner: str, longest: timedelta, query: Filter, update: Pipeline
     ) -> tuple[Consumer, datetime] | None:
         with self._database.lock:
-            found = self._matching(consumer_id, condition)
-            if found is None:
+            now = self._database.clock.now()
+            found = self._database.get(CURSORS, self._key(consumer_id))
+            if found is None or not matches(found, query, now):
                 return None
-            if _is_leased(found, self._database.clock.now(), longest) and found.get("lease_owner") != owner:
+            if _is_leased(found, now, longest) and found.get("lease_owner") != owner:
                 return None
-            written, at = self._write(CURSORS, found, changes)
+            written, at = self._write(CURSORS, found, update)
         return consumer_of(written), at
-
-    def _matching(
-        self, consumer_id: str, condition: Condition, transaction: Transaction | None = None
-    ) -> Document | None:
-        found = self._get(CURSORS, self._key(consumer_id), transaction)
-        if found is None or any(found.get(field) != value for field, value in condition.items()):
-            return None
-        return found
 
     # Pauses.
 
@@ -186,7 +177,7 @@ class MemoryConsumers(BaseConsumers[Document]):
     def _write_paused(
         self, transaction: Transaction, document: Mapping[str, Any], request: OperatorRequest, *, paused: bool
     ) -> None:
-        self._write(CURSORS, document, {"paused_at": Computed.NOW if paused else None, **DUE_NOW}, transaction)
+        self._write(CURSORS, document, setting(paused_at=NOW if paused else None, **DUE_NOW), transaction)
         write = write_pause if paused else write_resumption
         write(self._database, self._scope(document["consumer_id"]), request)
 
@@ -244,24 +235,16 @@ class MemoryConsumers(BaseConsumers[Document]):
             if consumer_id in (None, letter["consumer_id"]) and state in (None, letter["state"])
         ]
 
-    def _put_letter(self, transaction: Transaction, key: str, constants: Changes) -> None:
-        self._write(LETTERS, {"_id": key}, constants, transaction)
+    def _put_letter(self, transaction: Transaction, key: str, constants: Mapping[str, object]) -> None:
+        self._database.put(LETTERS, storable_document({"_id": key, **constants}), _opened(transaction))
 
-    def _update_letter(
-        self, transaction: Transaction, key: str, among: list[str], changes: Changes, *, upto: datetime | None = None
-    ) -> datetime | None:
-        letter = self._find_letter(key, transaction)
-        if letter is None or letter["state"] not in among:
-            return None
-        parked_at = letter.get("parked_at")
-        if upto is not None and isinstance(parked_at, datetime) and parked_at > upto:
-            return None
-        _, at = self._write(LETTERS, letter, changes, transaction)
-        return at
+    def _update_letter(self, transaction: Transaction, key: str, query: Filter, update: Pipeline) -> datetime | None:
+        return self._update_matching(LETTERS, key, query, update, transaction)
 
-    def _update_open_letters(self, transaction: Transaction, consumer_id: str, constants: Changes) -> None:
+    def _update_open_letters(self, transaction: Transaction, consumer_id: str, constants: Mapping[str, object]) -> None:
         for letter in self._letters(consumer_id):
-            self._update_letter(transaction, letter["_id"], OPEN_STATES, constants)
+            if letter["state"] in OPEN_STATES:
+                self._database.put(LETTERS, letter | storable_document(constants), _opened(transaction))
 
     # Audit records.
 
@@ -291,41 +274,27 @@ class MemoryConsumers(BaseConsumers[Document]):
         with self._database.lock:
             return [one for one in self._database.documents(collection).values() if one["tenant_id"] == self._tenant_id]
 
+    def _update_matching(
+        self, collection: str, key: str, query: Filter, update: Pipeline, transaction: Transaction
+    ) -> datetime | None:
+        found = self._get(collection, key, transaction)
+        if found is None or not matches(found, query, self._database.clock.now()):
+            return None
+        _, at = self._write(collection, found, update, transaction)
+        return at
+
     def _write(
-        self, collection: str, before: Mapping[str, Any], changes: Changes, transaction: Transaction | None = None
+        self, collection: str, before: Mapping[str, Any], update: Pipeline, transaction: Transaction | None = None
     ) -> tuple[Document, datetime]:
-        """Store a changed document. Return it and the server time."""
-        now = self._database.clock.now()
-        written = {**before, **storable_document(_computed(changes, before, now))}
+        """Store an updated document. Return it and the server time."""
+        written = storable_document(updated(dict(before), update, self._database.clock.now()))
+        at = written.pop("updated_at")
         self._database.put(collection, written, _opened(transaction))
-        return written, now
+        return written, at
 
 
 def _opened(transaction: Transaction | None) -> MemoryTransaction | None:
     return None if isinstance(transaction, _Locked) else inside(transaction)
-
-
-def _computed(changes: Changes, before: Mapping[str, Any], now: datetime) -> Document:
-    """Return the changes with a constant for each computed value."""
-    values: Document = {}
-    for field, value in changes.items():
-        stored = before.get(field)
-        match value:
-            case Computed.NOW:
-                values[field] = now
-            case Computed.INCREMENT:
-                values[field] = stored + 1 if isinstance(stored, int) else 1
-            case Computed.STORED_OR_ZERO:
-                values[field] = 0 if stored is None else stored
-            case FromNow(delay, keep_later=True):
-                values[field] = max(stored or now, now + delay)
-            case FromNow(delay):
-                values[field] = now + delay
-            case dict():
-                values[field] = _computed(value, {}, now)
-            case _:
-                values[field] = value
-    return values
 
 
 def is_pollable(document: Document, now: datetime, limits: Limits) -> bool:

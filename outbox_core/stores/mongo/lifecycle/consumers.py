@@ -17,7 +17,7 @@ from outbox_core.lifecycle.consumers import ConsumerSnapshot, LetterState
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
 from outbox_core.stores.codec.pauses import PAUSES
 from outbox_core.stores.codec.transitions import NOW
-from outbox_core.stores.consumer_documents import DUE_NOW, NO_VALUE, OPEN_STATES, Computed
+from outbox_core.stores.consumer_documents import DUE_NOW, OPEN_STATES, literal, setting
 from outbox_core.stores.consumers import BaseConsumers
 from outbox_core.stores.mongo.audit import audited, fresh_key, write_audit
 from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
@@ -29,7 +29,6 @@ from outbox_core.stores.mongo.lifecycle.documents import (
     before_now,
     decode_consumer,
     lease_expired,
-    update_pipeline,
     written_at,
 )
 from outbox_core.stores.mongo.lifecycle.stream import head_of, read_head
@@ -49,7 +48,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
     from outbox_core.effects.pauses import Scope
     from outbox_core.lifecycle.consumers import Consumer
-    from outbox_core.stores.consumer_documents import Changes, Condition, ConsumerAudit
+    from outbox_core.stores.consumer_documents import ConsumerAudit, Filter, Pipeline
     from outbox_core.stores.mongo.transactions import MongoTransactions
 
 _T = TypeVar("_T")
@@ -155,49 +154,47 @@ class MongoConsumers(BaseConsumers[RawBSONDocument]):
             woken = {document["_id"]: document["consumer_id"] for document in found}
             if woken:
                 still_waiting = {**waiting, "_id": {"$in": list(woken)}}
-                self._cursors.update_many(still_waiting, update_pipeline(DUE_NOW), hint=BY_ID)
+                self._cursors.update_many(still_waiting, setting(**DUE_NOW), hint=BY_ID)
         return sorted(woken.values())
 
-    def _upsert(self, transaction: Transaction, consumer_id: str, changes: Changes) -> tuple[Consumer, datetime]:
-        found = self._modify(self._filter(consumer_id, {}), changes, transaction, upsert=True)
+    def _upsert(self, transaction: Transaction, consumer_id: str, update: Pipeline) -> tuple[Consumer, datetime]:
+        found = self._modify(self._filter(consumer_id, {}), update, transaction, upsert=True)
         if found is None:
             raise InvariantError(f"the registration of {consumer_id} was not stored")
         return decode_consumer(found), written_at(found)
 
-    def _update(self, consumer_id: str, condition: Condition, changes: Changes) -> bool:
-        query = self._filter(consumer_id, condition)
+    def _update(self, consumer_id: str, query: Filter, update: Pipeline) -> bool:
         with translated():
-            return bool(self._cursors.update_one(query, update_pipeline(changes), hint=BY_ID).matched_count)
+            return bool(self._cursors.update_one(self._filter(consumer_id, query), update, hint=BY_ID).matched_count)
 
     def _update_in(
-        self, transaction: Transaction, consumer_id: str, condition: Condition, changes: Changes
+        self, transaction: Transaction, consumer_id: str, query: Filter, update: Pipeline
     ) -> datetime | None:
-        found = self._modify(self._filter(consumer_id, condition), changes, transaction)
+        found = self._modify(self._filter(consumer_id, query), update, transaction)
         return None if found is None else written_at(found)
 
     def _update_if_free(
-        self, consumer_id: str, owner: str, longest: timedelta, condition: Condition, changes: Changes
+        self, consumer_id: str, owner: str, longest: timedelta, query: Filter, update: Pipeline
     ) -> tuple[Consumer, datetime] | None:
-        free = {"$or": [{"$eq": ["$lease_owner", {"$literal": owner}]}, lease_expired(longest)]}
-        found = self._modify({**self._filter(consumer_id, condition), "$expr": free}, changes)
+        free = {"$or": [{"$eq": ["$lease_owner", literal(owner)]}, lease_expired(longest)]}
+        found = self._modify({**self._filter(consumer_id, query), "$expr": free}, update)
         return None if found is None else (decode_consumer(found), written_at(found))
 
     def _modify(
-        self, query: dict[str, Any], changes: Changes, transaction: Transaction | None = None, *, upsert: bool = False
+        self, query: Filter, update: Pipeline, transaction: Transaction | None = None, *, upsert: bool = False
     ) -> RawBSONDocument | None:
         with translated():
             return raw(self._collection(CURSORS, transaction)).find_one_and_update(
                 query,
-                update_pipeline(changes),
+                update,
                 upsert=upsert,
                 return_document=ReturnDocument.AFTER,
                 hint=BY_ID,
                 session=session_of(transaction),
             )
 
-    def _filter(self, consumer_id: str, condition: Condition) -> dict[str, Any]:
-        terms = {field: {"$in": []} if value is NO_VALUE else value for field, value in condition.items()}
-        return {"_id": self._key(consumer_id), "tenant_id": self._tenant_id, **terms}
+    def _filter(self, consumer_id: str, query: Filter) -> Filter:
+        return {"_id": self._key(consumer_id), "tenant_id": self._tenant_id, **query}
 
     # Pauses.
 
@@ -215,7 +212,7 @@ class MongoConsumers(BaseConsumers[RawBSONDocument]):
     def _write_paused(
         self, transaction: Transaction, document: Mapping[str, Any], request: OperatorRequest, *, paused: bool
     ) -> None:
-        update = update_pipeline({"paused_at": Computed.NOW if paused else None, **DUE_NOW})
+        update = setting(paused_at=NOW if paused else None, **DUE_NOW)
         cursors = self._collection(CURSORS, transaction)
         scope = self._scope(document["consumer_id"])
         with translated():
@@ -283,28 +280,23 @@ class MongoConsumers(BaseConsumers[RawBSONDocument]):
         with translated():
             return list(raw(self._letters).find(query).sort("_id", 1).limit(limit).batch_size(limit))
 
-    def _put_letter(self, transaction: Transaction, key: str, constants: Changes) -> None:
+    def _put_letter(self, transaction: Transaction, key: str, constants: Mapping[str, object]) -> None:
         letters = self._collection(LETTERS, transaction)
         with translated():
             letters.update_one({"_id": key}, {"$set": constants}, upsert=True, session=session_of(transaction))
 
-    def _update_letter(
-        self, transaction: Transaction, key: str, among: list[str], changes: Changes, *, upto: datetime | None = None
-    ) -> datetime | None:
-        query = {"_id": key, "tenant_id": self._tenant_id, "state": {"$in": among}}
-        if upto is not None:
-            query["parked_at"] = {"$not": {"$gt": upto}}
+    def _update_letter(self, transaction: Transaction, key: str, query: Filter, update: Pipeline) -> datetime | None:
         with translated():
             found = self._collection(LETTERS, transaction).find_one_and_update(
-                query,
-                update_pipeline(changes),
+                {"_id": key, "tenant_id": self._tenant_id, **query},
+                update,
                 return_document=ReturnDocument.AFTER,
                 hint=BY_ID,
                 session=session_of(transaction),
             )
         return None if found is None else found["updated_at"]
 
-    def _update_open_letters(self, transaction: Transaction, consumer_id: str, constants: Changes) -> None:
+    def _update_open_letters(self, transaction: Transaction, consumer_id: str, constants: Mapping[str, object]) -> None:
         query = {
             "tenant_id": self._tenant_id,
             "consumer_id": consumer_id,

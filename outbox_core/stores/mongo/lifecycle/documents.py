@@ -1,8 +1,7 @@
-"""Decode raw lifecycle documents, and express a consumer's conditions and changes as MongoDB filters and pipelines."""
+"""Decode raw lifecycle documents, and build the filters that only MongoDB runs."""
 
 from __future__ import annotations
 
-from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
 from bson.datetime_ms import DatetimeMS
@@ -11,7 +10,7 @@ from outbox_core.errors import InvariantError
 from outbox_core.stores.codec.base import why_invalid
 from outbox_core.stores.codec.lifecycle import consumer_of, damaged_consumer, entry_of, unreadable_entry
 from outbox_core.stores.codec.transitions import NOW
-from outbox_core.stores.consumer_documents import Computed, FromNow
+from outbox_core.stores.consumer_documents import from_now
 from outbox_core.stores.mongo.client import CODEC
 from outbox_core.stores.mongo.documents import decode, decode_leniently
 
@@ -22,7 +21,6 @@ if TYPE_CHECKING:
 
     from outbox_core.lifecycle.consumers import Consumer
     from outbox_core.lifecycle.events import StreamEntry
-    from outbox_core.stores.consumer_documents import Changes
 
 BY_ID = [("_id", 1)]
 """Hint for all writes by id. Without it, the planner may scan all of the tenant's documents."""
@@ -55,46 +53,6 @@ def written_at(document: RawBSONDocument) -> datetime:
         raise InvariantError("a document was written without a timestamp")
     at: datetime = found.as_datetime(CODEC)
     return at
-
-
-def update_pipeline(changes: Changes) -> list[dict[str, Any]]:
-    """Return the pipeline that makes these changes and sets `updated_at`."""
-    return [{"$set": {"updated_at": NOW, **_expressions(changes)}}]
-
-
-def _expressions(changes: Changes) -> dict[str, object]:
-    return {field: _expression(field, value) for field, value in changes.items()}
-
-
-def _expression(field: str, value: object) -> object:
-    stored = f"${field}"
-    expression: object
-    match value:
-        case Computed.NOW:
-            expression = NOW
-        case Computed.INCREMENT:
-            expression = {"$add": [{"$cond": [{"$isNumber": stored}, stored, 0]}, 1]}
-        case Computed.STORED_OR_ZERO:
-            expression = {"$ifNull": [stored, 0]}
-        case FromNow(delay, keep_later=True):
-            expression = {"$max": [stored, from_now(delay)]}
-        case FromNow(delay):
-            expression = from_now(delay)
-        case dict():
-            expression = _expressions(value)
-        case StrEnum():
-            expression = value.value
-        case str() if value:
-            # Otherwise a leading $ would be read as a field path.
-            expression = {"$literal": value}
-        case _:
-            expression = value
-    return expression
-
-
-def from_now(duration: timedelta) -> dict[str, Any]:
-    """Return an expression for the server time plus `duration`."""
-    return {"$add": [NOW, int(duration.total_seconds() * 1_000)]}
 
 
 def before_now(duration: timedelta) -> dict[str, Any]:
