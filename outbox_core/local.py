@@ -92,15 +92,18 @@ class LocalOutbox(Outbox):
                 self._settle_all()
 
     def _settle_all(self) -> None:
-        maintenance, reached = self.store.maintenance, dict[str, int]()
+        maintenance = self.store.maintenance
+        reached = dict[str, int]()
         for _ in range(_MAX_ROUNDS):
             progressed = fire_schedules(self.store, self.runtime) > 0
             for tenant in maintenance.tenants_to_unblock():
                 unblock(self.tenant(tenant), self.runtime)
             for tenant in sorted({*maintenance.undrained_tenants("", _ALL_TENANTS), *maintenance.due_tenants()}):
-                drained, report = self.drain_tenant(tenant), self.run_slice(tenant)
+                drained = self.drain_tenant(tenant)
+                report = self.run_slice(tenant)
                 if drained is not None and drained.reached_seq != reached.get(tenant):
-                    reached[tenant], progressed = drained.reached_seq, True
+                    reached[tenant] = drained.reached_seq
+                    progressed = True
                 progressed = progressed or (report is not None and (report.claimed > 0 or report.more))
             for queue, tenants in maintenance.due_queues().items():
                 for tenant in tenants:
@@ -206,7 +209,8 @@ class Turns:
                 acquired = False
             else:
                 self._free.wait_for(lambda: self._owner_thread is None)
-                self._owner_thread, acquired = get_ident(), True
+                self._owner_thread = get_ident()
+                acquired = True
         try:
             yield acquired
         except BaseException:

@@ -116,7 +116,8 @@ class Outbox(TaskMethods, EventMethods, OperatorMethods, PauseMethods, FormerMet
         from outbox_core.sources.github import read_delivery
         from outbox_core.sources.ingest import ingest_delivery
 
-        store, secret = self.tenant(tenant), self._settings.github_secret
+        store = self.tenant(tenant)
+        secret = self._settings.github_secret
         delivery = read_delivery(headers, raw, secret=secret.get_secret_value() if secret else None)
         return delivery if isinstance(delivery, Ignored) else ingest_delivery(store, self.runtime, delivery)
 

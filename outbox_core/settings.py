@@ -1,6 +1,6 @@
 """Load and validate a deployment's settings from OUTBOX_* environment variables.
 
-Each field of `domain.limits.Limits`, which defines the defaults, is set by OUTBOX_<NAME>.
+Each field of `common.limits.Limits`, which defines the defaults, is set by OUTBOX_<NAME>.
 """
 
 from __future__ import annotations

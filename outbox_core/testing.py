@@ -220,7 +220,8 @@ class OutboxTest:
     def events(self, type: str | None = None) -> list[Event]:  # noqa: A002 - the event field's name
         """Return the events of the test's tenant in order, optionally filtered by type."""
         found: list[Event] = []
-        log, after = self.outbox.tenant(self.tenant).log, 0
+        log = self.outbox.tenant(self.tenant).log
+        after = 0
         while entries := log.read_after(after, _PAGE):
             found += [entry for entry in entries if isinstance(entry, Event)]
             after = entries[-1].seq

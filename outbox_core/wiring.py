@@ -271,7 +271,8 @@ def _postgres(settings: Settings) -> PostgresStore | None:
         from outbox_core.stores.postgres.store import PostgresStore
     except ImportError:
         raise ConfigurationError("OUTBOX_POSTGRES_URL needs psycopg: pip install 'effect-outbox[postgres]'") from None
-    url, table = settings.postgres_url.get_secret_value(), settings.postgres_table
+    url = settings.postgres_url.get_secret_value()
+    table = settings.postgres_table
     columns = settings.postgres_id_column, settings.postgres_tenant_column, settings.postgres_deleted_at_column
     return PostgresStore(
         url, settings.postgres_schema, (table, *columns), settings.limits, notify=settings.postgres_notify

@@ -82,7 +82,8 @@ def reduce_to_essentials(message: Any, tasks: Container[str]) -> None:  # noqa: 
     message.headers = {"lang": "py", "task": name, "id": headers["id"], "expires": expires, **reprs}
     message.properties = {key: value for key, value in message.properties.items() if key in _TRANSPORT_PROPERTIES}
     message.body = json.dumps([[], kwargs, {}]).encode()
-    message.content_type, message.content_encoding = "application/json", "utf-8"
+    message.content_type = "application/json"
+    message.content_encoding = "utf-8"
     message._decoded_cache = None  # noqa: SLF001 - caches the original body
 
 

@@ -34,8 +34,9 @@ from outbox_core.cli.output import (
     print_table,
     print_traceback,
 )
+from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
-from outbox_core.effects.dead_letters import DEFAULT_RATE, MAX_RATE, LetterKind, SettleReport, Settling
+from outbox_core.effects.dead_letters import MAX_RATE, LetterKind, SettleReport, Settling
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.operations.dead_letters import dead_filter

@@ -65,6 +65,9 @@ CLAIM_ARRIVAL = timedelta(seconds=3)
 """A claim's write has no effect if it starts more than this long after its candidates were read."""
 
 MAX_CLAIM_BATCH = 200  # Larger claims would save only a few commands per 500 effects.
+DEFAULT_RATE = 50
+"""Dead letters replayed or discarded per second, unless the operator chooses a rate."""
+
 MAX_COMMAND_ROWS = 1_000
 MAX_EVENT_BATCH = 1_000
 """Also bounds journal lookups, because entries are indexed by their last sequence number."""

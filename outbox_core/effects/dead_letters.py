@@ -46,7 +46,6 @@ _MAX_BY_CHARS = 200
 _MAX_WHY_CHARS = 300
 MAX_DETAIL_CHARS = 300
 
-DEFAULT_RATE = 50
 MAX_RATE = 100_000
 """Dead letters per second. Workers run replays at full speed, so a low rate protects a recovering service."""
 

@@ -25,7 +25,7 @@ _MAX_HINT_DELAY_S = 60
 class Hints(Protocol):
     """Best-effort notifications. No call blocks or raises; each returns whether the hint was accepted.
 
-    `token` is always None. These methods are optional, because applications may implement this port:
+    `token` is always None. These methods are optional, because applications may implement this protocol:
 
     - `tasks(tenant_id, queue, token, seconds)` announces effects that are due in a queue after a delay.
     - `unblock(tenant_id)` announces effects that wait for an ordering key.
@@ -53,23 +53,23 @@ class Hints(Protocol):
 class NoHints:
     """Send no hints, leaving workers to find all work."""
 
-    def drain(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - the port's names
+    def drain(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - Hints defines the names
         """Drop the hint."""
         return False
 
-    def turn(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - the port's names
+    def turn(self, tenant_id: str, token: str | None = None) -> bool:  # noqa: ARG002 - Hints defines the names
         """Drop the hint."""
         return False
 
-    def slice(self, tenant_id: str, token: str | None) -> bool:  # noqa: ARG002 - the port's names
+    def slice(self, tenant_id: str, token: str | None) -> bool:  # noqa: ARG002 - Hints defines the names
         """Drop the hint."""
         return False
 
-    def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - the port's names
+    def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - Hints defines the names
         """Drop the hint."""
         return False
 
-    def wake(self, tenant_id: str) -> bool:  # noqa: ARG002 - the port's name
+    def wake(self, tenant_id: str) -> bool:  # noqa: ARG002 - Hints defines the names
         """Drop the hint."""
         return False
 

@@ -99,7 +99,8 @@ class Limiter:
     @classmethod
     def of(cls, stored: Mapping[str, Any], now: datetime) -> Limiter:
         """Decode a document. A damaged field gets its default, so that it cannot stop the bot."""
-        at, listed = stored.get("granted_at"), stored.get("permits")
+        at = stored.get("granted_at")
+        listed = stored.get("permits")
         numbers: dict[str, Any] = {n: stored[n] for n in ("owed", "rate") if is_number(stored.get(n))}
         texts: dict[str, Any] = {name: str(stored.get(name, "")) for name in ("last_tenant", "queue", "limits")}
         permits = tuple(
@@ -108,7 +109,8 @@ class Limiter:
             if isinstance(one, dict) and isinstance(one.get("until"), datetime)
         )
         if not isinstance(at, datetime):
-            at, numbers = now, {}
+            at = now
+            numbers = {}
         return cls(now=now, granted_at=at, permits=permits, **numbers, **texts)
 
     def current(self, flow: Flow, ended: Sequence[Permit]) -> Limiter:

@@ -39,10 +39,14 @@ def prune_tenants(
     """Call `prune` for each tenant, round robin, until it returns False. Raises TransientError during an outage."""
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     continue_later = getattr(runtime.hints, "prune_more", lambda _: False)
-    after, queued, failures, listed = start.after, deque(start.queued), 0, False
+    after = start.after
+    queued = deque(start.queued)
+    failures = 0
+    listed = False
     while queued or after is not None:
         if after is not None and (not queued or (not listed and len(queued) + _PAGE <= MAX_QUEUED)):
-            page, listed = tenants(after, _PAGE), True
+            page = tenants(after, _PAGE)
+            listed = True
             queued.extend(page)
             after = page[-1] if page else None
             continue

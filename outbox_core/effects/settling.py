@@ -165,7 +165,8 @@ class OutcomeWriter:
         with_keys: dict[str, list[str]] = defaultdict(list)
         with_permits: dict[tuple[str, str], None] = {}
         for one in written:
-            effect, settled = one.job.effect, one.settlement
+            effect = one.job.effect
+            settled = one.settlement
             if effect.ordering_key or (settled.placement and settled.placement.key):
                 with_keys[effect.tenant_id].append(effect.effect_id)
             if settled.placement and not settled.placement.key:

@@ -9,7 +9,8 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, split_key
-from outbox_core.effects.dead_letters import DEFAULT_RATE, SettleReport, delivery_of, operator_request, require_rate
+from outbox_core.common.limits import DEFAULT_RATE
+from outbox_core.effects.dead_letters import SettleReport, delivery_of, operator_request, require_rate
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.errors import InvalidInputError
 from outbox_core.flower.base import Job, Page

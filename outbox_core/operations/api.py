@@ -8,13 +8,12 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.ids import Id, as_id, is_event_id, is_text, split_key, task_key
+from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
-from outbox_core.effects.dead_letters import DEFAULT_RATE, Settling, operator_request
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
-from outbox_core.events.subscriptions import Subscription
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.wiring import Wiring
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.effects.dead_letters import SettleReport
+    from outbox_core.effects.dead_letters import OperatorRequest, SettleReport
     from outbox_core.effects.pauses import Pause
     from outbox_core.effects.pausing import Resumed
     from outbox_core.effects.store import EffectPage
@@ -32,6 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.audit.report import AuditReport
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
     from outbox_core.operations.explain.model import Explanation
+    from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.telemetry.metrics import Activity, Overview
 
@@ -137,7 +137,8 @@ class OperatorMethods(Wiring):
 
     def _intervene(self, effect_id: str, by: str, why: str, *, cancel: bool) -> bool:
         forbid_in_observer("change an effect")
-        store, request = self._store_of(effect_id), operator_request(by, why, self.runtime.entropy.token())
+        store = self._store_of(effect_id)
+        request = _operator_request(self.runtime, by, why)
         queue = store.effects.get(effect_id).get("queue") or ""
         change = store.effects.cancel if cancel else store.effects.run_now
         changed = retry_transaction(store, self.runtime, lambda opened: change(opened.transaction, effect_id, request))
@@ -204,9 +205,11 @@ class OperatorMethods(Wiring):
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
         """Replay dead letters by id; see `DeadLetters.replay`. Raises LetterNotFoundError before any write."""
+        from outbox_core.effects.dead_letters import Settling
         from outbox_core.operations.dead_letters import settle_letters
 
-        settling, request = Settling.REPLAY, {"by": by, "why": why}
+        settling = Settling.REPLAY
+        request = {"by": by, "why": why}
         return settle_letters(
             self._letters, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping
         )
@@ -220,9 +223,11 @@ class OperatorMethods(Wiring):
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
         """Discard dead letters by id; see `DeadLetters.discard`. Raises LetterNotFoundError before any write."""
+        from outbox_core.effects.dead_letters import Settling
         from outbox_core.operations.dead_letters import settle_letters
 
-        settling, request = Settling.DISCARD, {"by": by, "why": why}
+        settling = Settling.DISCARD
+        request = {"by": by, "why": why}
         return settle_letters(
             self._letters, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping
         )
@@ -267,7 +272,7 @@ class OperatorMethods(Wiring):
     ) -> AuditReport:
         """Verify that each event up to the cursor, or `last_seq`, has its effects or a recorded skip reason (O03).
 
-        Read-only. A million events may take minutes. See `audit.tenant`.
+        Read-only. A million events may take minutes.
         """
         from outbox_core.operations.audit import audit_tenant
 
@@ -286,11 +291,12 @@ class OperatorMethods(Wiring):
     ) -> AuditReport:
         """Audit the tenant and recreate missing effects, recording `by` and `why` for each.
 
-        Idempotent. See `audit.repair`.
+        Idempotent.
         """
         from outbox_core.operations.audit import repair_tenant
 
-        store, request = self.tenant(tenant), operator_request(by, why, self.runtime.entropy.token())
+        store = self.tenant(tenant)
+        request = _operator_request(self.runtime, by, why)
         require_callbacks(tell=tell)
         return repair_tenant(store, self.runtime, request, first_seq=first_seq, last_seq=last_seq, tell=tell)
 
@@ -339,29 +345,36 @@ class PauseMethods(Wiring):
 
     def paused(self) -> Sequence[Pause]:
         """Return all active pauses."""
-        store, postgres = self._process.store, self._process.postgres
+        store = self._process.store
+        postgres = self._process.postgres
         pauses = store.pauses.all() if store else ()
         if postgres:
             pauses = [*(one for one in pauses if one.scope.kind is not PauseKind.CONSUMER), *postgres.pauses()]
         return sorted(pauses, key=lambda pause: pause.scope.key)
 
     def pause(self, scope: Scope, *, by: str, why: str) -> bool:
-        """Pause a scope; see `pausing.operations`."""
+        """Pause a scope. Returns False if it is already paused."""
         from outbox_core.effects.pausing import pause_work
 
         forbid_in_observer("pause")
-        request = operator_request(by, why, self.runtime.entropy.token())
+        request = _operator_request(self.runtime, by, why)
         return pause_work(self._database_of(scope), self.runtime, scope, request)
 
     def resume(self, scope: Scope, *, by: str, why: str, tell: Callable[[int], object] | None = None) -> Resumed:
-        """Resume a scope; see `pausing.operations`."""
+        """Resume a scope. `tell` receives the number of effects resumed so far."""
         from outbox_core.effects.pausing import resume_work
 
         forbid_in_observer("resume")
         require_callbacks(tell=tell)
-        request = operator_request(by, why, self.runtime.entropy.token())
+        request = _operator_request(self.runtime, by, why)
         return resume_work(self._database_of(scope), self.runtime, scope, request, tell=tell)
 
     def _database_of(self, scope: Scope) -> Store:
         """Pausing a consumer uses only the part of a store that PostgreSQL has too."""
         return cast("Store", self.lifecycle) if scope.kind is PauseKind.CONSUMER else self.store
+
+
+def _operator_request(runtime: Runtime, by: str, why: str) -> OperatorRequest:
+    from outbox_core.effects.dead_letters import operator_request
+
+    return operator_request(by, why, runtime.entropy.token())

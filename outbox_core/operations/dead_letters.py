@@ -8,9 +8,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from outbox_core.common.ids import TASKS, require_id
+from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import (
-    DEFAULT_RATE,
     NEVER,
     DeadFilter,
     LetterKind,

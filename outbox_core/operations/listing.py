@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     _EffectsBySeq = Mapping[int, Sequence[Mapping[str, Any]]]
 
 
-MOST_LOOKED_AT = 10_000
+MAX_SCANNED_PER_CALL = 10_000
 """Maximum effects or events that one call scans."""
 
 _EVENT_BATCH = 200
@@ -44,7 +44,7 @@ def list_effects(
 ) -> EffectPage:
     """Return up to `limit` effects, in the index order of `state` if given, otherwise newest event first.
 
-    Effects of one event are ordered by id, as are tasks, which come last. A call scans at most MOST_LOOKED_AT, so a
+    Effects of one event are ordered by id, as are tasks, which come last. A call scans at most MAX_SCANNED_PER_CALL, so a
     short page may not be the last. Raises InvalidInputError if `after` comes from a different listing.
     """
     if state is not None:
@@ -70,7 +70,7 @@ def _of_state(store: TenantStore, state: str, sub_id: str | None, after: str, li
         documents += page.rows
         scanned += page.looked
         after = page.next_after
-        if len(documents) == limit or not after or scanned >= MOST_LOOKED_AT:
+        if len(documents) == limit or not after or scanned >= MAX_SCANNED_PER_CALL:
             return EffectPage(documents, after, scanned)
 
 
@@ -82,7 +82,7 @@ def _by_event(store: TenantStore, sub_id: str | None, after: str, limit: int) ->
     documents: list[Mapping[str, Any]] = []
     # Start small: an event may have many effects, and a page should not read far more than it returns.
     batch_size = max(1, limit // 10)
-    while scanned < MOST_LOOKED_AT:
+    while scanned < MAX_SCANNED_PER_CALL:
         entries = store.log.read_before(below, batch_size if sub_id is None else _EVENT_BATCH, bare=True)
         if not entries:
             return EffectPage(documents, "", scanned)
@@ -155,7 +155,7 @@ class Timeline:
         documents: list[Mapping[str, Any]] = []
         scanned = 0
         for position, document in self._merged(tenant_id, max(_parse(after), (self._start, "", "", 0))):
-            if len(documents) == limit or (scanned and (scanned >= MOST_LOOKED_AT or self._reads >= _MAX_READS)):
+            if len(documents) == limit or (scanned and (scanned >= MAX_SCANNED_PER_CALL or self._reads >= _MAX_READS)):
                 return EffectPage(documents, "|".join(map(str, position)), scanned)
             scanned += 1
             if bot_id is None or document.get("bot_id") == bot_id:

@@ -55,7 +55,8 @@ class TaskMethods(OutboxBase):
 
     def enqueue(self, task: NewTask, session: object = None) -> None:
         """Store a call that `DurableTask` has built, in the current batch and transaction if there are any."""
-        within, batch = transaction_of(session), current_batch.get()
+        within = transaction_of(session)
+        batch = current_batch.get()
         if batch is None or not batch.add(self._store_tasks, task, within):
             self._store_tasks([task], within)
 

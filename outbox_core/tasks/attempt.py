@@ -99,7 +99,8 @@ class Attempt:
 
     def fail(self, request: dict[str, Any], error: Exception) -> Outcome:
         """Fail a task that the pool has ended, calling its handlers and error links as Celery's worker does."""
-        task, context = self._task, Context(request, called_directly=False)
+        task = self._task
+        context = Context(request, called_directly=False)
         self._body_started = self._body_ended = True
         _tolerate_errors(task.backend)
         task.request_stack.push(context)
@@ -198,7 +199,8 @@ class Attempt:
 
     def _call_follow_ons(self) -> None:
         """Call the links and the chain's next step in place of the tracer, which would do so after the commit."""
-        request, app = self._task.request, self._task.app
+        request = self._task.request
+        app = self._task.app
         callbacks = request.callbacks or ()
         chain = request.chain
         request.callbacks = None

@@ -115,7 +115,8 @@ def _build(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Map
 
 
 def _ordering_key(task: DurableTask, args: Any, kwargs: Any, options: Mapping[str, Any]) -> OrderingKey | None:
-    flow, value = task.outbox_flow, options.get("ordering_key")
+    flow = task.outbox_flow
+    value = options.get("ordering_key")
     if value is None and flow.ordering_key:
         value = flow.ordering_key(*args, **kwargs)
     return None if value is None else flow.key(TASKS, value)
@@ -163,7 +164,8 @@ def _check_follow_on(app: Any, tenant_id: str, given: Any) -> None:
     if not isinstance(given, dict):
         raise InvalidInputError(f"a follow-on must be a signature such as task.s(), not {given!r:.80}")
     signature = maybe_signature(given, app=app)
-    kind, options = signature.get("subtask_type"), signature["options"]
+    kind = signature.get("subtask_type")
+    options = signature["options"]
     members = list(signature["kwargs"]["tasks"]) if kind in {"chain", "group"} else []
     if kind == "chord" or (kind == "chain" and any(one.get("subtask_type") == "group" for one in members[:-1])):
         raise InvalidInputError("a chord, or a group followed by a task, cannot be made durable; use base=Task")

@@ -127,7 +127,8 @@ class Handler:
         return trace.build_tracer(self.task.name, self.task, hostname=self._worker.hostname, app=self.task.app)
 
     def _request(self, run: ClaimedTask) -> dict[str, Any]:
-        stored, task_id = decode_message(run.call.message), run.effect.event_id
+        stored = decode_message(run.call.message)
+        task_id = run.effect.event_id
         if isinstance(seconds := stored.get("expires"), float):
             stored["expires"] = (run.effect.created_at + timedelta(seconds=seconds)).isoformat()
         return {
@@ -153,7 +154,8 @@ class Handler:
         }
 
     def _drop(self, request: Context, reason: DropReason) -> Dropped:
-        task, expired = self.task, reason is DropReason.EXPIRED
+        task = self.task
+        expired = reason is DropReason.EXPIRED
         _logger.info("discarding %s task %s[%s]", reason, task.name, request.id)
         try:
             store = not request.ignore_result or task.store_errors_even_if_ignored

@@ -112,7 +112,9 @@ class ClaimedTask:
 
         Returns a postponement after a conflict. Raises ClaimLostError or UnclearCommitError.
         """
-        store, runtime, job = self._stores(self.effect.tenant_id), self._runtime, self._job
+        store = self._stores(self.effect.tenant_id)
+        runtime = self._runtime
+        job = self._job
         try:
             with claim_transaction(store, runtime, job, limit) as transaction:
                 commit_outcome(store, runtime, job, transaction, body())

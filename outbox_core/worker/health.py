@@ -31,7 +31,9 @@ class HealthFile:
         self._settings = settings
         self._path = Path(settings.health_file)
         self._health: dict[str, object] = {"live": 0, "ready": 0, "problem": "it is starting"}
-        self._loop_ran, self._received, self._store_checked = True, False, False
+        self._loop_ran = True
+        self._received = False
+        self._store_checked = False
         try:
             self._write()
         except (OSError, ValueError) as error:
@@ -65,7 +67,8 @@ class HealthFile:
 
     def _worker_problem(self, consumer: Any, connection: Any) -> str:
         received, self._received = self._received, False
-        busy, tasks = bool(consumer.controller.state.reserved_requests), consumer.task_consumer
+        busy = bool(consumer.controller.state.reserved_requests)
+        tasks = consumer.task_consumer
         responds = self._take_loop_ran() or (busy and type(consumer.pool).__module__.endswith(".solo"))
         consumer.timer.call_after(0, self._note_loop)
         queues = [queue.name for queue in tasks.queues if tasks.consuming_from(queue)] if tasks else []
@@ -82,7 +85,8 @@ class HealthFile:
 
     def _run(self, problem_of: Callable[[Any], str]) -> None:
         while True:
-            fault, outage = "", self._store_problem()
+            fault = ""
+            outage = self._store_problem()
             try:
                 with bounded_connection(self._app) as connection:
                     connection.connect()

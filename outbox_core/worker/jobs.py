@@ -170,7 +170,8 @@ def _check_event_job(runtime: Runtime, job: EventJob) -> Outcome | None:
 
 def run_effect(stores: Stores, runtime: Runtime, job: Job) -> Result:
     """Run a job that has passed `check_effect`. Errors of user code become outcomes. See docs/decisions/0001."""
-    effect, result = job.effect, job.result
+    effect = job.effect
+    result = job.result
     with job.log_context():
         try:
             result.outcome = _run(stores, runtime, job)

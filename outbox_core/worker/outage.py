@@ -49,7 +49,8 @@ def connect_while_serving(feeder: PoolFeeder, connect: Callable[[], Any]) -> Any
         except BaseException as error:  # noqa: BLE001 - it is raised in the worker's thread
             connected.set_exception(error)
 
-    consumer, hub = feeder.consumer, feeder.consumer.hub
+    consumer = feeder.consumer
+    hub = feeder.consumer.hub
     threading.Thread(target=run, name="outbox: connecting to the broker", daemon=True).start()
     earlier = _timers(hub)
     consumer.controller.register_with_event_loop(hub)

@@ -67,7 +67,8 @@ class Receiver:
 
     def _for_task(self, job: Job) -> EffectRequest | Outcome:
         handler = cast("Handler", self._tasks.get(job.effect.bot_id))  # The job has passed `check_task`.
-        task, feeder = handler.task, self._feeder
+        task = handler.task
+        feeder = self._feeder
         run = ClaimedTask(self._outbox.tenant, self._outbox.runtime, job)
         fields = handler.prepare(run, check_stamps=True)
         if not isinstance(fields, dict):
@@ -93,7 +94,8 @@ class Receiver:
             return Attempt(handler.task, run, self._tasks.time_limits).fail(fields, error)
 
     def _for_handler(self, job: EventJob) -> EffectRequest:
-        effect, runtime = job.effect, self._outbox.runtime
+        effect = job.effect
+        runtime = self._outbox.runtime
         bot = bot_of(runtime, job)
         name = job.binding.kind if effect.kind == PROJECTION else job.subscription.bot_id
         if bot is None and effect.kind != PROJECTION:  # It only enqueues a task or assigns a card.

@@ -200,11 +200,11 @@ class CallRequest(OutboxRequest):
     work: PoolCall
 
     def target(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
-        """See the base class."""
+        """Return the function that runs the call, and its arguments."""
         return run_call, (self.work.name, self.work.args)
 
     def conclude(self, value: Any, error: BaseException | None) -> None:
-        """See the base class."""
+        """Pass the value, or None after an error, to whoever submitted the call."""
         if error is not None and not self.feeder.is_stopping():
             _logger.error("%s%s failed: %r", self.name, self.work.args, error)
         self.work.done(value[0] if error is None else None)
@@ -227,13 +227,14 @@ class EffectRequest(OutboxRequest):
         return self._started
 
     def target(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
-        """See the base class. The process decodes the arguments again, because they need not be picklable."""
+        """Return `run_job` and its arguments. The process decodes the call again, because it may not be picklable."""
         headers = {name: value for name, value in self.request_dict.items() if name not in _NOT_HEADERS}
         return run_job, (self.work, headers)
 
     def conclude(self, value: Reply | None, error: BaseException | None) -> None:
         """Give the dispatcher the result, and then call the hooks that a custom request class may override."""
-        dispatcher, job = self.feeder.dispatcher, self.work
+        dispatcher = self.feeder.dispatcher
+        job = self.work
         if value is not None:
             self._settlement = dispatcher.finish(job, value.result)
             self._report(value)

@@ -37,13 +37,15 @@ def handler_task(app: Celery, name: str) -> Any:
 @contextmanager
 def _task_signals(task: Any, run_id: str) -> Iterator[None]:
     call = {"sender": task, "task": task, "task_id": run_id, "args": (), "kwargs": {}}
-    state, result = states.SUCCESS, None
+    state = states.SUCCESS
+    result = None
     task.push_request(id=run_id, task=task.name, args=(), kwargs={}, delivery_info={}, called_directly=False)
     try:
         signals.task_prerun.send(**call)
         yield
     except BaseException as error:
-        state, result = states.RETRY if isinstance(error, RetryLater) else states.FAILURE, error
+        state = states.RETRY if isinstance(error, RetryLater) else states.FAILURE
+        result = error
         raise
     finally:
         signals.task_postrun.send(**call, retval=result, state=state)

@@ -51,7 +51,8 @@ class WorkerService:
         self._loops = [self.ticker.loop, self._polls.loop]
         self._stop_listening: Callable[[], None] = lambda: None
         self.dispatcher: Dispatcher | None = None
-        settings, finder = outbox.settings, outbox.finder
+        settings = outbox.settings
+        finder = outbox.finder
         if finder is not None:
             self.dispatcher = Dispatcher(
                 outbox.store, finder, outbox.runtime, pool, watch=settings.hints, drain_in_pool=drain_in_pool

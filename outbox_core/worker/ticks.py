@@ -34,7 +34,8 @@ def dispatch_drains(store: Store, runtime: Runtime) -> int:
 
 def hint_undrained(store: Store, runtime: Runtime) -> int:
     """Send a hint for each undrained tenant, and return how many were accepted."""
-    dispatched, after = 0, ""
+    dispatched = 0
+    after = ""
     while page := store.maintenance.undrained_tenants(after, _PAGE):
         dispatched += sum(runtime.hints.drain(tenant_id, None) for tenant_id in page)
         after = page[-1]
@@ -76,7 +77,8 @@ def _dispatch_due(store: Store, runtime: Runtime) -> int:
 
 def _check_consumers(store: Store, runtime: Runtime) -> None:
     """Raise an alarm for each named queue that has overdue effects and no worker. A process asks once a minute."""
-    unconsumed, now = getattr(runtime.hints, "unconsumed", None), runtime.clock.monotonic()
+    unconsumed = getattr(runtime.hints, "unconsumed", None)
+    now = runtime.clock.monotonic()
     overdue = sorted(set(map(broker_queue, store.maintenance.due_queues(_QUEUE_CHECK_S))) - {""})
     if not (unconsumed and overdue and runtime.log_throttle.is_time(f"queue check {now // _QUEUE_CHECK_S}", now)):
         return
@@ -101,7 +103,9 @@ def repair_undrained(store: Store, runtime: Runtime) -> int:
 
 
 def _repair_flags(store: Store) -> int:
-    repaired, after, more = 0, "", True
+    repaired = 0
+    after = ""
+    more = True
     while more:
         lagging, after = store.maintenance.lagging_tenants(after, _PAGE)
         more = bool(after)

@@ -36,7 +36,7 @@ def test_pages_across_tenants_have_every_effect_once_and_in_order(harness, outbo
     rows = list(rows_with_ties(harness.now(), state, 60))
     for row in rows:
         harness.put_raw("trigger_effects", row)
-    monkeypatch.setattr(timeline, "MOST_LOOKED_AT", 9)
+    monkeypatch.setattr(timeline, "MAX_SCANNED_PER_CALL", 9)
     since, until = rows[1]["done_at"], rows[2]["done_at"]
     for filters, matches in [
         ({}, lambda _: True),
