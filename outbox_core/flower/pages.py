@@ -16,7 +16,7 @@ from outbox_core.errors import EffectNotFoundError, LetterNotFoundError
 from outbox_core.flower.base import Page
 from outbox_core.store import FINISHED_AT
 from outbox_core.tasks.handler import read_message
-from outbox_core.telemetry.metrics import REST
+from outbox_core.telemetry.meters import REST
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -44,7 +44,7 @@ def list_effects(
 ) -> EffectPage:
     """Return up to `limit` effects, in the index order of `state` if given, otherwise newest event first.
 
-    Effects of one event are ordered by id, as are tasks, which come last. A call scans at most MAX_SCANNED_PER_CALL, so a
+    Effects of one event are ordered by id, as are tasks, which come last. A call scans a limited number, so a
     short page may not be the last. Raises InvalidInputError if `after` comes from a different listing.
     """
     if state is not None:

@@ -14,8 +14,7 @@ from prometheus_client.registry import Collector
 from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.errors import OutboxError
-from outbox_core.telemetry.meters import Alarm, Count
-from outbox_core.telemetry.metrics import REST
+from outbox_core.telemetry.meters import REST, Alarm, Count
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping

@@ -6,7 +6,6 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from celery import signals
-from celery.backends.rpc import RPCBackend
 from celery.canvas import _chain
 
 from outbox_core.effects.flow import broker_queue
@@ -60,6 +59,8 @@ def _retries_a_message(task: DurableTask, options: dict[str, Any]) -> bool:
 
 
 def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+    from celery.backends.rpc import RPCBackend  # noqa: PLC0415 - Celery also loads backends on first use
+
     app = task.app
     session = options.pop("session", None)
     parent = calling_task(app)

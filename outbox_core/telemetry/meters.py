@@ -6,15 +6,15 @@ import contextlib
 import logging
 import threading
 from collections import defaultdict, deque
+from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.effects.outcomes import bounded
 from outbox_core.effects.states import DONE
 from outbox_core.errors import OutboxError, UnreachableError
 from outbox_core.telemetry.context import LogThrottle
-from outbox_core.telemetry.metrics import FAILURES_PER_MINUTE, REST, Failure, Raised
 
 if TYPE_CHECKING:
     from outbox_core.common.system import Clock
@@ -31,6 +31,29 @@ MAX_ALARMS = 100
 MAX_SUBJECT_CHARS = 300
 _ALARM_INTERVAL = timedelta(minutes=1)
 _log = logging.getLogger("outbox.meters")
+
+
+FAILURES_PER_MINUTE = 10
+
+REST = "_other"
+"""The label that aggregates everything outside the top entries."""
+
+
+class Failure(NamedTuple):
+    """A failed attempt."""
+
+    effect_id: str
+    bot_id: str
+    error: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Raised:
+    """An alarm condition, with its subject and a one-line description."""
+
+    alarm: str
+    subject: str
+    text: str
 
 
 class Count(StrEnum):

@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from math import isfinite
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeGuard, TypeVar
+
+from outbox_core.telemetry.meters import Failure, Raised
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -13,13 +15,10 @@ if TYPE_CHECKING:
 
 _K = TypeVar("_K")
 
-REST = "_other"
-"""The label that aggregates everything outside the top entries."""
 
 _HIGHEST = 2**63 - 1
 
 ACTIVITY_TTL = timedelta(days=1)
-FAILURES_PER_MINUTE = 10
 
 ALARM_ACTIVE_FOR = timedelta(minutes=15)
 """How long an alarm stays active after its condition last occurred."""
@@ -65,27 +64,10 @@ class Overview:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Raised:
-    """An alarm condition, with its subject and a one-line description."""
-
-    alarm: str
-    subject: str
-    text: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ActiveAlarm(Raised):
     """An active alarm condition. `since` is None if the stored value is invalid."""
 
     since: datetime | None
-
-
-class Failure(NamedTuple):
-    """A failed attempt."""
-
-    effect_id: str
-    bot_id: str
-    error: str
 
 
 @dataclass(frozen=True, slots=True)

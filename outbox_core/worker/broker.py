@@ -6,8 +6,6 @@ import ssl
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
-from kombu.transport.pyamqp import Channel as AMQPChannel
-
 from outbox_core.errors import ConfigurationError
 
 _TIMEOUTS = {"socket_timeout": 5, "socket_connect_timeout": 5}  # Otherwise a publish to a hung broker never returns.
@@ -39,6 +37,8 @@ def waiting_in(producer: Any, queue: str) -> int:
 
     On Redis, this declares the queue with the same options as the workers, which creates it if it is missing.
     """
+    from kombu.transport.pyamqp import Channel as AMQPChannel  # noqa: PLC0415 - a sender does not need it
+
     if isinstance(producer.channel, AMQPChannel):
         with producer.connection.channel() as channel:  # A missing queue closes the channel.
             return int(channel.queue_declare(queue=queue, passive=True).message_count)

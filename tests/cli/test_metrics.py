@@ -26,8 +26,8 @@ from outbox_core.errors import TransientError
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.metrics import COUNTERS, Snapshots, families
 from outbox_core.stores.mongo.client import connect
-from outbox_core.telemetry.meters import Count
-from outbox_core.telemetry.metrics import Overview, Raised
+from outbox_core.telemetry.meters import Count, Raised
+from outbox_core.telemetry.metrics import Overview
 from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness
 from tests.simulation.play import append, drain_whole, run_whole

@@ -26,8 +26,7 @@ from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import prune_lifecycle
 from outbox_core.operations.explain import explain
 from outbox_core.operations.listing import list_effects
-from outbox_core.telemetry.meters import Alarm
-from outbox_core.telemetry.metrics import Failure, Raised
+from outbox_core.telemetry.meters import Alarm, Failure, Raised
 from tests.effects.world import use_limiter
 from tests.fuzz.door import COLLECTIONS, Door
 from tests.fuzz.hostile import damaged, require_one_clear_line, servers_values

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.errors import TransientError, UnreachableError
-from outbox_core.telemetry.meters import MAX_ALARMS, MAX_LABELS, Alarm, Count, StoredMeters
-from outbox_core.telemetry.metrics import REST, Overview, first_of
+from outbox_core.telemetry.meters import MAX_ALARMS, MAX_LABELS, REST, Alarm, Count, StoredMeters
+from outbox_core.telemetry.metrics import Overview, first_of
 from tests.harness.surroundings import MovableClock
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from outbox_core.telemetry.metrics import Raised
+    from outbox_core.telemetry.meters import Raised
 
 pytestmark = pytest.mark.promise("O04")
 

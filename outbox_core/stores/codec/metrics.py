@@ -11,21 +11,14 @@ from outbox_core.common.ids import join_key
 from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.lifecycle.consumers import lag, resume_after
-from outbox_core.telemetry.metrics import (
-    REST,
-    ActiveAlarm,
-    Activity,
-    Failure,
-    first_of,
-    is_number,
-    longest_of,
-    sequence_or_zero,
-)
+from outbox_core.telemetry.meters import REST, Failure
+from outbox_core.telemetry.metrics import ActiveAlarm, Activity, first_of, is_number, longest_of, sequence_or_zero
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from outbox_core.telemetry.metrics import Overview, Raised
+    from outbox_core.telemetry.meters import Raised
+    from outbox_core.telemetry.metrics import Overview
 
 
 def activity_of(document: Mapping[str, Any]) -> Activity:

@@ -28,11 +28,10 @@ from outbox_core.stores.codec.metrics import (
 from outbox_core.stores.codec.pauses import PAUSES
 from outbox_core.stores.memory.effects import due_time
 from outbox_core.stores.memory.lifecycle.stream import MemoryLifecycleStream
+from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST
 from outbox_core.telemetry.metrics import (
     ACTIVITY_TTL,
     ALARM_ACTIVE_FOR,
-    FAILURES_PER_MINUTE,
-    REST,
     Overview,
     first_of,
     latest_ticks,
@@ -45,7 +44,8 @@ if TYPE_CHECKING:
 
     from outbox_core.stores.codec.metrics import ConsumerProgress
     from outbox_core.stores.memory.database import Document, MemoryDatabase
-    from outbox_core.telemetry.metrics import ActiveAlarm, Activity, Failure, Raised
+    from outbox_core.telemetry.meters import Failure, Raised
+    from outbox_core.telemetry.metrics import ActiveAlarm, Activity
 
 _OPEN_STATES = (*UNFINISHED, State.FAILED)
 

@@ -37,11 +37,10 @@ from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.lifecycle.documents import before_now
 from outbox_core.stores.mongo.schema import pending_steps
+from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST
 from outbox_core.telemetry.metrics import (
     ACTIVITY_TTL,
     ALARM_ACTIVE_FOR,
-    FAILURES_PER_MINUTE,
-    REST,
     Overview,
     first_of,
     latest_ticks,
@@ -56,7 +55,8 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.stores.codec.metrics import ConsumerProgress
-    from outbox_core.telemetry.metrics import ActiveAlarm, Activity, Failure, Raised
+    from outbox_core.telemetry.meters import Failure, Raised
+    from outbox_core.telemetry.metrics import ActiveAlarm, Activity
 
 _K = TypeVar("_K")
 _READ_S = 60.0

@@ -16,14 +16,16 @@ from outbox_core.stores.postgres.database import Database, Listener, Queries
 from outbox_core.stores.postgres.schema import migrate, pending, schema_sql
 from outbox_core.stores.postgres.stream import PostgresStream
 from outbox_core.stores.postgres.table import OBSERVED, PostgresWriter, TableNames, TableRows
-from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR, REST, Overview, first_of, latest_ticks, longest_of
+from outbox_core.telemetry.meters import REST
+from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR, Overview, first_of, latest_ticks, longest_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.common.limits import Limits
-    from outbox_core.telemetry.metrics import Activity, Failure, Raised
+    from outbox_core.telemetry.meters import Failure, Raised
+    from outbox_core.telemetry.metrics import Activity
 
 
 _DUE = f"""
