@@ -112,6 +112,7 @@ class OutcomeWriter:
             raise failure
 
     def _commit_or_split(self, finished: Sequence[Finished]) -> None:
+        """Commit the outcomes together. If one of them is refused, commit each by itself."""
         try:
             self._commit(finished)
         except (ClaimLostError, InvalidInputError, ContentionError) as error:
@@ -126,7 +127,10 @@ class OutcomeWriter:
             self._note_settled(one)
 
     def _write_refused(self, one: Finished, error: Exception) -> None:
-        """Settle without the follow-on tasks. After an unclear commit, this finds that the outcome is stored."""
+        """Settle without the follow-on tasks, because they are invalid or the claim no longer holds the effect.
+
+        In the second case, the write finds out whether an earlier, unclear commit stored the outcome.
+        """
         if isinstance(error, InvalidInputError):
             failed = Failed(f"{type(error).__name__}: {error}", definitive=True, error_class=type(error).__name__)
             one.settlement = settlement(one.job.effect, failed, one.job.now(), self._runtime.limits, jitter=1.0)

@@ -189,8 +189,9 @@ def _wrap_call(cls: Any) -> None:
         body = partial(own, self, *args, **kwargs) if own else partial(super(cls, self).__call__, *args, **kwargs)
         claimed = around_body.get()
         if claimed is not None and claimed[0] is self:
+            _task, run_body = claimed
             around_body.set(None)
-            return claimed[1](body)
+            return run_body(body)
         if self.transactional and not isinstance(current_transaction.get(), OutboxTransaction):
             outbox = outbox_of(self)
             return run_in_transaction(outbox.tenant(self.tenant), outbox.runtime, lambda _: body())

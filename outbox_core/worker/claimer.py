@@ -42,7 +42,12 @@ _POLL_COST = 10
 
 
 class Claimer:
-    """Takes queues in the worker's order and tenants in turn, several to a command."""
+    """Takes queues in the worker's order and tenants in turn, several to a command.
+
+    It keeps the pool's `share` of processes busy, and claims some jobs `ahead` of that while jobs finish quickly. There
+    is a backlog if the last claim left due effects. The worker is crowded for a moment after another one took effects
+    that it had chosen, and then samples its candidates instead of taking the oldest.
+    """
 
     def __init__(
         self,
