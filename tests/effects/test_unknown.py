@@ -93,7 +93,7 @@ def test_what_is_said_rarely_is_said_again_after_an_hour_and_does_not_fill_the_m
     assert said.is_time("a", 3_600.0)
     for number in range(5_000):
         assert said.is_time(f"hostile {number}", 3_700.0)
-    assert len(said._said_at) == 1_000
+    assert len(said._logged_at) == 1_000
 
 
 def hidden(harness: MongoHarness, count: int) -> None:
