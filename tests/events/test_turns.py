@@ -124,8 +124,9 @@ def test_what_is_made_beside_a_refused_row_is_run_by_the_turn_that_made_it(mongo
         add_subscription(store, subscription(name))
     append(store, runtime, "a", "b")
     with mongo_harness.rows_must({"$or": [{"sub_id": {"$ne": "refused"}}, {"event_id": {"$ne": "b"}}]}):
-        _, worked = run_turn(store, runtime)
+        drained, worked = run_turn(store, runtime)
     assert sorted(runs) == ["acme|a|good", "acme|a|refused", "acme|b|good"]
+    assert drained.rows == len(mongo_harness.raw("trigger_effects"))
     assert worked.settled == 3
     live = [row for row in mongo_harness.raw("trigger_effects") if row["state"] in {"pending", "claimed"}]
     assert live == []
@@ -206,7 +207,8 @@ def test_a_turn_of_a_worker_that_stops_claims_nothing(harness: Harness) -> None:
     store, runtime = harness.acme, harness.runtime(BOT)
     add_subscription(store, subscription("s"))
     append(store, runtime, "a")
-    _, worked = run_turn(store, replace(runtime, stopping=lambda: True))
+    forbidden = Fault("effects.claim_due", When.BEFORE, error=None, then=lambda: pytest.fail("it claimed"))
+    _, worked = run_turn(FaultyStore(harness.store, forbidden).tenant(ACME), replace(runtime, stopping=lambda: True))
     assert worked.claimed == 0
     assert [(row["state"], row["claims"]) for row in rows_of(harness, ACME).values()] == [("pending", 0)]
 
