@@ -10,7 +10,7 @@ from pydantic import BaseModel, Field
 from pymongo import AsyncMongoClient
 from pymongo.asynchronous.client_session import AsyncClientSession
 
-from tasks import count_receipt, outbox, send_receipt  # type: ignore[attr-defined] # The tasks.py in this folder.
+from tasks import count_receipt, outbox, send_receipt  # The tasks.py in this folder.
 
 
 class NewOrder(BaseModel):

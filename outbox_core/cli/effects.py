@@ -14,6 +14,7 @@ from outbox_core.effects.outcomes import DELIVERED
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.listing import list_effects
+from outbox_core.tasks.display import with_hidden_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -97,7 +98,7 @@ def show_effect(*, tenant: str, effect_id: str, as_json: bool) -> None:
     "run" is null if the bot never ran.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        effect = outbox.tenant(tenant).effects.get(effect_id)
+        effect = with_hidden_arguments(outbox.tenant(tenant).effects.get(effect_id))
     document = {"effect_id": effect["_id"], **{name: value for name, value in effect.items() if name != "_id"}}
     document.setdefault("run", None)
     if as_json:

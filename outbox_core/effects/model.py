@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.effects.chords import ChordWrite, Member
     from outbox_core.effects.flow import OrderingKey, Placement
     from outbox_core.effects.states import Edge
 
@@ -295,7 +296,9 @@ class NewTask:
 
     `queue` is "" for the default queue. Within a tenant and queue, a lower `rank` runs first. `due` is a time or a
     delay. `may_exist` is false if the id was generated for this call. A task that `follows` another may have been
-    revoked before it is stored.
+    revoked before it is stored. It takes over the id of a task that called `replace`, as does one that `replaces`.
+
+    `members` are the chords' members that cannot succeed unless this call does. See `chords` for `chord_write`.
     """
 
     tenant_id: str
@@ -308,12 +311,20 @@ class NewTask:
     due: datetime | timedelta = timedelta(0)
     may_exist: bool = True
     follows: bool = False
+    replaces: bool = False
+    members: tuple[Member, ...] = ()
+    chord_write: ChordWrite | None = None
     key: OrderingKey | None = None
     trace: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def delay(self, now: datetime) -> timedelta:
         """Return how long after `now` the task is due."""
         return max(timedelta(0), self.due if isinstance(self.due, timedelta) else self.due - now)
+
+    @property
+    def takes_over(self) -> bool:
+        """Whether the call is stored in place of a replaced task with its id."""
+        return self.may_exist and (self.follows or self.replaces)
 
     def revocation_keys(self) -> list[str]:
         """Return the keys under which an earlier revocation of a follow-on task is remembered."""
@@ -327,6 +338,15 @@ class StoredCall:
     message: str
     retries: int
     revoked: bool
+    members: tuple[Member, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Enqueued:
+    """When tasks were created, and the ids of those that existed already."""
+
+    at: datetime
+    duplicates: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,6 +40,7 @@ class DropReason(StrEnum):
     REVOKED = "revoked"
     EXPIRED = "expired"
     IGNORED = "ignored"
+    REPLACED = "replaced"
 
 
 @dataclass(frozen=True, kw_only=True)

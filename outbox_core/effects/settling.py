@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.flow import limited_bot
-from outbox_core.effects.hints import hint_queue, hint_tasks, unblock
-from outbox_core.effects.outcomes import Failed, settlement
+from outbox_core.effects.hints import hint_queue, hint_tasks, hint_unblock, unblock
+from outbox_core.effects.outcomes import DropReason, Failed, settlement
 from outbox_core.effects.states import RETRY, RETRY_LATER, RETRY_TASK, State
 from outbox_core.errors import ClaimLostError, ContentionError, InvalidInputError, TransientError
 from outbox_core.telemetry.context import bound
@@ -140,9 +140,10 @@ class OutcomeWriter:
     def _commit(self, finished: Sequence[Finished]) -> None:
         store = self._stores(finished[0].job.effect.tenant_id)
         with store.transactions.begin() as transaction:
-            store.effects.enqueue([task for one in finished for task in one.follow_ons], transaction)
             for one in finished:
                 store.effects.settle_in(transaction, one.job.claim, one.job.effect.effect_id, one.settlement)
+            # Second, because a replacement takes over the id of the task that it replaces.
+            store.effects.enqueue([task for one in finished for task in one.follow_ons], transaction)
             transaction.commit()
 
     def _note_settled(self, one: Finished) -> None:
@@ -180,6 +181,8 @@ class OutcomeWriter:
                 hint_queue(runtime, effect.tenant_id, queue, max(0.0, settled.delay.total_seconds()))
             if one.follow_ons:
                 hint_tasks(runtime, one.follow_ons, one.job.now())
+            if effect.ordering_key and settled.outcome == DropReason.REPLACED:
+                hint_unblock(runtime, effect.tenant_id)  # Another effect of its key may carry its flag now.
             if frees_permit(runtime, one.job):
                 with_permits[effect.tenant_id, effect.queue] = None
         for tenant_id, queue in with_permits:

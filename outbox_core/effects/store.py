@@ -10,9 +10,19 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.chords import Chord, ChordState
     from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
     from outbox_core.effects.limits import Limiter
-    from outbox_core.effects.model import Attributes, Claim, NewEffect, NewTask, Reservation, Revoked, Unblocked
+    from outbox_core.effects.model import (
+        Attributes,
+        Claim,
+        Enqueued,
+        NewEffect,
+        NewTask,
+        Reservation,
+        Revoked,
+        Unblocked,
+    )
     from outbox_core.effects.outcomes import Settlement
 
 
@@ -60,8 +70,11 @@ class EffectWriter(Protocol):
         write concern error. See docs/decisions/0001.
         """
 
-    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
-        """Insert tasks and return their creation time. Existing ones are unchanged, and abort no transaction."""
+    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> Enqueued:
+        """Apply the tasks' writes to chords, then insert the tasks.
+
+        Existing ones are unchanged, unless they are taken over, and abort no transaction.
+        """
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
         """Mark unfinished tasks as revoked. Waiting ones become due, so that a worker drops them."""
@@ -111,6 +124,12 @@ class EffectStore(EffectWriter, Protocol):
 
     Times are server times. Every write by id filters on effect id, tenant, claim_id and state.
     """
+
+    def chord_state(self, chord_id: str) -> ChordState:
+        """Return whether a chord waits, or which ending is due. Reads one index key while it waits."""
+
+    def chord(self, chord_id: str) -> Chord | None:
+        """Read a chord with all its parts from a majority, or return None if it has expired."""
 
     def check(self, effect: NewEffect) -> None:
         """Raise UnstorableRowError if the effect cannot be encoded or is too large. No I/O."""

@@ -246,7 +246,11 @@ def commit_outcome(
 ) -> None:
     """Commit a transaction with the job's outcome and follow-on tasks. Raises ClaimLostError."""
     settled = settlement(job.effect, outcome, job.now(), runtime.limits, jitter=1.0)
-    if job.result.follow_ons:
-        store.effects.enqueue(job.result.follow_ons, transaction.transaction)
-    transaction.commit(lambda opened: store.effects.settle_in(opened, job.claim, job.effect.effect_id, settled))
+
+    def write_outcome(opened: Transaction) -> None:
+        store.effects.settle_in(opened, job.claim, job.effect.effect_id, settled)
+        if job.result.follow_ons:  # Second, because a replacement takes over the id of the task that it replaces.
+            store.effects.enqueue(job.result.follow_ons, opened)
+
+    transaction.commit(write_outcome)
     job.result.committed = True

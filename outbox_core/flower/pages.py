@@ -15,7 +15,7 @@ from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import EffectNotFoundError, LetterNotFoundError
 from outbox_core.flower.base import Page
 from outbox_core.store import FINISHED_AT
-from outbox_core.tasks.handler import read_message
+from outbox_core.tasks.display import read_message
 from outbox_core.telemetry.meters import REST
 
 if TYPE_CHECKING:

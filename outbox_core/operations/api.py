@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any, cast
 from outbox_core.common.ids import Id, as_id, is_event_id, is_text, split_key, task_key
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
+from outbox_core.effects.chords import failed_parts_of
 from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.outcomes import CANCELLED
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.pausing import Resumed
     from outbox_core.effects.store import EffectPage
     from outbox_core.events.subscriptions import Subscription
+    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.audit import AuditProgress
     from outbox_core.operations.audit.report import AuditReport
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
@@ -139,11 +142,19 @@ class OperatorMethods(Wiring):
         forbid_in_observer("change an effect")
         store = self._store_of(effect_id)
         request = _operator_request(self.runtime, by, why)
-        queue = store.effects.get(effect_id).get("queue") or ""
+        effect = store.effects.get(effect_id)
         change = store.effects.cancel if cancel else store.effects.run_now
-        changed = retry_transaction(store, self.runtime, lambda opened: change(opened.transaction, effect_id, request))
-        if changed and not cancel:
-            hint_queue(self.runtime, store.tenant_id, queue)
+        parts = failed_parts_of(self.runtime.entropy, effect, CANCELLED) if cancel else []
+
+        def write(opened: OutboxTransaction) -> bool:
+            changed = change(opened.transaction, effect_id, request)
+            if changed and parts:
+                store.effects.enqueue(parts, opened.transaction)
+            return changed
+
+        changed = retry_transaction(store, self.runtime, write)
+        if changed and (parts or not cancel):
+            hint_queue(self.runtime, store.tenant_id, parts[0].queue if parts else effect.get("queue") or "")
         return changed
 
     def _store_of(self, effect_id: object) -> TenantStore:

@@ -32,6 +32,7 @@ from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.lifecycle.store import LifecycleDatabase
 from outbox_core.operations.replay import PageSettler, RateLimiter, with_retries
 from outbox_core.store import TenantStore
+from outbox_core.tasks.display import with_hidden_arguments
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -392,7 +393,7 @@ def _whole_effect(store: LifecycleStore, letter_id: str) -> WholeLetter:
     if not isinstance(store, TenantStore):
         raise missing
     try:
-        document = store.effects.get(letter_id)
+        document = with_hidden_arguments(store.effects.get(letter_id))
     except EffectNotFoundError:
         raise missing from None
     if document.get("state") != State.FAILED and not _was_dead(document):

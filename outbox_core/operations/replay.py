@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from outbox_core.common.ids import dead_event_key, join_key
+from outbox_core.common.ids import TASKS, dead_event_key, join_key
 from outbox_core.common.system import retry_transient
+from outbox_core.effects.chords import failed_parts_of
 from outbox_core.effects.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.outcomes import DISCARDED
 from outbox_core.effects.states import State
 from outbox_core.errors import DefinitiveError, RowsRefusedError
 from outbox_core.events.matching import match_event, read_match_context
 from outbox_core.events.model import Event, Tombstone, Undecodable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from outbox_core.effects.dead_letters import DeadLetter, OperatorRequest
     from outbox_core.lifecycle.store import LifecycleStore
@@ -107,10 +109,23 @@ class PageSettler:
         effects = self._store.effects
         upto = max(letter.parked_at for letter in letters)
         settle = effects.replay if self._settling is Settling.REPLAY else effects.discard
+        tasks = self._discarded_tasks(letters)
         with self._store.transactions.begin() as transaction:
             settled = settle(transaction, [letter.key for letter in letters], self._request, upto=upto)
+            parts = []
+            for effect_id in settled & tasks.keys():
+                parts += failed_parts_of(self._runtime.entropy, tasks[effect_id], DISCARDED)
+            if parts:
+                effects.enqueue(parts, transaction)
             transaction.commit()
         return settled
+
+    def _discarded_tasks(self, letters: Sequence[DeadLetter]) -> Mapping[str, Mapping[str, Any]]:
+        """Read the tasks whose chords must end. One that the store or a restore dead-lettered has not told them."""
+        keys = [letter.key for letter in letters if letter.sub_id == TASKS and isinstance(letter.key, str)]
+        if self._settling is Settling.REPLAY or not keys:
+            return {}
+        return self._store.effects.rows(keys)
 
     def _event(self, letter: DeadLetter) -> SettleReport:
         try:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import dead_event_key, join_key
 from outbox_core.effects import states
+from outbox_core.effects.chords import ChordState
 from outbox_core.effects.dead_letters import (
     AUDIT_CANCELLED,
     AUDIT_DISCARDED,
@@ -23,6 +25,7 @@ from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, Transi
 from outbox_core.effects.states import LIVE, State
 from outbox_core.effects.store import MAX_SCANNED, EffectPage
 from outbox_core.store import FINISHED_AT
+from outbox_core.stores.codec.chords import CHORDS, chord_key, decode_chord
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_created
 from outbox_core.stores.codec.transitions import DUE, FIRST_DATE, LAST_DATE, MALFORMED, NOW
 
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.chords import Chord
     from outbox_core.effects.dead_letters import DeadFilter, OperatorRequest
     from outbox_core.effects.limits import Limiter
     from outbox_core.effects.model import Claim
@@ -112,10 +116,12 @@ class BaseEffectStore(ABC):
         limit: int = 0,
         batch_size: int = 0,
         lenient: bool = False,
+        latest: bool = False,
     ) -> Sequence[dict[str, Any]]:
         """Return the documents that match a filter. If `lenient`, damaged ones are decoded as far as possible.
 
-        Without `batch_size`, MongoDB needs a second command for more than 101 documents.
+        Without `batch_size`, MongoDB needs a second command for more than 101 documents. `latest` includes writes that
+        are not on a majority yet.
         """
 
     @abstractmethod
@@ -236,6 +242,26 @@ class BaseEffectStore(ABC):
             query |= _EVENT
         terms = {"bot_id": filters.bot_id, "sub_id": filters.sub_id, "error_class": filters.error_class}
         return query | {name: value for name, value in terms.items() if value}
+
+    # Chords
+
+    def chord_state(self, chord_id: str) -> ChordState:
+        # A new primary's majority snapshot may lack the last part, and no later check would then end the chord.
+        find = partial(self._find, CHORDS, limit=1, latest=True)
+        own = {"tenant_id": self._tenant, "chord_id": chord_id}
+        if find({**own, "waiting": True}, ["_id"], hint="waiting"):
+            return ChordState.WAITING
+        key = {"_id": {"$in": [chord_key(self._tenant, chord_id)]}}
+        found = find({**key, **own}, ["succeeded", "failed"], hint=BY_ID)
+        if not found or found[0].get("succeeded"):
+            return ChordState.ENDED
+        if not find({**own, "member": True, "succeeded": {"$ne": True}}, ["_id"], hint="by_chord"):
+            return ChordState.SUCCEEDED
+        return ChordState.ENDED if found[0].get("failed") else ChordState.FAILED
+
+    def chord(self, chord_id: str) -> Chord | None:
+        query = {"tenant_id": self._tenant, "chord_id": chord_id}
+        return decode_chord(chord_id, self._find(CHORDS, query, hint="by_chord", batch_size=_AUDIT_BATCH))
 
     # Reads by id
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from contextvars import ContextVar
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -11,6 +12,7 @@ from outbox_core.base import OutboxBase
 from outbox_core.common.ids import Id, as_id, is_event_id, task_key
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.system import retry_transient
+from outbox_core.effects.chords import ChordStarted
 from outbox_core.effects.hints import hint_queue, hint_tasks, hint_when
 from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.running import assigned, current_transaction
@@ -20,11 +22,12 @@ from outbox_core.events.transaction import OutboxTransaction
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from outbox_core.effects.model import NewTask, Revoked
+    from outbox_core.effects.model import Enqueued, NewTask, Revoked
+    from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
+    from outbox_core.store import Store, TenantStore
 
-    Write = Callable[[Sequence[NewTask], object], None]
+    Write = Callable[[Sequence[NewTask], object], object]
     InThread = Callable[[Callable[[object], None], object], Awaitable[None]]
 
 
@@ -55,13 +58,18 @@ class TaskMethods(OutboxBase):
 
     def enqueue(self, task: NewTask, session: object = None) -> None:
         """Store a call that `DurableTask` has built, in the current batch and transaction if there are any."""
+        self.enqueue_many([task], session)
+
+    def enqueue_many(self, tasks: Sequence[NewTask], session: object = None) -> frozenset[str] | None:
+        """Like `enqueue`, in one write. Returns the ids that were stored already, or None if that is not known."""
         within = transaction_of(session)
         batch = current_batch.get()
-        if batch is None or not batch.add(self._store_tasks, task, within):
-            self._store_tasks([task], within)
+        if batch is not None and batch.add(self._store_tasks, tasks, within):
+            return None
+        return self._store_tasks(tasks, within)
 
-    def _store_tasks(self, tasks: Sequence[NewTask], within: object) -> None:
-        enqueue_tasks(self.store, self.runtime, tasks, within)
+    def _store_tasks(self, tasks: Sequence[NewTask], within: object) -> frozenset[str] | None:
+        return enqueue_tasks(self.store, self.runtime, tasks, within)
 
     def revoke(self, *task_ids: Id, tenant: Id | None = None) -> Sequence[Revoked]:
         """Revoke unfinished tasks of one tenant, or of any, and return them. A claimed task may still run once."""
@@ -80,25 +88,52 @@ class TaskMethods(OutboxBase):
         return revoked
 
 
-def enqueue_tasks(store: Store, runtime: Runtime, tasks: Sequence[NewTask], within: object = None) -> None:
+def enqueue_tasks(
+    store: Store, runtime: Runtime, tasks: Sequence[NewTask], within: object = None
+) -> frozenset[str] | None:
     """Store tasks, and send hints once they are committed. `within` is an OutboxTransaction, a session or None.
 
-    Raises the same errors as an append.
+    Returns the ids that were stored already, or None if a lost response hides that. Raises as an append does.
     """
     tenant_ids = list(dict.fromkeys(task.tenant_id for task in tasks))
     tenant = store.tenant(tenant_ids[0])
     effects = tenant.effects if len(tenant_ids) == 1 else store.group(tenant_ids).effects
     if within is None:
-        deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
-        now = retry_transient(runtime.clock, deadline, lambda: effects.enqueue(tasks))
-        hint_tasks(runtime, tasks, now)
-    elif isinstance(within, OutboxTransaction):
-        now = effects.enqueue(tasks, within.transaction)
-        within.on_commit(partial(hint_tasks, runtime, tasks, now))
-    else:
-        with tenant.transactions.adopt(within) as transaction:
-            now = effects.enqueue(tasks, transaction)
-        hint_when(runtime, transaction.has_ended, partial(hint_tasks, runtime, tasks, now))
+        return _enqueue_with_retries(tenant, effects, runtime, tasks)
+    if isinstance(within, OutboxTransaction):
+        stored = effects.enqueue(tasks, within.transaction)
+        within.on_commit(partial(hint_tasks, runtime, tasks, stored.at))
+        return stored.duplicates
+    with tenant.transactions.adopt(within) as transaction:
+        stored = effects.enqueue(tasks, transaction)
+    hint_when(runtime, transaction.has_ended, partial(hint_tasks, runtime, tasks, stored.at))
+    return stored.duplicates
+
+
+def _enqueue_with_retries(
+    tenant: TenantStore, effects: EffectWriter, runtime: Runtime, tasks: Sequence[NewTask]
+) -> frozenset[str] | None:
+    tries = 0
+    whole = any(isinstance(task.chord_write, ChordStarted) for task in tasks)
+    if whole:  # After an unclear commit, a duplicate key would abort the next transaction.
+        tasks = [replace(task, may_exist=True) for task in tasks]
+
+    def write() -> Enqueued:
+        nonlocal tries
+        tries += 1
+        if not whole:
+            return effects.enqueue(tasks)
+        with tenant.transactions.begin() as transaction:  # A chord that lacked a member would never end.
+            stored = effects.enqueue(tasks, transaction)
+            transaction.commit()
+        return stored
+
+    deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
+    stored = retry_transient(runtime.clock, deadline, write)
+    hint_tasks(runtime, tasks, stored.at)
+    if tries > 1 and stored.duplicates:
+        return None
+    return stored.duplicates
 
 
 def transaction_of(session: object) -> object:
@@ -127,11 +162,11 @@ class TaskBlock:
         self._tasks: list[NewTask] = []
         self._stack = ExitStack()
 
-    def add(self, write: Write, task: NewTask, within: object) -> bool:
-        """Buffer a call, unless it is for another outbox or transaction, which may end before this block does."""
+    def add(self, write: Write, tasks: Sequence[NewTask], within: object) -> bool:
+        """Buffer calls, unless they are for another outbox or transaction, which may end before this block does."""
         if not self._open or within is not self._within or write != self._write:
             return False
-        self._tasks.append(task)
+        self._tasks += tasks
         if len(self._tasks) >= MAX_COMMAND_ROWS and not self._awaited:
             self._flush(within)
         return True

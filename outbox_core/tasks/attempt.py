@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
-from contextvars import ContextVar
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
@@ -15,24 +15,27 @@ from celery.app.task import Context
 from celery.app.trace import TraceInfo
 from celery.canvas import signature
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
-from kombu.exceptions import EncodeError
 
 from outbox_core.common.user_code import reraise_shutdown
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import Delivered, Dropped, DropReason, Failed, Hung, Postponed, Retried
 from outbox_core.effects.running import assigned, current_transaction, failure_from_exception
 from outbox_core.errors import BotOverstayedError, ClaimLostError, InvalidInputError, RetryLater, UnclearCommitError
-from outbox_core.tasks.calls import without_object_ids
-from outbox_core.tasks.task import around_body, outbox_of
+from outbox_core.tasks.backend import extend_backend
+from outbox_core.tasks.builtins import load_results
+from outbox_core.tasks.calls import ChordResults
+from outbox_core.tasks.canvas import collected
+from outbox_core.tasks.signatures import chord_mark
+from outbox_core.tasks.task import around_body, current_attempt, outbox_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.tasks.running import ClaimedTask
     from outbox_core.tasks.task import DurableTask
 
-current_attempt: ContextVar[Attempt | None] = ContextVar("outbox_attempt", default=None)
 
 _REQUEUE_DELAY = timedelta(seconds=1)
 _logger = logging.getLogger("outbox.run")
@@ -46,8 +49,8 @@ class Attempt:
     """
 
     def __init__(self, task: DurableTask, run: ClaimedTask, default_limits: tuple[float | None, float | None]) -> None:
-        self._task = task
-        self._run = run
+        self.task = task
+        self.run = run
         self._default_limits = default_limits
         self._retry: NewTask | None = None
         self._result: object = None
@@ -55,27 +58,64 @@ class Attempt:
         self._lost: Exception | None = None
         self._body_started = self._body_ended = self._settled = False
         self._transaction: object = None
+        self._replacing = False
+        self._chord_results: tuple[ChordResults, list[Any]] | None = None
         self.traced: Any = None
 
-    def prepare_retry(self, task: DurableTask, options: dict[str, Any]) -> None:
-        """If a call is this task's retry, give it the effect's tenant, and count its expiry from its creation."""
-        effect = self._run.effect
-        if task is self._task and options.get("task_id") == effect.event_id:
-            options["tenant"] = effect.tenant_id
-            if isinstance(options.get("expires"), int | float):
-                options["expires"] += (self._run.now() - effect.created_at).total_seconds()
+    def load_results(self, chord_id: str) -> list[Any]:
+        """Return the results of the chord whose body this task is, and remember them for a retry."""
+        results = load_results(self.task.app, self.run.store, chord_id)
+        self._chord_results = (ChordResults(chord_id), results)
+        return results
+
+    def prepare_retry(self, task: DurableTask, args: Any, options: dict[str, Any]) -> Any:
+        """If a call is this task's retry, give it the effect's tenant, and count its expiry from its creation.
+
+        Returns its arguments, with a chord's results as the reference that they came from.
+        """
+        effect = self.run.effect
+        if task is not self.task or options.get("task_id") != effect.event_id or self._replacing:
+            return args
+        options["tenant"] = effect.tenant_id
+        if isinstance(options.get("expires"), int | float):
+            options["expires"] += (self.run.now() - effect.created_at).total_seconds()
+        if args and self._chord_results is not None and args[0] is self._chord_results[1]:
+            return (self._chord_results[0], *args[1:])
+        return args
+
+    @contextmanager
+    def following(self) -> Iterator[None]:
+        """Keep all of the block's calls for the settlement, ordinary ones included, unless it raises."""
+        self._body_ended = True
+        with collected(self.task.app, broker_queue(self.run.effect.queue), follows=True):
+            yield
+
+    def replace(self, call_replace: Callable[[], Any]) -> Any:
+        """Call Celery's `replace`, which sends the replacement and raises Ignore."""
+        self._replacing = True
+        try:
+            with self.following():
+                try:
+                    return call_replace()
+                except Ignore as error:
+                    replaced = error
+        except BaseException:
+            self._replacing = False
+            self._body_ended = False
+            raise
+        raise replaced
 
     def capture(self, call: NewTask) -> bool:
         """Keep a retry, or a call made after the body, for the settlement. Returns False for any other call."""
-        effect = self._run.effect
+        effect = self.run.effect
         if self._settled or call.tenant_id != effect.tenant_id:
             return False
         before_start_raised = not self._body_started and sys.exception() is not None
         ended = self._body_ended or before_start_raised
-        if (call.task_id, call.bot_id) == (effect.event_id, effect.bot_id):
+        if (call.task_id, call.bot_id) == (effect.event_id, effect.bot_id) and not self._replacing:
             self._retry = replace(call, key=None)  # The effect keeps its key and position.
         elif ended and current_transaction.get() in (None, self._transaction):
-            self._run.follow_ons.append(replace(call, follows=True))
+            self.run.follow_ons.append(replace(call, follows=True))
         else:
             return False
         return True
@@ -83,8 +123,8 @@ class Attempt:
     def trace(self, tracer: Callable[..., Any], request: dict[str, Any]) -> Outcome:
         """Run the task. Raises if its transaction was fenced out or its commit is unclear."""
         try:
-            _tolerate_errors(self._task.backend)
-            with assigned(current_attempt, self), assigned(around_body, (self._task, self._around_body)):
+            extend_backend(self.task.backend)
+            with assigned(current_attempt, self), assigned(around_body, (self.task, self._around_body)):
                 traced = tracer(request["id"], request["args"], request["kwargs"], request)
                 self.traced = traced
                 if self._outcome is None:  # `before_start` raised.
@@ -93,16 +133,16 @@ class Attempt:
                     self._report_rejection(Context(request), traced.info.retval, traced.retval)
         except BaseException as error:
             reraise_shutdown(error)
-            _logger.exception("task %s[%s] raised outside Celery's error handling", self._task.name, request["id"])
+            _logger.exception("task %s[%s] raised outside Celery's error handling", self.task.name, request["id"])
             self._outcome = self._outcome or failure_from_exception(error)
         return self._conclude(self._outcome)
 
     def fail(self, request: dict[str, Any], error: Exception) -> Outcome:
         """Fail a task that the pool has ended, calling its handlers and error links as Celery's worker does."""
-        task = self._task
+        task = self.task
         context = Context(request, called_directly=False)
         self._body_started = self._body_ended = True
-        _tolerate_errors(task.backend)
+        extend_backend(task.backend)
         task.request_stack.push(context)
         try:
             with assigned(current_attempt, self):
@@ -129,7 +169,7 @@ class Attempt:
 
     def _report_rejection(self, context: Context, error: Reject, einfo: Any) -> None:
         """Store the failure and call the error links here, where they are captured, instead of in the main process."""
-        task = self._task
+        task = self.task
         self._body_started = self._body_ended = True
         store = not context.ignore_result or task.store_errors_even_if_ignored
         task.backend.mark_as_failure(context.id, error, request=context, store_result=store)
@@ -149,34 +189,38 @@ class Attempt:
         try:
             self._outcome = self._decide(body)
         except RetryLater as error:
+            self.run.follow_ons.clear()
             self._outcome = Postponed(error.delay, str(error))
         except Exception as error:
-            self._run.follow_ons.clear()
-            self._outcome = Hung() if self._run.exhausted else self._outcome_of(error)
+            self.run.follow_ons.clear()
+            self._replacing = False
+            self._outcome = Hung() if self.run.exhausted else self._outcome_of(error)
             raise
         finally:
             self._body_ended = True
         if isinstance(self._outcome, Postponed):
             raise Ignore(self._outcome.error)
-        self._task.request.errbacks = None  # The tracer would call them if it could not encode the result.
+        if self._replacing:
+            raise Ignore("Replaced by new task")
+        self.task.request.errbacks = None  # The tracer would call them if it could not encode the result.
         return self._result
 
     def _decide(self, body: Callable[[], Any]) -> Outcome:
-        task = self._task
-        if self._run.exhausted:
-            raise WorkerLostError(f"its worker was lost {self._run.effect.attempts} times")
+        task = self.task
+        if self.run.exhausted:
+            raise WorkerLostError(f"its worker was lost {self.run.effect.attempts} times")
         hard, soft = time_limits(task, task.request.timelimit, self._default_limits)
-        if self._run.pool_limits:
+        if self.run.pool_limits:
             return self._call(body, None, None)
         if not task.transactional or hard is None:
             return self._call(body, hard, soft)
         try:
-            postponed = self._run.transact(hard, lambda: self._call(body, hard, soft))
+            postponed = self.run.transact(hard, lambda: self._call(body, hard, soft))
         except (ClaimLostError, UnclearCommitError) as error:
             self._lost = error
             return Postponed(timedelta(0), str(error))
         self._settled = postponed is None
-        return postponed or Delivered()
+        return postponed or self._success()
 
     def _call(self, body: Callable[[], Any], hard: timedelta | None, soft: timedelta | None) -> Outcome:
         self._transaction = current_transaction.get()
@@ -184,7 +228,7 @@ class Attempt:
         if soft and (hard is None or soft <= hard):
             soft_limit = (soft, SoftTimeLimitExceeded)
         try:
-            with self._run.limited(hard, soft_limit):  # Follow-on tasks continue its trace.
+            with self.run.limited(hard, soft_limit):  # Follow-on tasks continue its trace.
                 self._result = body()
                 if inspect.iscoroutine(self._result):
                     self._result.close()
@@ -192,23 +236,36 @@ class Attempt:
                 if self._retry is not None:  # After `retry(throw=False)`, or a caught Retry.
                     raise Retry
                 self._body_ended = True
-                self._call_follow_ons()
+                if not self._replacing:
+                    self._call_follow_ons()
+        except Ignore:
+            if not self._replacing:
+                raise
         except BotOverstayedError as error:
             raise TimeLimitExceeded(error.limit.total_seconds()) from error
-        return Delivered()
+        return self._success()
+
+    def _success(self) -> Outcome:
+        return Dropped(DropReason.REPLACED) if self._replacing else Delivered()
 
     def _call_follow_ons(self) -> None:
-        """Call the links and the chain's next step in place of the tracer, which would do so after the commit."""
-        request = self._task.request
-        app = self._task.app
-        callbacks = request.callbacks or ()
-        chain = request.chain
+        """Call the links, the chain's next step and the chord, instead of the tracer, which would after the commit."""
+        request = self.task.request
+        app = self.task.app
+        in_stored_chord = chord_mark(request.chord) is not None
+        if not (request.callbacks or request.chain or in_stored_chord):
+            return
+        with self.following():
+            for callback in request.callbacks or ():
+                signature(callback, app=app).apply_async((self._result,))
+            if request.chain:
+                signature(request.chain[-1], app=app).apply_async((self._result,), chain=request.chain[:-1])
+            if in_stored_chord:
+                self.task.backend.on_chord_part_return(request, states.SUCCESS, self._result)
         request.callbacks = None
-        for callback in callbacks:
-            signature(callback, app=app).apply_async((self._result,))
-        if chain:
-            signature(chain[-1], app=app).apply_async((self._result,), chain=chain[:-1])
         request.chain = None
+        if in_stored_chord:
+            request.chord = None
 
     def _outcome_of(self, error: BaseException) -> Outcome:
         if isinstance(error, Retry) and self._retry is not None:
@@ -232,27 +289,3 @@ def time_limits(
         ceiling = outbox_of(task).runtime.limits.transactional_time_limit
         hard = min(hard or ceiling, ceiling)
     return hard, soft
-
-
-def _tolerate_errors(backend: Any) -> None:
-    """Make a backend log its failures during durable runs. The tracer would fail the task, or skip its error links."""
-    store = backend.store_result
-    if hasattr(store, "tolerant"):
-        return
-    extended = backend.app.conf.result_extended  # The backend then stores the arguments too.
-
-    def store_result(task_id: str, *args: Any, **options: Any) -> Any:
-        try:
-            request = options.get("request")
-            if request and current_attempt.get() and extended:
-                arguments = without_object_ids({"args": request.args, "kwargs": request.kwargs})
-                options["request"] = Context(vars(request), **arguments)
-            return store(task_id, *args, **options)
-        except Exception as error:
-            if current_attempt.get() is None or isinstance(error, EncodeError | SoftTimeLimitExceeded):
-                raise
-            _logger.exception("task %s: the result backend failed", task_id)
-            return None
-
-    vars(store_result)["tolerant"] = True
-    backend.store_result = store_result

@@ -17,12 +17,14 @@ from celery.app import trace
 from celery.app.task import Context
 from celery.utils.functional import maybe_list
 
+from outbox_core.effects.chords import CHECK, END
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import MALFORMED_ROW, task_bot_id
 from outbox_core.effects.outcomes import Dropped, DropReason, Failed
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.attempt import Attempt
-from outbox_core.tasks.calls import build_call, decode_message
+from outbox_core.tasks.calls import RESULTS_OF, build_call
+from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
@@ -104,6 +106,13 @@ class Handler:
             current_exchange.set(None)  # The task may run others, as `OutboxTest` does.
             request.update(exchange.headers)
         attempt = Attempt(self.task, run, self._worker.time_limits)
+        if RESULTS_OF in request:
+            try:
+                request["args"][0] = attempt.load_results(request.pop(RESULTS_OF))
+            except TransientError:
+                raise
+            except Exception as error:  # noqa: BLE001 - decoders are user code
+                return unreadable(error)
         try:
             return attempt.trace(self._tracer, request)
         finally:
@@ -126,8 +135,14 @@ class Handler:
     def _tracer(self) -> Any:
         return trace.build_tracer(self.task.name, self.task, hostname=self._worker.hostname, app=self.task.app)
 
+    def _decode(self, message: str) -> dict[str, Any]:
+        if self.task.name in {CHECK, END}:
+            # Operators' tools, which have no serializers, also store these. Only their plain arguments are read.
+            return {"args": json.loads(message)["args"], "kwargs": {}}
+        return decode_message(message, self.task.app)
+
     def _request(self, run: ClaimedTask) -> dict[str, Any]:
-        stored = decode_message(run.call.message)
+        stored = self._decode(run.call.message)
         task_id = run.effect.event_id
         if isinstance(seconds := stored.get("expires"), float):
             stored["expires"] = (run.effect.created_at + timedelta(seconds=seconds)).isoformat()
@@ -143,10 +158,10 @@ class Handler:
             "task": self.task.name,
             "retries": run.call.retries,
             "hostname": self._worker.hostname,
-            "properties": {},
+            "properties": dict(stored.get("properties") or {}),
             "delivery_info": {
                 "exchange": "",
-                "routing_key": broker_queue(run.effect.queue) or self.task.app.amqp.default_queue.name,
+                "routing_key": broker_queue(run.effect.queue) or self.task.app.conf.task_default_queue,
                 "priority": stored.get("delivery_info", {}).get("priority"),
                 # If true, the tracer could skip a task whose result was stored but whose follow-on tasks were not.
                 "redelivered": False,
@@ -183,12 +198,3 @@ def _has_revoked_stamp(request: Mapping[str, Any]) -> bool:
         if any(value in revoked for value in maybe_list(values) or ()):
             return True
     return False
-
-
-def read_message(message: object) -> dict[str, Any]:
-    """Read a stored call for display. `argsrepr` and `kwargsrepr` replace the arguments, which they exist to hide."""
-    try:
-        request = dict(json.loads(str(message), object_hook=lambda value: value.get("__value__", value)))
-    except (ValueError, TypeError):
-        return {}
-    return request | {name: request[f"{name}repr"] for name in ("args", "kwargs") if f"{name}repr" in request}

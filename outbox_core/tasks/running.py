@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
     from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
 
 
 class TaskHandler(Protocol):
@@ -98,6 +99,13 @@ class ClaimedTask:
         self.follow_ons: list[NewTask] = job.result.follow_ons
         self.exhausted = job.effect.attempts >= runtime.limits.max_effect_attempts
         self.pool_limits = job.pool_limits
+        self.limits = runtime.limits
+        self.entropy = runtime.entropy
+
+    @property
+    def store(self) -> TenantStore:
+        """The store of the task's tenant."""
+        return self._stores(self.effect.tenant_id)
 
     def now(self) -> datetime:
         """Estimate the server time."""

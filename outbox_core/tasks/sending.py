@@ -2,27 +2,45 @@
 
 from __future__ import annotations
 
-from functools import cache
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery import signals
-from celery.canvas import _chain
+from kombu.utils.uuid import uuid
 
 from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.attempt import current_attempt
-from outbox_core.tasks.calls import build_call, decode_message
-from outbox_core.tasks.task import calling_task, is_durable, outbox_of
+from outbox_core.tasks.backend import extend_backend
+from outbox_core.tasks.builtins import register_builtins
+from outbox_core.tasks.calls import build_call, check_follow_ons
+from outbox_core.tasks.canvas import Message, canvas_of, extend_canvas, store_calls
+from outbox_core.tasks.selection import is_selected
+from outbox_core.tasks.serialization import read_headers
+from outbox_core.tasks.signatures import FOLLOW_ON_OPTIONS, with_tenant
+from outbox_core.tasks.task import calling_task, current_attempt, is_durable, outbox_of, remote_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.effects.model import NewTask
+    from outbox_core.tasks.canvas import Canvas
     from outbox_core.tasks.task import DurableTask
 
 _POSITIONAL = ("countdown", "eta", "task_id")
-_RUN_INLINE = ("celery.map", "celery.starmap", "celery.chunks")
+_MAPS = {"celery.map": "outbox.map", "celery.starmap": "outbox.starmap"}
+
+
+def extend_sending(app: Any) -> None:
+    """Make an app store the calls of its durable tasks, and the chains, groups and chords that contain any."""
+    app.send_task = partial(send_task, app, app.send_task)
+    create_backend = app._get_backend  # noqa: SLF001 - Celery's only hook for the backends of all threads
+    app._get_backend = lambda: extend_backend(create_backend())  # noqa: SLF001 - as above
+    if app._backend is not None:  # noqa: SLF001 - `backend` would create it, and load the configuration
+        extend_backend(app.backend)
+    extend_canvas()
+    register_builtins(app)
 
 
 def send_task(
@@ -36,20 +54,37 @@ def send_task(
     **options: Any,
 ) -> Any:
     """Store or publish a call, and return its AsyncResult."""
-    task: Any = options.get("task_type")
+    canvas = canvas_of(app)
+    task = _durable_task(app, name, options) or _builtin(app, name, kwargs, options, canvas)
+    if task is None:
+        if options.get("session") is not None:
+            raise InvalidInputError(f"task {name} cannot join a transaction, because it is not durable")
+        if options.get("ordering_key") is not None:
+            raise InvalidInputError(f"task {name} cannot have an ordering key, because it is not durable")
+        if canvas is None:
+            return publish(name, args, kwargs, *rest, **options)
+    options = {**dict(zip(_POSITIONAL[: len(rest)], rest, strict=True)), **options}
+    if task is None and canvas is not None:
+        return _defer(canvas, Message(name, args, kwargs, options, publish))
+    if "task_type" not in options:
+        options = {**task._get_exec_options(), **options}  # noqa: SLF001 - as apply_async does
+    return _store(task, args, kwargs, options)
+
+
+def _durable_task(app: Any, name: str, options: dict[str, Any]) -> Any:
+    """Return the durable task of a call, or None. Removes the option `durable`."""
+    requested = options.pop("durable", False)
+    task = options.get("task_type")
     if not task and (app.finalized or app.autofinalize):
         task = app.tasks.get(name)
-    if is_durable(task) and not _retries_a_message(task, options):
-        defaults = {} if "task_type" in options else task._get_exec_options()  # noqa: SLF001 - as apply_async does
-        positional = dict(zip(_POSITIONAL[: len(rest)], rest, strict=True))
-        return _store(task, args, kwargs, {**defaults, **positional, **options})
-    if options.get("session") is not None:
-        raise InvalidInputError(f"task {name} cannot join a transaction; import it and give it base=DurableTask")
-    if options.get("ordering_key") is not None:
-        raise InvalidInputError(f"task {name} cannot have an ordering key; import it and give it base=DurableTask")
-    if name in _RUN_INLINE and is_durable(inner := app.tasks.get(kwargs["task"]["task"])):
-        raise InvalidInputError(f"task {inner.name}: map, starmap and chunks cannot be made durable; use a group")
-    return publish(name, args, kwargs, *rest, **options)
+    if task is None:
+        wanted = requested or options.get("session") is not None or is_selected(app, name)
+        return remote_task(app, name) if wanted else None
+    if is_durable(task):
+        return None if _retries_a_message(task, options) else task
+    if requested:
+        raise InvalidInputError(f"task {name} is not durable; give it base=DurableTask, or list it in install()")
+    return None
 
 
 def _retries_a_message(task: DurableTask, options: dict[str, Any]) -> bool:
@@ -58,70 +93,104 @@ def _retries_a_message(task: DurableTask, options: dict[str, Any]) -> bool:
     return bool(retry) and not current_attempt.get() and task.request.id == retry
 
 
-def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
-    from celery.backends.rpc import RPCBackend  # noqa: PLC0415 - Celery also loads backends on first use
+def _builtin(app: Any, name: str, kwargs: Any, options: dict[str, Any], canvas: Canvas | None) -> Any:
+    """Return the durable task that stands in for one of Celery's built-in tasks, or None. Adjusts the options."""
+    if name == "celery.accumulate" and canvas is not None:
+        options["queue"] = canvas.queue_name
+        return app.tasks["outbox.accumulate"]
+    if name not in _MAPS:
+        return None
+    inner = app.tasks.get(kwargs["task"]["task"])
+    if not is_durable(inner):
+        return None
+    options["serializer"] = inner.serializer
+    return app.tasks[_MAPS[name]]
 
+
+def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
     app = task.app
+    outbox_of(task)
     session = options.pop("session", None)
-    parent = calling_task(app)
+    _inherit(app, options)
     attempt = current_attempt.get()
-    needs_reply = isinstance(task.backend, RPCBackend) and not options.get("ignore_result")
-    if parent:
-        _inherit(app, parent.request, options)
-    if needs_reply:
-        options["reply_to"] = options.get("reply_to") or app.thread_oid
     if attempt:
-        attempt.prepare_retry(task, options)
+        args = attempt.prepare_retry(task, args, options)
     tenant = options.get("tenant")
     if tenant is None:
         tenant = current_tenant.get()
+    needs_reply = _address_reply(app, task.backend, options)
     call = build_call(task, tenant, args, kwargs, options)
-    if needs_reply:  # The reply queue must exist before the task ends. Other backends need no notice of a call.
-        with app.producer_or_acquire() as producer:
-            task.backend.on_task_call(producer, call.task_id)
-    captured = attempt is not None and session is None and attempt.capture(call)
-    if not captured:
-        outbox_of(task).enqueue(call, session)
-    if signals.after_task_publish.receivers:
-        _send_after_publish(task, call)
-    result = (options.get("result_cls") or task.AsyncResult)(call.task_id)
-    result.ignored = options.get("ignore_result")
-    if parent and options.get("add_to_parent", True):
-        parent.add_trail(result)
+    if needs_reply:
+        _declare_reply_queue(app, task.backend, call.task_id)
+    duplicates = store_calls(app, [call], session)
+    if signals.after_task_publish.receivers and not task.name.startswith("outbox."):
+        _send_after_publish(task, call, args, kwargs)
+    result = _result(app, options.get("result_cls") or task.AsyncResult, call.task_id, options)
+    result.duplicate = _is_duplicate(call, duplicates)
     return result
 
 
-def _send_after_publish(task: DurableTask, call: NewTask) -> None:
-    headers = {**decode_message(call.message), "id": call.task_id, "task": task.name}
-    body: object = (headers.pop("args"), headers.pop("kwargs"), {})
-    queue = broker_queue(call.queue) or task.app.amqp.default_queue.name
-    signals.after_task_publish.send(sender=task.name, body=body, headers=headers, exchange="", routing_key=queue)
+def _is_duplicate(call: NewTask, duplicates: frozenset[str] | None) -> bool | None:
+    if not call.may_exist:
+        return False
+    return None if duplicates is None else call.task_id in duplicates
 
 
-def _inherit(app: Any, parent: Any, options: dict[str, Any]) -> None:
+def _defer(canvas: Canvas, message: Message) -> Any:
+    """Keep an ordinary call until the whole canvas has been built."""
+    app = canvas.app
+    options = {name: value for name, value in message.options.items() if value is not None}
+    options.pop("producer", None)  # It returns to its pool before the call is published.
+    options.setdefault("task_id", uuid())
+    tenant_id = options.pop("tenant", current_tenant.get())
+    for name in FOLLOW_ON_OPTIONS:
+        check_follow_ons(app, tenant_id, options.get(name))
+    if tenant_id != DEFAULT_TENANT:
+        options = with_tenant(app, options, tenant_id)
+    _inherit(app, options)
+    if _address_reply(app, app.backend, options):
+        _declare_reply_queue(app, app.backend, options["task_id"])
+    canvas.messages.append(Message(message.name, message.args, message.kwargs, options, message.publish))
+    return _result(app, options.get("result_cls") or app.AsyncResult, options["task_id"], options)
+
+
+def _inherit(app: Any, options: dict[str, Any]) -> None:
+    task = calling_task(app)
+    if task is None:
+        return
+    parent = task.request
     options["root_id"] = options.get("root_id") or parent.root_id or parent.id
     options["parent_id"] = options.get("parent_id") or parent.id
     if options.get("priority") is None and app.conf.task_inherit_parent_priority:
         options["priority"] = (parent.delivery_info or {}).get("priority")
 
 
-@cache
-def keep_chains_reusable() -> None:
-    """Run a copy of each chain that ends in a durable task.
+def _address_reply(app: Any, backend: Any, options: dict[str, Any]) -> bool:
+    """Set `reply_to` and return True if the result comes as a message. Other backends need no notice of a call."""
+    from celery.backends.rpc import RPCBackend  # noqa: PLC0415 - Celery also loads backends on first use
 
-    Celery 5.7 writes the last step's id back to the chain, so a second call would repeat it and lose that step.
-    """
-    original = _chain.run
+    if not isinstance(backend, RPCBackend) or options.get("ignore_result"):
+        return False
+    options["reply_to"] = options.get("reply_to") or app.thread_oid
+    return True
 
-    def run(chain: Any, /, *args: Any, **options: Any) -> Any:
-        last = chain
-        while last.get("subtask_type") == "chain" and last["kwargs"]["tasks"]:
-            last = last["kwargs"]["tasks"][-1]
-        if not is_durable(chain.app.tasks.get(last["task"])):
-            return original(chain, *args, **options)
-        copy = dict.__new__(type(chain))
-        dict.update(copy, chain, options=dict(chain.options))
-        vars(copy).update(vars(chain))
-        return original(copy, *args, **options)
 
-    _chain.run = run
+def _declare_reply_queue(app: Any, backend: Any, task_id: str) -> None:
+    with app.producer_or_acquire() as producer:
+        backend.on_task_call(producer, task_id)
+
+
+def _result(app: Any, result_class: Callable[[str], Any], task_id: str, options: dict[str, Any]) -> Any:
+    result = result_class(task_id)
+    result.ignored = options.get("ignore_result")
+    parent = calling_task(app)
+    if parent and options.get("add_to_parent", True):
+        parent.add_trail(result)
+    return result
+
+
+def _send_after_publish(task: DurableTask, call: NewTask, args: Any, kwargs: Any) -> None:
+    headers = {**read_headers(call.message), "id": call.task_id, "task": task.name}
+    body: object = (list(args or ()), kwargs or {}, {})
+    queue = broker_queue(call.queue) or task.app.conf.task_default_queue
+    signals.after_task_publish.send(sender=task.name, body=body, headers=headers, exchange="", routing_key=queue)

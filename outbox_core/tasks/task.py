@@ -7,9 +7,9 @@ import inspect
 import logging
 import re
 from contextvars import ContextVar
-from functools import partial, wraps
+from functools import cached_property, lru_cache, partial, wraps
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from celery import Task
 from celery.app.task import Context
@@ -25,6 +25,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.tasks.api import TaskMethods
+    from outbox_core.tasks.attempt import Attempt
+    from outbox_core.tasks.canvas import Canvas
+
+_T = TypeVar("_T")
+
+current_attempt: ContextVar[Attempt | None] = ContextVar("outbox_attempt", default=None)
+current_canvas: ContextVar[Canvas | None] = ContextVar("outbox_canvas", default=None)
 
 around_body: ContextVar[tuple[Task, Callable[[Callable[[], Any]], Any]] | None] = ContextVar("around", default=None)
 """The claimed task that is about to start, and the function that runs its body."""
@@ -36,6 +43,13 @@ _async_request: ContextVar[tuple[Task, Any] | None] = ContextVar("request", defa
 _logger = logging.getLogger("outbox.run")
 _NO_RATE = re.compile(r"0(/[smh])?")
 """Celery's ways to turn a rate limit off."""
+
+
+class _Default(cached_property[_T]):
+    """A property that is not cached, and that yields to an attribute of the same name that a base class sets."""
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return self if instance is None else self.func(instance)
 
 
 class DurableTask(Task):
@@ -53,15 +67,11 @@ class DurableTask(Task):
     outbox_flow = NO_FLOW
     outbox_async = False
 
-    def __init__(self) -> None:
-        super().__init__()
-        # Celery adds `autoretry_for` around `run` later, so it sees the coroutine's exceptions.
-        if is_async(inspect.unwrap(self.run, stop=is_async)):  # type: ignore[has-type]
-            if self.transactional:
-                raise ConfigurationError(f"task {self.name}: a transactional task cannot be async; use `def`")
-            self.outbox_async = True
-            self.run = _blocking(self, self.run)  # type: ignore[has-type]
-        _wrap_call(type(self))
+    def __new__(cls, *_args: Any, **_kwargs: Any) -> Self:
+        """Prepare the task here, because a base class's own `__init__` need not call this class's."""
+        task: Self = super().__new__(cls)
+        prepare_task(task)
+        return task
 
     @classmethod
     def bind(cls, app: Any) -> Any:
@@ -91,7 +101,7 @@ class DurableTask(Task):
             return running[1]
         return self._get_request()
 
-    @property
+    @_Default
     def transaction(self) -> OutboxTransaction:
         """The transaction of a running transactional task, with `database`, `session` and `append`."""
         transaction = current_transaction.get()
@@ -99,7 +109,7 @@ class DurableTask(Task):
             raise _NoTransactionError(f"task {self.name} has no transaction; declare it with transactional=True")
         return transaction
 
-    @property
+    @_Default
     def tenant(self) -> str:
         """The tenant of the running task."""
         return current_tenant.get()
@@ -131,10 +141,11 @@ class DurableTask(Task):
         import_module("django.db.transaction").on_commit(partial(self.apply_async, *args, **options))
 
     def replace(self, sig: Any) -> Any:
-        """Raise InvalidInputError: the replacement would have this task's id, and be discarded as a duplicate."""
-        if is_durable(self):
-            raise InvalidInputError(f"task {self.name}: replace() cannot be made durable; use a chain or link")
-        return super().replace(sig)
+        """Replace the running task. The replacement is stored with its outcome, and takes over its id."""
+        attempt = current_attempt.get()
+        if attempt is None or attempt.task is not self or self.request.id != attempt.run.effect.event_id:
+            return super().replace(sig)
+        return attempt.replace(partial(super().replace, sig))
 
 
 class _NoTransactionError(ConfigurationError, AttributeError):
@@ -160,9 +171,57 @@ def calling_task(app: Any) -> Any:
     """Return the application's task that is running, or None."""
     running = _async_request.get()
     task = running[0] if running else app.current_worker_task
-    if task is None or task.name.startswith("outbox."):
+    if task is None or (task.name.startswith("outbox.") and not is_durable(task)):
         return None
     return task
+
+
+@lru_cache(maxsize=1_000)
+def remote_task(app: Any, name: str) -> DurableTask:
+    """Return an unregistered stand-in for a durable task that this process has not imported."""
+    task: DurableTask = type("RemoteTask", (DurableTask,), {"name": name, "rate_limit": 0})()
+    task.bind(app)
+    return task
+
+
+def prepare_task(task: Any) -> None:
+    """Let a claimed run surround the task's body, and make an `async def` body block while it runs as a task."""
+    # Celery adds `autoretry_for` around `run`, where it must see the coroutine's exceptions.
+    name = "_orig_run" if hasattr(task, "_orig_run") else "run"
+    function = getattr(task, name)
+    if is_async(inspect.unwrap(function, stop=is_async)):
+        if task.transactional:
+            raise ConfigurationError(f"task {task.name}: a transactional task cannot be async; use `def`")
+        task.outbox_async = True
+        _await_inside_pydantic(task, function)
+        setattr(task, name, _blocking(task, function))
+    _wrap_call(type(task))
+
+
+def _await_inside_pydantic(task: DurableTask, function: Callable[..., Any]) -> None:
+    """Give Celery's wrapper for `pydantic=True` the result to convert, instead of a coroutine."""
+    wrapper: Any = getattr(function, "__func__", function)
+    names = getattr(getattr(wrapper, "__code__", None), "co_freevars", ())
+    if "task_fun" not in names:
+        return
+    cell = wrapper.__closure__[names.index("task_fun")]
+    inner = cell.cell_contents
+
+    def awaited(*args: Any, **kwargs: Any) -> Any:
+        running = _async_request.get()
+        coroutine = inner(*args, **kwargs)
+        called_as_task = running is not None and running[0] is task and not _in_event_loop()
+        return run_coroutine(coroutine) if called_as_task else coroutine
+
+    cell.cell_contents = awaited
+
+
+def _in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def _blocking(task: DurableTask, function: Callable[..., Any]) -> Callable[..., Any]:
@@ -194,7 +253,7 @@ def _wrap_call(cls: Any) -> None:
             return run_body(body)
         if self.transactional and not isinstance(current_transaction.get(), OutboxTransaction):
             outbox = outbox_of(self)
-            return run_in_transaction(outbox.tenant(self.tenant), outbox.runtime, lambda _: body())
+            return run_in_transaction(outbox.tenant(current_tenant.get()), outbox.runtime, lambda _: body())
         return body()
 
     cls.__call__ = call

@@ -64,6 +64,7 @@ class PoolFeeder:
         self.consumer = consumer
         self.closing = False
         self._installation = installation
+        self._lacks_default_queue = installation.lacks_default_queue
         self._receiver = Receiver(self, installation.outbox, installation.tasks)
         self._queued: deque[Job | PoolCall] = deque()
         self._lost: deque[Job] = deque()
@@ -121,6 +122,8 @@ class PoolFeeder:
             names.sort()
         if duty_queues.effects in names:
             names.insert(names.index(duty_queues.effects), "")
+        elif self._lacks_default_queue:
+            names += ["", duty_queues.effects]
         return Duties(
             names,
             in_order=strategy in {"priority", "sorted"},

@@ -8,8 +8,9 @@ import logging
 import os
 import sys
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial, wraps
+from functools import wraps
 from importlib import import_module
+from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import billiard
@@ -24,12 +25,13 @@ from outbox_core.outbox import Outbox
 from outbox_core.settings import load_settings
 from outbox_core.tasks.handler import AppTasks
 from outbox_core.tasks.revoking import extend_control
-from outbox_core.tasks.sending import keep_chains_reusable, send_task
+from outbox_core.tasks.selection import durable_names, parse_patterns, patterns_of, select_tasks, unused_patterns
+from outbox_core.tasks.sending import extend_sending
 from outbox_core.worker.beat import register_tasks, tick_queue, ticks
 from outbox_core.worker.scope import task_scope
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from outbox_core.runtime import RunScope
     from outbox_core.settings import Settings
@@ -44,20 +46,37 @@ _WORKER_MODULES = ("worker.step", "lifecycle.poll", "lifecycle.ticks")
 """Imported before a worker starts threads. A process forked during an import in another thread could hang."""
 
 
-def install(app: Celery, settings: Settings | None = None) -> Outbox:
+def install(app: Celery, settings: Settings | None = None, *, durable: str | Iterable[str] = ()) -> Outbox:
     """Add the outbox to a Celery app and return it. It is also available as `app.outbox`.
 
     The app's workers and beat then run durable tasks, bots and observers. This neither connects nor loads the app's
-    configuration. `settings` defaults to the OUTBOX_* variables. Raises ConfigurationError if they are invalid.
+    configuration. `settings` defaults to the OUTBOX_* variables. `durable` holds the names or patterns, such as
+    "shop.*", of tasks to make durable whatever their base class. Raises ConfigurationError.
     """
     if not isinstance(app, Celery):
         raise ConfigurationError(f"install() takes a Celery app, not {app!r:.80}")
+    patterns = parse_patterns(durable)
     if not hasattr(app, "outbox"):
+        if _has_running_worker(app):
+            raise ConfigurationError("install() must be called before the app's worker starts; move it beside Celery()")
         Installation(app, settings or load_settings())
     outbox: Outbox = app.outbox
     if settings not in (None, outbox.settings):
         raise ConfigurationError("install() was already called for this app with other settings")
+    select_tasks(app, patterns)
     return outbox
+
+
+def _has_running_worker(app: Celery) -> bool:
+    """Return whether a thread of this process is inside the `start` of one of the app's workers."""
+    controller = getattr(sys.modules.get("celery.worker.worker"), "WorkController", None)
+    if controller is None:
+        return False
+    for top in sys._current_frames().values():  # noqa: SLF001 - Celery keeps no list of its workers
+        for frame, _line in walk_stack(top):
+            if frame.f_code is controller.start.__code__ and frame.f_locals["self"].app is app:
+                return True
+    return False
 
 
 class DutyQueues(NamedTuple):
@@ -112,6 +131,13 @@ class Installation:
         default = self.app.conf.task_default_queue
         return self.dedicated_queues or DutyQueues(default, default, default, default)
 
+    @property
+    def lacks_default_queue(self) -> bool:
+        """Whether `task_queues` leaves out the default queue, so that every worker must do the work of its workers."""
+        queues = self.app.conf.task_queues
+        names = [getattr(queue, "name", queue) for queue in queues or ()]
+        return bool(names) and self.app.conf.task_default_queue not in names
+
     def _task_scope(self, name: str, run_id: str) -> AbstractContextManager[None]:
         if not self.in_worker:
             return nullcontext()
@@ -134,9 +160,8 @@ class Installation:
         self.tasks.app = app
         app.outbox = self.outbox
         app.outbox_installation = self
-        app.send_task = partial(send_task, app, app.send_task)
+        extend_sending(app)
         extend_control(app)
-        keep_chains_reusable()
 
     def without_workers(self, queues: Sequence[str], *, own: bool = False) -> list[str] | None:
         """Return the queues that no worker consumes, also checking the outbox's `own` if asked.
@@ -154,6 +179,8 @@ class Installation:
         needed = {queue or self.duty_queues.effects for queue in queues}
         if own:
             needed.update(self.duty_queues)
+        if self.lacks_default_queue and consumed:
+            needed.discard(self.app.conf.task_default_queue)
         return sorted(needed - consumed)
 
     def load_handlers(self) -> None:
@@ -218,6 +245,7 @@ class Installation:
             return
         running = _state.default_app
         if running.main == self.app.main and not hasattr(running, "outbox"):
+            select_tasks(running, patterns_of(self.app))
             self._attach(running)  # A spawned process runs an unpickled copy of the app.
         if running is self.app:
             self._start()
@@ -230,6 +258,9 @@ class Installation:
             database = self.settings.mongo_db if self.settings.uses_mongo else "PostgreSQL"
             consumers = ", ".join(sorted(observers.ids())) or "none"
             _logger.info("outbox ready: database %s, bots: %s; observers: %s", database, bots, consumers)
+            _logger.info("durable tasks: %s", ", ".join(durable_names(self.app)) or "none")
+            for pattern in unused_patterns(self.app):
+                _logger.warning("durable=%r matches none of this worker's tasks", pattern)
 
     def _schedule_ticks(self, beat: Any) -> None:
         """Add to the running scheduler, because the application may assign `beat_schedule` after `install`."""

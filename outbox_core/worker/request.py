@@ -26,7 +26,7 @@ from outbox_core.common.redaction import redact, redact_value
 from outbox_core.effects.job import Result
 from outbox_core.effects.outcomes import Crashed, Dropped, DropReason
 from outbox_core.effects.states import DONE, DROP, State
-from outbox_core.tasks.calls import without_object_ids
+from outbox_core.tasks.serialization import EMBEDDED, without_object_ids
 from outbox_core.worker.pool_process import Reply, confirm_sigterm, run_call, run_job
 
 if TYPE_CHECKING:
@@ -39,8 +39,7 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("celery.worker.request")
 
-_EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
-_NOT_HEADERS = frozenset({"args", "kwargs", *_EMBEDDED})
+_NOT_HEADERS = frozenset({"args", "kwargs", *EMBEDDED})
 _MAX_REPR_CHARS = 1_024
 
 
@@ -67,7 +66,7 @@ class OutboxRequest(Request):
             "reply_to": fields.get("reply_to"),
             "priority": delivery_info.get("priority"),
         }
-        body = (fields["args"], fields["kwargs"], {name: fields.get(name) for name in _EMBEDDED})
+        body = (fields["args"], fields["kwargs"], {name: fields.get(name) for name in EMBEDDED})
         message = SimpleNamespace(
             headers=fields, body=body, payload=body, delivery_info=delivery_info, properties=properties
         )
@@ -286,7 +285,7 @@ class EffectRequest(OutboxRequest):
                 self._send_error("task-failed", exc_info)
         elif settlement.edge.target is not State.DONE:
             self.on_retry(exc_info)
-        elif settlement.edge is DROP and settlement.outcome != DropReason.IGNORED:
+        elif settlement.edge is DROP and settlement.outcome not in {DropReason.IGNORED, DropReason.REPLACED}:
             self.send_event("task-revoked", terminated=False, signum=None, expired=False)
 
     def on_retry(self, exc_info: Any) -> None:

@@ -9,7 +9,7 @@ from celery import Celery
 from outbox_core import DurableTask, install
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
-from tests.tasks.deployment import deployment
+from tests.tasks.deployment import deployment, published
 
 
 def _named(function):
@@ -24,6 +24,7 @@ def app(mongo_server, mongo_harness):
     register = partial(app.task, shared=False)
     app.task = lambda **options: lambda function: register(**options)(_named(function))
     with closing(install(app, Settings(mongo_url=mongo_server.url, mongo_db=mongo_harness.database.name, hints=False))):
+        published(app)  # The in-memory broker is shared by the whole process.
         yield app
 
 

@@ -122,3 +122,14 @@ def deployment(folder, mongo_server, **options):
 def pids(shop, result):
     """Return the process of each start of a `sleep` task."""
     return [note for note in shop.notes(result) if isinstance(note, int)]
+
+
+def published(app, queue="celery"):
+    """Take the messages that wait in an in-memory broker."""
+    messages = []
+    with app.connection_for_read() as connection:
+        bound = app.amqp.queues[queue](connection.default_channel)
+        bound.declare()
+        while message := bound.get(no_ack=True, accept=["application/json"]):
+            messages.append(message)
+    return messages

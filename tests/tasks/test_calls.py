@@ -15,7 +15,7 @@ from outbox_core import ConfigurationError, DurableTask, InvalidInputError, Tran
 from outbox_core.common.limits import Limits
 from outbox_core.settings import Settings
 from outbox_core.stores.mongo.effects import store as effect_store
-from tests.tasks.deployment import free_ports
+from tests.tasks.deployment import free_ports, published
 
 pytestmark = pytest.mark.promise("T01")
 
@@ -94,10 +94,10 @@ def test_an_object_id_arrives_as_one_even_with_extended_results(app, work):
         ({"time_limit": -1}, "time limit"),
         ({"priority": "high"}, "priority"),
         ({"queue": "a\nb"}, "queue"),
-        ({"serializer": "pickle"}, "stored as JSON"),
-        ({"routing_key": "feed.import"}, "routed by queue"),
+        ({"serializer": "unknown"}, "register it with kombu"),
+        ({"exchange": "feeds", "routing_key": "feed.import"}, "to 0 of the queues"),
         ({"headers": {"expires": "never"}}, "headers"),
-        ({"contdown": 5}, "contdown"),
+        ({"sesion": object()}, "cannot be stored as JSON"),
         ({"link": "echo"}, "must be a signature"),
         ({"session": "text"}, "session"),
     ],
@@ -111,15 +111,15 @@ def test_an_invalid_call_raises_and_stores_nothing(echo, rows, options, problem)
 def test_what_cannot_be_durable_is_refused(app, echo, rows, session):
     plain = app.task(name="plain", base=Task)(lambda *_: None)
     for call, problem in [
-        (chord([echo.s()], echo.s()).delay, "chord"),
-        ((echo.s() | group(echo.s(), echo.s()) | echo.s()).delay, "chord"),
-        ((echo.s() | echo.s() | plain.s()).delay, "plain is not durable"),
-        (echo.s().on_error(group(echo.s(), plain.s())).delay, "plain is not durable"),
+        (chord([echo.s(), plain.s()], echo.s().set(countdown="soon")).delay, "countdown"),
+        (chord([plain.s(), echo.s(), echo.s(object())], echo.s()).delay, "JSON"),
+        (chord([echo.s(), echo.s().set(tenant="other")], echo.s()).delay, "belongs to tenant default"),
+        (group(plain.s(), echo.s(), echo.s().set(eta=5)).delay, "eta"),
+        (group(echo.s(), plain.s(object())).delay, "cannot be encoded"),
+        ((plain.s() | echo.s().set(countdown="soon")).delay, "countdown"),
         ((echo.s() | echo.s().set(tenant="other")).delay, "inherits tenant"),
         ((echo.s() | echo.s().set(countdown="soon")).delay, "countdown"),
-        (echo.map([1]).delay, "use a group"),
-        (echo.chunks([(1,)], 1).delay, "use a group"),
-        (lambda: echo.replace(echo.s()), "replace"),
+        (lambda: plain.apply_async(durable=True), "not durable"),
         (lambda: plain.apply_async(ordering_key="k"), "cannot have an ordering key"),
         (lambda: plain.apply_async(session=session), "cannot join a transaction"),
         (lambda: echo.apply_async(session=session), "no transaction"),
@@ -128,6 +128,7 @@ def test_what_cannot_be_durable_is_refused(app, echo, rows, session):
             call()
     with session.start_transaction(write_concern=WriteConcern(1)), pytest.raises(InvalidInputError, match="majority"):
         echo.apply_async(session=session)
+    assert published(app) == []
     plain.map([1]).delay()
     app.tasks["outbox.sweep_tick"].delay()
     assert rows() == []

@@ -26,6 +26,7 @@ _OUTCOMES = {
     "revoked": "dropped: the task was revoked",
     "expired": "dropped: the task expired before it started",
     "ignored": "dropped: the task raised Ignore",
+    "replaced": "replaced: the last task of its replacement will take over this id",
     "cancelled": "cancelled by an operator",
     "discarded": "discarded by an operator",
     "rematched": "its event was replayed and matched again",

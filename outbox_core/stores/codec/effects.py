@@ -14,6 +14,7 @@ from pydantic import Field
 from outbox_core.common.ids import TASKS, split_key, task_key
 from outbox_core.common.limits import MAX_RESULT_BYTES
 from outbox_core.common.payload import json_bytes, stored_text
+from outbox_core.effects.chords import stored_members
 from outbox_core.effects.model import LAUNCH, TASK, Effect, StoredCall, key_of
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
@@ -54,6 +55,7 @@ class EffectDocument(StoredDocument):
     message: str = ""
     retries: int = Field(default=0, ge=0)
     revoked: bool = False
+    members: Any = None
     runs_alone: Any = False
 
 
@@ -70,7 +72,8 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     if key_of(kind, owner, fields["event_id"], fields["sub_id"]) not in {effect_id, None}:
         raise ValueError("the key does not match the effect's kind, tenant, event and subscription")
     call = (fields.pop("message"), fields.pop("retries"), fields.pop("revoked"))
-    fields["call"] = StoredCall(*call) if kind == TASK else None
+    members = fields.pop("members")
+    fields["call"] = StoredCall(*call, stored_members(members) if members else ()) if kind == TASK else None
     fields["owner"] = owner
     fields["kind"] = kind
     fields["attributes"] = fields["attributes"].to_domain()
@@ -157,6 +160,8 @@ def task_document(task: NewTask, now: datetime, revocations: Container[object], 
     }
     if task.key:
         document |= task.key.fields(position)
+    if task.members:
+        document["members"] = [list(member) for member in task.members]
     if any(key in revocations for key in task.revocation_keys()):
         document["revoked"] = True
     return document

@@ -39,6 +39,7 @@ UNIQUE: dict[str, tuple[tuple[str, ...], ...]] = {
 TIME_TO_LIVE = {
     "trigger_effects": ("done_at", DONE_TTL, State.DONE),
     "runs": ("finished_at", RUN_TTL, None),
+    "chords": ("expires_at", timedelta(0), None),
 }
 """The timestamp field, retention period and required state of each TTL index."""
 

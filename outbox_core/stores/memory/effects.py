@@ -11,10 +11,11 @@ from outbox_core.common.ids import join_key, require_own, task_key
 from outbox_core.common.limits import CLAIM_ARRIVAL, MAX_STOPPED_WORKERS
 from outbox_core.common.payload import stored_text
 from outbox_core.effects import states
+from outbox_core.effects.chords import without_needless_checks
 from outbox_core.effects.dead_letters import REPAIRED, LetterGroup, kind_of_effect, order_of, repaired_detail
-from outbox_core.effects.model import Claim, Revoked, Unblocked
+from outbox_core.effects.model import Claim, Enqueued, Revoked, Unblocked
 from outbox_core.effects.order import batchable_ids, candidate_limit, in_run_order, select_candidates
-from outbox_core.effects.outcomes import TransitionValues
+from outbox_core.effects.outcomes import DropReason, TransitionValues
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.effects.store import Settled
 from outbox_core.errors import (
@@ -25,6 +26,7 @@ from outbox_core.errors import (
     UnstorableRowError,
 )
 from outbox_core.stores.codec.base import document_id, why_invalid
+from outbox_core.stores.codec.chords import CHORDS, chord_updates
 from outbox_core.stores.codec.effects import (
     EFFECTS,
     RUNS,
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.chords import ChordWrite
     from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
     from outbox_core.effects.limits import Limiter
     from outbox_core.effects.model import NewEffect, NewTask, Reservation
@@ -88,19 +91,42 @@ class MemoryEffectStore(BaseEffectStore):
         except (ValueError, InvalidInputError) as error:
             raise UnstorableRowError(f"an effect of event {effect.event_id} cannot be stored: {error}") from error
 
-    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
+    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> Enqueued:
         opened = inside(transaction)
         for task in tasks:
             require_own(self._tenant, task.tenant_id, "a task")
+        duplicates = set()
         with self._database.lock:
             now = self._database.clock.now()
             self._database.expire(now)
-            revocations = self._database.documents("revocations")
             for task in tasks:
+                if task.chord_write is not None:
+                    self._write_chord(task.chord_write, now, opened)
+            revocations = self._database.documents("revocations")
+            for task in without_needless_checks(tasks):
                 document = storable_document(task_document(task, now, revocations, self._position(task, opened)))
-                if self._own(EFFECTS, document["_id"], opened) is None:
+                old = self._own(EFFECTS, document["_id"], opened)
+                if old is None or (task.takes_over and old.get("outcome") == DropReason.REPLACED):
+                    self._pass_on_flag(old, opened)
                     self._database.put(EFFECTS, document, opened)
-        return now
+                else:
+                    duplicates.add(task.task_id)
+        return Enqueued(now, frozenset(duplicates))
+
+    def _pass_on_flag(self, replaced: Document | None, opened: MemoryTransaction | None) -> None:
+        """Move a replaced task's `key_changed` flag to the next effect of its key."""
+        if replaced is not None and replaced.get("key_changed"):
+            query = {"tenant_id": self._tenant, "ordering_key": replaced["ordering_key"], "state": State.BLOCKED.value}
+            for blocked in self._select(query)[:1]:
+                self._database.put(EFFECTS, {**blocked, "key_changed": True}, opened)
+
+    def _write_chord(self, write: ChordWrite, now: datetime, opened: MemoryTransaction | None) -> None:
+        own = {"tenant_id": self._tenant, "chord_id": write.chord_id}
+        for change in chord_updates(self._tenant, write, now):
+            keys = [change.key] if change.key else ids_of(self._select(own, collection=CHORDS))
+            for key in keys:
+                stored = self._own(CHORDS, key, opened) or {"_id": key, **own, **change.on_insert}
+                self._database.put(CHORDS, storable_document({**stored, **change.values}), opened)
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
         revoked = []

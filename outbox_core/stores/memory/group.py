@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self
 
 from outbox_core.common.ids import split_key
+from outbox_core.effects.model import Enqueued
 from outbox_core.effects.store import Settled
 from outbox_core.store import MAX_SUBSCRIPTIONS, Undrained
 
@@ -76,8 +77,9 @@ class MemoryGroup:
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
         return {tenant: store.subscriptions.pauses() for tenant, store in self._stores.items()}
 
-    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
-        return min(self._store_of(task.tenant_id).enqueue([task], transaction) for task in tasks)
+    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> Enqueued:
+        stored = [self._store_of(task.tenant_id).enqueue([task], transaction) for task in tasks]
+        return Enqueued(stored[0].at, frozenset().union(*(one.duplicates for one in stored)))
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
         return [task for store in self._stores.values() for task in store.effects.revoke(task_ids)]

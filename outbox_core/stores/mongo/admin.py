@@ -40,7 +40,8 @@ _COLLECTIONS = sorted({"schema_versions", *(one.name for step in STEPS for one i
 _APPLICATION = {
     "insert": "board_events lifecycle_outbox run_audit trigger_cursors",
     "update": "pauses",  # A new subscription locks the pauses that apply to it.
-    "insert update": "event_sequences lifecycle_sequences trigger_effects ordering_keys revocations boards board_cards",
+    "insert update": "event_sequences lifecycle_sequences trigger_effects chords ordering_keys revocations "
+    "boards board_cards",
     "insert update remove": "trigger_subscriptions schedules",
 }
 _WORKER = {

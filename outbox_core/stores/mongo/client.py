@@ -41,6 +41,10 @@ CODEC = CodecOptions[dict[str, Any]](
 TOLERANT = CODEC.with_options(unicode_decode_error_handler="replace")
 """For cross-tenant reads: invalid UTF-8 in one tenant's document must not fail the read for all tenants."""
 
+NOT_A_REPLICA_SET = (
+    "MongoDB is not a replica set, so it has no transactions; restart mongod with --replSet rs0 and run rs.initiate() "
+    "once in mongosh, which makes it a one-member replica set and keeps its data"
+)
 _MAX_READING_AGE_S = 10.0
 _readings: WeakKeyDictionary[object, tuple[datetime, float]] = WeakKeyDictionary()
 _clock = SystemClock()
@@ -124,6 +128,9 @@ def estimated_now(database: Database[dict[str, Any]]) -> datetime:
     reading = _readings.get(key)
     if reading is None or _clock.monotonic() - reading[1] > _MAX_READING_AGE_S:
         reading = (server_now(database), _clock.monotonic())
+        servers = database.client.topology_description.server_descriptions().values()
+        if any(server.server_type_name == "Standalone" for server in servers):
+            raise ConfigurationError(NOT_A_REPLICA_SET)  # No worker could start, so a stored call would never run.
         _readings[key] = reading
     return reading[0] + timedelta(seconds=_clock.monotonic() - reading[1])
 

@@ -23,6 +23,7 @@ from outbox_core.effects.model import BOARD
 from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import ConfigurationError
 from outbox_core.lifecycle.consumers import LetterState
+from outbox_core.stores.mongo.client import NOT_A_REPLICA_SET
 from outbox_core.stores.mongo.errors import UNAUTHORIZED, translated
 from outbox_core.telemetry.metrics import ACTIVITY_TTL
 
@@ -337,6 +338,19 @@ _FLOW = (
     Collection(name="schedules", indexes=(_index("due", "check_at"), _index("by_tenant", "tenant_id"))),
 )
 
+_CHORDS = (
+    Collection(
+        name="chords",
+        indexes=(
+            # All documents of a chord, when it ends.
+            _index("by_chord", "tenant_id", "chord_id"),
+            # The check after each part.
+            _index("waiting", "tenant_id", "chord_id", "waiting", partialFilterExpression={"waiting": True}),
+            _index("chord_ttl", "expires_at", expireAfterSeconds=0, sparse=True),
+        ),
+    ),
+)
+
 STEPS = (
     Step(number=1, name="log", collections=_LOG),
     Step(number=2, name="drain", collections=_DRAIN),
@@ -349,6 +363,7 @@ STEPS = (
     Step(number=9, name="queues", collections=_QUEUES),
     Step(number=10, name="activity", collections=_ACTIVITY),
     Step(number=11, name="flow", collections=_FLOW),
+    Step(number=12, name="chords", collections=_CHORDS),
 )
 
 
@@ -440,8 +455,6 @@ def require_fit(database: Database[dict[str, Any]]) -> None:
         hello = database.command("hello")
         version = tuple(database.client.server_info()["versionArray"][:2])
     if "setName" not in hello and hello.get("msg") != "isdbgrid":
-        raise ConfigurationError(
-            "MongoDB is not a replica set, so it has no transactions; start mongod with --replSet and initiate it"
-        )
+        raise ConfigurationError(NOT_A_REPLICA_SET)
     if version < _OLDEST_SERVER:
         raise ConfigurationError(f"MongoDB {version[0]}.{version[1]} is too old; 6.0 or newer is needed")

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
 from outbox_core.stores.effects import BY_ID, BaseEffectStore
+from outbox_core.stores.mongo.client import LOCAL
 from outbox_core.stores.mongo.documents import decode_leniently, raw
 from outbox_core.stores.mongo.errors import translated
 
@@ -45,9 +46,12 @@ class EffectCollections(BaseEffectStore):
         fields: Sequence[str] | None = None,
         *,
         lenient: bool = False,
+        latest: bool = False,
         **options: Any,  # noqa: ANN401 - typed in the base class
     ) -> Sequence[dict[str, Any]]:
-        documents = self._runs if collection == RUNS else self._effects
+        documents = self._effects if collection == EFFECTS else self._database[collection]
+        if latest:
+            documents = documents.with_options(read_concern=LOCAL)
         with translated():
             if lenient:
                 return [decode_leniently(document) for document in raw(documents).find(query, fields, **options)]

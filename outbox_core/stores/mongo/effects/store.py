@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from pymongo import UpdateOne
+from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.ids import require_own, split_key, task_key
 from outbox_core.common.payload import json_bytes
-from outbox_core.effects.model import Revoked
+from outbox_core.effects.chords import without_needless_checks
+from outbox_core.effects.model import Enqueued, Revoked
+from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
+from outbox_core.stores.codec.chords import CHORDS, chord_updates
 from outbox_core.stores.codec.effects import EFFECTS, effect_document, task_document
 from outbox_core.stores.codec.transitions import REVOKE
 from outbox_core.stores.effects import BY_ID
@@ -28,6 +31,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from pymongo.client_session import ClientSession
+    from pymongo.collection import Collection
+    from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.model import NewEffect, NewTask
@@ -36,24 +41,35 @@ if TYPE_CHECKING:
 class MongoEffectStore(Claiming, Settling, Ordering, Operations):
     """An `EffectStore` for one tenant, or an `EffectWriter` for several."""
 
-    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> datetime:
+    def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> Enqueued:
         for tenant_id in {task.tenant_id for task in tasks}.difference(self._others):
             require_own(self._tenant, tenant_id, "a task")
         if transaction is not None and transaction.session is None:
             raise InvalidInputError("a task on MongoDB cannot join an in-memory transaction; use OutboxTest(app=app)")
         now = estimated_now(self._database)
+        session = session_of(transaction)
+        database = self._database if session is None else database_of(session.client, self._database.name)
+        if any(task.chord_write for task in tasks):
+            _write_chords(database, tasks, now, session)
+            tasks = without_needless_checks(tasks)
+        duplicates: set[str] = set()
         size = self._limits.command_rows
         for start in range(0, len(tasks), size):
-            self._insert_tasks(tasks[start : start + size], now, session_of(transaction))
-        return now
+            duplicates |= self._insert_tasks(database, tasks[start : start + size], now, session)
+        return Enqueued(now, frozenset(duplicates))
 
-    def _insert_tasks(self, tasks: Sequence[NewTask], now: datetime, session: ClientSession | None) -> None:
-        effects = self._effects if session is None else database_of(session.client, self._database.name)[EFFECTS]
+    def _insert_tasks(
+        self, database: Database[dict[str, Any]], tasks: Sequence[NewTask], now: datetime, session: ClientSession | None
+    ) -> set[str]:
+        """Return the ids of the tasks that existed already."""
+        effects = self._effects if session is None else database[EFFECTS]
         keys = [key for task in tasks for key in task.revocation_keys()]
         with translated():
             revocations = self._database["revocations"].distinct("_id", {"_id": {"$in": keys}}) if keys else ()
-        positions = task_positions(effects.database, tasks, session)
+        positions = task_positions(database, tasks, session)
         documents = [task_document(task, now, revocations, at) for task, at in zip(tasks, positions, strict=True)]
+        successors = [document for task, document in zip(tasks, documents, strict=True) if task.takes_over]
+        taken_over = self._take_over(effects, successors, session) if successors else set()
         if session is not None and any(task.may_exist for task in tasks):
             # A duplicate key would abort the transaction.
             writes = [
@@ -61,8 +77,8 @@ class MongoEffectStore(Claiming, Settling, Ordering, Operations):
                 for one in documents
             ]
             with translated():
-                effects.bulk_write(writes, session=session)
-            return
+                inserted = effects.bulk_write(writes, session=session).upserted_ids or {}
+            return {task.task_id for index, task in enumerate(tasks) if index not in inserted} - taken_over
         if session is None and any(positions):
             rejections = insert_in_order(effects, documents)
         else:
@@ -70,6 +86,24 @@ class MongoEffectStore(Claiming, Settling, Ordering, Operations):
         for rejection in rejections:
             if rejection.code != DUPLICATE_KEY:
                 raise InvalidInputError(f"task {tasks[rejection.index].task_id} cannot be stored: {rejection.reason}")
+        return {tasks[rejection.index].task_id for rejection in rejections} - taken_over
+
+    def _take_over(
+        self, effects: Collection[dict[str, Any]], documents: Sequence[dict[str, Any]], session: ClientSession | None
+    ) -> set[str]:
+        """Store documents in place of the replaced tasks that have their ids, and return those task ids."""
+        by_id = {document["_id"]: document for document in documents}
+        replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
+        fields = ["tenant_id", "ordering_key", "key_changed"]
+        with translated():
+            found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
+            for old in found:
+                own = {"tenant_id": old["tenant_id"]}
+                if old.get("key_changed"):  # The next effect of its key carries the flag instead.
+                    blocked = {**own, "ordering_key": old.get("ordering_key"), "state": State.BLOCKED.value}
+                    effects.update_one(blocked, {"$set": {"key_changed": True}}, session=session, hint="ordered")
+                effects.replace_one({**replaced, **own, "_id": old["_id"]}, by_id[old["_id"]], session=session)
+        return {by_id[old["_id"]]["event_id"] for old in found}
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
         keys = [task_key(tenant, task_id) for tenant in (self._tenant, *self._others) for task_id in task_ids]
@@ -116,3 +150,22 @@ class MongoEffectStore(Claiming, Settling, Ordering, Operations):
         if refused:
             raise RowsRefusedError(refused, frozenset(inserted))
         return frozenset(inserted)
+
+
+def _write_chords(
+    database: Database[dict[str, Any]], tasks: Sequence[NewTask], now: datetime, session: ClientSession | None
+) -> None:
+    writes: list[UpdateOne | UpdateMany] = []
+    for task in tasks:
+        if task.chord_write is None:
+            continue
+        for change in chord_updates(task.tenant_id, task.chord_write, now):
+            own = {"tenant_id": task.tenant_id, "chord_id": change.chord_id}
+            operators = {"$set": change.values, "$setOnInsert": change.on_insert}
+            update = {name: fields for name, fields in operators.items() if fields}
+            if change.key is None:
+                writes.append(UpdateMany(own, update, hint="by_chord"))
+            else:
+                writes.append(UpdateOne({"_id": change.key, **own}, update, upsert=True, hint=BY_ID))
+    with translated():
+        database[CHORDS].bulk_write(writes, session=session)

@@ -1,0 +1,148 @@
+"""Chords: the members that a body waits for, and the part that each reports when it ends.
+
+A write to a chord travels with a call of the `CHECK` task, so it is stored wherever and whenever that call is: with the
+members' calls, in a caller's transaction, or with a member's fenced outcome. The check runs after that commit. No
+counter is shared, so members never conflict with each other.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.model import NewTask
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from datetime import timedelta
+
+    from outbox_core.common.system import Entropy
+
+CHECK = "outbox.chord_check"
+END = "outbox.chord_end"
+
+Shape: TypeAlias = "Sequence[str | Shape]"
+"""The members' task ids in the order of their results. A member that ends in a group is a nested list."""
+
+
+class Member(NamedTuple):
+    """A task whose result a chord waits for."""
+
+    chord_id: str
+    task_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class ChordStarted:
+    """A new chord. `body` is its encoded signature."""
+
+    chord_id: str
+    body: str
+    shape: Shape
+
+
+@dataclass(frozen=True, slots=True)
+class MemberAdded:
+    """A task that a member added with `add_to_chord`."""
+
+    chord_id: str
+    task_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """How a member ended. `value` is its encoded result or exception. Without one, `reason` says why it failed."""
+
+    chord_id: str
+    task_id: str
+    succeeded: bool
+    value: str = ""
+    reason: str = ""
+    root_id: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ChordEnded:
+    """The body or the error links were called. The chord's documents are then kept for `keep`."""
+
+    chord_id: str
+    succeeded: bool
+    keep: timedelta
+
+
+ChordWrite: TypeAlias = ChordStarted | MemberAdded | Part | ChordEnded
+
+
+class ChordState(StrEnum):
+    """What a check finds. A chord that ended as FAILED can still succeed, if its failed members are replayed."""
+
+    WAITING = "waiting"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    ENDED = "ended"
+
+
+@dataclass(frozen=True, slots=True)
+class Chord:
+    """A stored chord. `shape` includes the added members, and `parts` has those that have ended, by task id."""
+
+    body: str
+    shape: Shape
+    parts: Mapping[str, Part]
+
+
+def task_ids(shape: Shape) -> Iterator[str]:
+    """Yield the members of a shape in order."""
+    for item in shape:
+        if isinstance(item, str):
+            yield item
+        else:
+            yield from task_ids(item)
+
+
+def check_call(entropy: Entropy, tenant_id: str, queue: str, write: ChordWrite) -> NewTask:
+    """Return the call that carries a write to its chord, for the workers of a stored queue."""
+    return NewTask(
+        tenant_id=tenant_id,
+        task_id=entropy.token(),
+        bot_id=CHECK,
+        message=json.dumps({"args": [write.chord_id], "kwargs": {}}),
+        queue=broker_queue(queue),
+        chord_write=write,
+    )
+
+
+def without_needless_checks(tasks: Sequence[NewTask]) -> list[NewTask]:
+    """Keep one check of each chord that these calls may complete, and every other call."""
+    others = []
+    checks = {}
+    for task in tasks:
+        write = task.chord_write
+        if write is None:
+            others.append(task)
+        elif isinstance(write, Part) or (isinstance(write, ChordStarted) and not any(task_ids(write.shape))):
+            checks[task.tenant_id, write.chord_id] = task
+    return [*others, *checks.values()]
+
+
+def failed_parts(entropy: Entropy, tenant_id: str, queue: str, members: Iterable[Member], reason: str) -> list[NewTask]:
+    """Return the calls that report members as failed, because a task that they depend on ended without reporting."""
+    parts = [Part(member.chord_id, member.task_id, succeeded=False, reason=reason) for member in members]
+    return [check_call(entropy, tenant_id, queue, part) for part in parts]
+
+
+def stored_members(value: object) -> tuple[Member, ...]:
+    """Read the `members` field of an effect, skipping damaged entries."""
+    entries = value if isinstance(value, list) else []
+    pairs = [entry for entry in entries if isinstance(entry, list) and list(map(type, entry)) == [str, str]]
+    return tuple(Member(*pair) for pair in pairs)
+
+
+def failed_parts_of(entropy: Entropy, effect: Mapping[str, Any], reason: str) -> list[NewTask]:
+    """Return `failed_parts` for a stored effect that an operator ends."""
+    queue = effect.get("queue")
+    members = stored_members(effect.get("members"))
+    return failed_parts(entropy, effect["tenant_id"], queue if isinstance(queue, str) else "", members, reason)

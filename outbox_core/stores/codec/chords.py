@@ -1,0 +1,90 @@
+"""The stored form of a chord: one document for the chord, and one for each member."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
+
+from outbox_core.common.limits import RUN_TTL
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.chords import Chord, ChordEnded, ChordStarted, MemberAdded, Part, task_ids
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.effects.chords import ChordWrite
+
+CHORDS = "chords"
+
+
+class ChordUpdate(NamedTuple):
+    """An upsert of the document `key` or, if it is None, an update of every document of the chord."""
+
+    chord_id: str
+    key: str | None
+    values: Mapping[str, Any]
+    on_insert: Mapping[str, Any]
+
+
+def chord_key(tenant_id: str, chord_id: str, task_id: str = "#") -> str:
+    """Return the id of a member's document, or of the chord's own."""
+    return f"{tenant_id}|{chord_id}|{task_id}"
+
+
+def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[ChordUpdate]:
+    """Yield the updates for a write. Each can be repeated, and a failure never replaces a success."""
+    chord_id = write.chord_id
+    own_key = chord_key(tenant_id, chord_id)
+    match write:
+        case ChordStarted(_, body, shape):
+            yield ChordUpdate(chord_id, own_key, {}, {"body": body, "shape": json.dumps(shape)})
+            for task_id in task_ids(shape):
+                key = chord_key(tenant_id, chord_id, task_id)
+                yield ChordUpdate(chord_id, key, {}, {"task_id": task_id, "member": True, "waiting": True})
+        case MemberAdded(_, task_id):
+            values = {"task_id": task_id, "member": True, "added_at": now, "expires_at": None}
+            yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, task_id), values, {"waiting": True})
+        case Part():
+            # It creates a document only if the chord has expired, or has not been told of this member yet.
+            on_insert = {"task_id": write.task_id, "expires_at": now + RUN_TTL}
+            yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, write.task_id), _part_values(write), on_insert)
+        case ChordEnded(_, succeeded, keep):
+            yield ChordUpdate(chord_id, own_key, {"succeeded" if succeeded else "failed": True}, {})
+            yield ChordUpdate(chord_id, None, {"expires_at": now + keep}, {})
+        case _:
+            assert_never(write)
+
+
+def _part_values(part: Part) -> dict[str, Any]:
+    if part.succeeded:
+        return {"waiting": False, "succeeded": True, "value": part.value, "root_id": part.root_id}
+    if part.value:
+        return {"waiting": False, "error": part.value}
+    return {"waiting": False, "reason": part.reason}
+
+
+def decode_chord(chord_id: str, documents: Sequence[Mapping[str, Any]]) -> Chord | None:
+    """Build a chord from its documents, or return None if it has expired."""
+    own = next((document for document in documents if "shape" in document), None)
+    if own is None:
+        return None
+    members = [document for document in documents if document.get("member")]
+    shape = json.loads(own["shape"])
+    original = set(task_ids(shape))
+    added = [member for member in members if member["task_id"] not in original]
+    added.sort(key=lambda member: member["added_at"])
+    parts = {member["task_id"]: _part(chord_id, member) for member in members if not member.get("waiting")}
+    return Chord(own["body"], [*shape, *(member["task_id"] for member in added)], parts)
+
+
+def _part(chord_id: str, document: Mapping[str, Any]) -> Part:
+    succeeded = document.get("succeeded") is True
+    return Part(
+        chord_id,
+        document["task_id"],
+        succeeded,
+        value=stored_text(document, "value" if succeeded else "error"),
+        reason=stored_text(document, "reason"),
+        root_id=stored_text(document, "root_id"),
+    )

@@ -1,0 +1,178 @@
+"""Extend an app's result backend, so that stored chords and durable runs do not depend on it."""
+
+from __future__ import annotations
+
+import logging
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from celery import states
+from celery.app.task import Context
+from celery.exceptions import SoftTimeLimitExceeded
+from kombu.exceptions import EncodeError
+
+from outbox_core.common.ids import as_id, require_event_id, require_id
+from outbox_core.effects.chords import ChordStarted, MemberAdded, Part, check_call, task_ids
+from outbox_core.effects.running import current_tenant
+from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.calls import check_follow_ons
+from outbox_core.tasks.canvas import canvas_of, store_calls
+from outbox_core.tasks.serialization import encode_message, without_object_ids
+from outbox_core.tasks.signatures import CHORD_MARK, ChordMark, chord_mark, chord_members, serializer_of
+from outbox_core.tasks.task import calling_task, current_attempt, is_durable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from celery.backends.base import Backend
+
+    from outbox_core.effects.chords import ChordWrite, Shape
+    from outbox_core.effects.model import NewTask
+else:
+    Backend = object
+
+_logger = logging.getLogger("outbox.run")
+
+
+class DurableBackend(Backend):
+    """Mixed into the backend's class. Everything that concerns only ordinary tasks goes to that class unchanged."""
+
+    def store_result(self, task_id: str, *args: Any, **options: Any) -> Any:
+        """Log a failure during a durable run. The tracer would fail the task, or skip its error links."""
+        if current_attempt.get() is None:
+            return super().store_result(task_id, *args, **options)
+        try:
+            request = options.get("request")
+            if request and self.app.conf.result_extended:  # The backend then stores the arguments too.
+                arguments = without_object_ids({"args": request.args, "kwargs": request.kwargs})
+                options["request"] = Context(vars(request), **arguments)
+            return super().store_result(task_id, *args, **options)
+        except (EncodeError, SoftTimeLimitExceeded):
+            raise
+        except Exception:
+            _logger.exception("task %s: the result backend failed", task_id)
+            return None
+
+    def add_pending_result(self, result: Any, *args: Any, **options: Any) -> Any:
+        """Subscribe to a result. A canvas is stored even if the backend is down."""
+        canvas = canvas_of(self.app)
+        if canvas is None:
+            return super().add_pending_result(result, *args, **options)
+        try:
+            if canvas.subscribes:
+                super().add_pending_result(result, *args, **options)
+        except Exception as error:  # noqa: BLE001 - each backend has its own errors
+            canvas.subscribes = False
+            _logger.warning("the result backend failed, and the tasks are stored regardless: %r", error)
+        return result
+
+    def ensure_chords_allowed(self) -> None:
+        """Allow a stored chord with any backend, or none."""
+        if canvas_of(self.app) is None:
+            super().ensure_chords_allowed()
+
+    def apply_chord(self, header_result_args: tuple[str, Any], body: Any, **options: Any) -> Any:
+        """Add a chord to the canvas, and mark the body, of which each member carries a copy."""
+        canvas = canvas_of(self.app)
+        if canvas is None:
+            return super().apply_chord(header_result_args, body, **options)
+        chord_id, results = header_result_args
+        require_event_id(chord_id, "group id")
+        mark = ChordMark(chord_id, require_id(current_tenant.get(), "tenant"), canvas.queue)
+        check_follow_ons(self.app, mark.tenant_id, body)
+        started = ChordStarted(chord_id, self._encoded(body, body), _shape(results))
+        body.options[CHORD_MARK] = list(mark)
+        return store_calls(self.app, [self._call(mark, started)])
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        """A stored chord knows its members' ids instead."""
+        if canvas_of(self.app) is None:
+            super().set_chord_size(group_id, chord_size)
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        """Add members. A durable task adds them with its outcome, so a run that is repeated adds them once."""
+        task = calling_task(self.app)
+        mark = chord_mark(task.request.chord) if task else None
+        if mark is None:
+            super().add_to_chord(chord_id, result)
+            return
+        calls = [self._call(mark, MemberAdded(mark.chord_id, task_id)) for task_id in task_ids(_shape([result]))]
+        attempt = current_attempt.get()
+        if attempt is None:
+            store_calls(self.app, calls)
+        else:
+            attempt.run.follow_ons += calls
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> Any:
+        """Report how a member ended."""
+        mark = chord_mark(request.chord)
+        if mark is None:
+            return super().on_chord_part_return(request, state, result, **options)
+        if state == states.SUCCESS:
+            root_id = request.root_id or request.id
+            try:
+                part = Part(mark.chord_id, request.id, True, self._encoded(result, request.chord), root_id=root_id)
+            except InvalidInputError as error:
+                if current_attempt.get() is not None:
+                    raise
+                raise EncodeError(str(error)) from error  # Celery's tracer then fails the task.
+        elif state == states.REVOKED and is_durable(self.app.tasks.get(request.task)):
+            return None  # The dispatcher reports it with the outcome. This is the worker's event loop.
+        else:
+            part = self._failed_part(mark, request.id, request.chord, result)
+        return store_calls(self.app, [self._call(mark, part)])
+
+    def fail_members(self, signatures: Any, error: BaseException) -> bool:
+        """Report that the chords' members in these signatures will not run. Returns whether there are any."""
+        members = list(chord_members(signatures))
+        calls = [self._call(mark, self._failed_part(mark, one.task_id, body, error)) for mark, one, body in members]
+        store_calls(self.app, calls)
+        return bool(members)
+
+    def _fail_chain(self, chain: Any, exc: BaseException, *args: Any, **options: Any) -> None:
+        if not self.fail_members(chain, exc):
+            super()._fail_chain(chain, exc, *args, **options)
+            return
+        try:
+            super()._fail_chain(chain, exc, *args, **options)
+        except NotImplementedError:
+            pass  # It reads the members' states, and there is no backend.
+        except Exception:
+            _logger.exception("the result backend failed")
+
+    def _call_task_errbacks(self, request: Any, exc: BaseException, traceback: Any) -> None:
+        attempt = current_attempt.get()
+        if attempt is None:
+            super()._call_task_errbacks(request, exc, traceback)
+            return
+        with attempt.following():
+            super()._call_task_errbacks(request, exc, traceback)
+
+    def _failed_part(self, mark: ChordMark, task_id: str, body: Any, error: BaseException) -> Part:
+        try:
+            return Part(mark.chord_id, task_id, False, self._encoded(self.prepare_exception(error, "json"), body))
+        except InvalidInputError:
+            return Part(mark.chord_id, task_id, False, reason=type(error).__name__)
+
+    def _encoded(self, value: object, body: Any) -> str:
+        max_bytes = self.app.outbox.runtime.limits.max_event_bytes
+        return encode_message({"args": [value], "kwargs": {}}, serializer_of(self.app, body), max_bytes)
+
+    def _call(self, mark: ChordMark, write: ChordWrite) -> NewTask:
+        return check_call(self.app.outbox.runtime.entropy, mark.tenant_id, mark.queue, write)
+
+
+def _shape(results: Iterable[Any]) -> Shape:
+    return [_shape(result.results) if hasattr(result, "results") else as_id(result.id) for result in results]
+
+
+def extend_backend(backend: Any) -> Any:
+    """Mix DurableBackend into a backend, and return it."""
+    if not isinstance(backend, DurableBackend):
+        backend.__class__ = _durable_class(backend.__class__)
+    return backend
+
+
+@cache
+def _durable_class(cls: type) -> type:
+    return type(cls.__name__, (DurableBackend, cls), {"__module__": cls.__module__})

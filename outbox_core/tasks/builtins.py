@@ -1,0 +1,176 @@
+"""The outbox's own durable tasks, which end chords, publish ordinary follow-on tasks and run maps."""
+
+from __future__ import annotations
+
+import inspect
+from datetime import timedelta
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any
+
+from celery.canvas import signature
+from celery.exceptions import ChordError, Reject, TaskRevokedError
+from kombu.exceptions import OperationalError
+
+from outbox_core.common.limits import DONE_TTL, RUN_TTL
+from outbox_core.effects.chords import CHECK, END, ChordEnded, ChordState, check_call, task_ids
+from outbox_core.effects.event_loop import run_coroutine
+from outbox_core.effects.outcomes import CANCELLED, DropReason
+from outbox_core.errors import DefinitiveError, RetryLater, TransientError
+from outbox_core.tasks.calls import ChordResults
+from outbox_core.tasks.canvas import PUBLISH
+from outbox_core.tasks.serialization import decode_message
+from outbox_core.tasks.task import DurableTask, current_attempt
+
+if TYPE_CHECKING:
+    from outbox_core.effects.chords import Chord, Part, Shape
+    from outbox_core.store import TenantStore
+    from outbox_core.tasks.attempt import Attempt
+
+_NEVER_RAN = {DropReason.REVOKED, DropReason.EXPIRED, CANCELLED}
+
+
+class _OwnTask(DurableTask):
+    @classmethod
+    def on_bound(cls, _app: Any) -> None:
+        """Override the application's default and annotations."""
+        cls.rate_limit = None
+
+    @property
+    def attempt(self) -> Attempt:
+        """The current run. These tasks call other tasks by name, so a message from the broker is refused."""
+        attempt = current_attempt.get()
+        if attempt is None or attempt.task is not self:
+            raise Reject(f"{self.name} runs only as a stored call", requeue=False)
+        return attempt
+
+
+def register_builtins(app: Any) -> None:
+    """Register the tasks without finalizing the app."""
+    shared = {"base": _OwnTask, "bind": True, "shared": False}
+    quiet = {**shared, "ignore_result": True, "send_events": False, "max_retries": None, "retry_backoff": True}
+    app.task(name=CHECK, serializer="json", autoretry_for=(TransientError,), **quiet)(_check_chord)
+    app.task(name=END, serializer="json", autoretry_for=(TransientError,), **quiet)(_end_chord)
+    app.task(name=PUBLISH, autoretry_for=(OperationalError, OSError), retry_backoff_max=30, **quiet)(_publish)
+    app.task(name="outbox.map", **shared)(_map)
+    app.task(name="outbox.starmap", **shared)(_starmap)
+    app.task(name="outbox.accumulate", **shared)(_accumulate)
+
+
+def _check_chord(self: _OwnTask, chord_id: str) -> None:
+    """Call the chord's ending if every member has ended. Its id makes that happen once for each of the two states."""
+    state = self.attempt.run.store.effects.chord_state(chord_id)
+    if state not in {ChordState.SUCCEEDED, ChordState.FAILED}:
+        return
+    task_id = f"{sha256(chord_id.encode()).hexdigest()[:32]}:{state}"
+    queue = self.request.delivery_info["routing_key"]
+    with self.attempt.following():
+        self.app.tasks[END].apply_async((chord_id, state == ChordState.SUCCEEDED), task_id=task_id, queue=queue)
+
+
+def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa: FBT001 - a task's argument
+    """Call the body or its error links, with this task's outcome."""
+    run = self.attempt.run
+    chord = run.store.effects.chord(chord_id)
+    if chord is None:
+        return
+    parts = [chord.parts.get(task_id) for task_id in task_ids(chord.shape)]
+    failed = next((part for part in parts if part and not part.succeeded), None)
+    if None in parts or (succeeded and failed):
+        raise RetryLater(timedelta(seconds=1), "a member's result is not on a majority of the replica set yet")
+    if not succeeded and failed is None:
+        return  # A replay has repaired it meanwhile.
+    body = signature(_decoded(self.app, chord.body), app=self.app)
+    keep = RUN_TTL
+    if failed is not None:
+        _fail_body(self, body, _dependency_error(self.app, failed))
+    else:
+        by_reference = sum(len(part.value) for part in chord.parts.values()) > run.limits.max_event_bytes // 2
+        keep = RUN_TTL if by_reference else DONE_TTL
+        results = ChordResults(chord_id) if by_reference else _results(self.app, chord, chord.shape)
+        _call_body(self, body, results, parts[-1] if parts else None)
+    ended = ChordEnded(chord_id, succeeded, keep)
+    run.follow_ons.append(check_call(run.entropy, run.effect.tenant_id, run.effect.queue, ended))
+
+
+def _call_body(task: _OwnTask, body: Any, results: object, last: Part | None) -> None:
+    inherited = {"parent_id": last.task_id, "root_id": last.root_id} if last else {}
+    options = {name: value for name, value in inherited.items() if not body.options.get(name)}
+    try:
+        with task.attempt.following():
+            body.apply_async((results,), **options)
+    except TransientError:
+        raise
+    except Exception as error:  # noqa: BLE001 - routers and base classes are user code
+        _fail_body(task, body, ChordError(f"Callback error: {error!r}"))
+
+
+def _fail_body(task: _OwnTask, body: Any, error: ChordError) -> None:
+    backend = task.app.backend
+    try:
+        raise error
+    except ChordError:
+        with task.attempt.following():
+            backend.fail_members(body, error)
+            backend.chord_error_from_stack(body, error)
+
+
+def _dependency_error(app: Any, part: Part) -> ChordError:
+    cause: BaseException
+    if part.value:
+        cause = app.backend.exception_to_python(_decoded(app, part.value))
+    elif part.reason in _NEVER_RAN:
+        cause = TaskRevokedError(part.reason)
+    else:
+        cause = DefinitiveError(part.reason)
+    error = ChordError(f"Dependency {part.task_id} raised {cause!r}")
+    error.__cause__ = cause
+    return error
+
+
+def load_results(app: Any, store: TenantStore, chord_id: str) -> list[Any]:
+    """Return the results that a `ChordResults` refers to. Raises DefinitiveError if they have expired."""
+    chord = store.effects.chord(chord_id)
+    if chord is None or not chord.parts.keys() >= set(task_ids(chord.shape)):
+        raise DefinitiveError(f"the results of chord {chord_id} have expired")
+    return _results(app, chord, chord.shape)
+
+
+def _results(app: Any, chord: Chord, shape: Shape) -> list[Any]:
+    results = []
+    for item in shape:
+        if isinstance(item, str):
+            results.append(_decoded(app, chord.parts[item].value))
+        else:
+            results.append(_results(app, chord, item))
+    return results
+
+
+def _decoded(app: Any, text: str) -> Any:
+    return decode_message(text, app)["args"][0]
+
+
+def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[str, Any]) -> None:
+    """Publish an ordinary task, now that the write that it had to wait for is committed."""
+    request = self.attempt.task.request
+    request.called_directly = True  # Otherwise Celery records this task as the parent.
+    try:
+        self.app.send_task(name, args, kwargs, **options)
+    finally:
+        request.called_directly = False
+
+
+def _map(self: _OwnTask, task: Any, it: Any) -> list[Any]:
+    return _starmap(self, task, [(item,) for item in it])
+
+
+def _starmap(self: _OwnTask, task: Any, it: Any) -> list[Any]:
+    inner = signature(task, app=self.attempt.task.app).type
+    results = []
+    for item in it:
+        result = inner(*item)
+        results.append(run_coroutine(result) if inspect.iscoroutine(result) else result)
+    return results
+
+
+def _accumulate(_self: _OwnTask, *args: Any, index: int | None = None, **_kwargs: Any) -> Any:
+    return args if index is None else args[index]

@@ -1,0 +1,172 @@
+"""Send a chain, group or chord only when all of it has been built and checked.
+
+Celery's own code builds the calls. They are collected here, and then stored in one write.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import cache, partial, wraps
+from typing import TYPE_CHECKING, Any
+
+from celery.canvas import _chain, _chord, group
+
+from outbox_core.common.ids import as_id
+from outbox_core.effects.running import acting_for, assigned, current_tenant
+from outbox_core.tasks.api import transaction_of
+from outbox_core.tasks.calls import build_call
+from outbox_core.tasks.routing import routed
+from outbox_core.tasks.serialization import dump_body
+from outbox_core.tasks.signatures import first_durable, task_of
+from outbox_core.tasks.task import current_attempt, current_canvas, is_durable, remote_task
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from outbox_core.effects.model import NewTask
+
+PUBLISH = "outbox.publish"
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """The call of an ordinary task, and the function that publishes it."""
+
+    name: str
+    args: Any
+    kwargs: Any
+    options: dict[str, Any]
+    publish: Callable[..., Any]
+
+
+@dataclass
+class Canvas:
+    """The calls that are being collected. The outbox's own tasks for them run in the stored `queue`."""
+
+    app: Any
+    queue: str
+    calls: list[NewTask] = field(default_factory=list)
+    messages: list[Message] = field(default_factory=list)
+    subscribes: bool = True
+    """Whether the result backend is asked to notify this process of the results."""
+
+    @property
+    def queue_name(self) -> str:
+        """The queue's name on the broker."""
+        return str(self.queue or self.app.conf.task_default_queue)
+
+    def send(self, session: object, *, follows: bool) -> None:
+        """Store the calls. The ordinary ones are published now or, if they must wait for a commit, by a stored task."""
+        has_chord = any(call.chord_write for call in self.calls)
+        if follows or has_chord or transaction_of(session) is not None:
+            store_calls(self.app, [*self.calls, *map(self._relayed, self.messages)], session)
+            return
+        for message in self.messages:
+            dump_body((message.args, message.kwargs), self._serializer(message))
+        store_calls(self.app, self.calls, session)
+        for message in self.messages:
+            message.publish(message.name, message.args, message.kwargs, **message.options)
+
+    def _relayed(self, message: Message) -> NewTask:
+        options = {name: value for name, value in message.options.items() if name not in {"task_type", "result_cls"}}
+        for name in {"queue", "exchange"} & options.keys():
+            options[name] = getattr(options[name], "name", options[name])
+        kwargs = {"name": message.name, "kwargs": message.kwargs, "options": options}
+        own_options = {"queue": self.queue_name, "serializer": self._serializer(message), "ignore_result": True}
+        if "argsrepr" in options or "kwargsrepr" in options:
+            own_options |= {"argsrepr": "(...)", "kwargsrepr": repr({"name": message.name})}
+        return build_call(self.app.tasks[PUBLISH], current_tenant.get(), message.args, kwargs, own_options)
+
+    def _serializer(self, message: Message) -> str:
+        return str(message.options.get("serializer") or self.app.conf.task_serializer)
+
+
+def canvas_of(app: Any) -> Canvas | None:
+    """Return the canvas that is being collected for an app."""
+    canvas = current_canvas.get()
+    return canvas if canvas is not None and canvas.app is app else None
+
+
+def store_calls(app: Any, calls: Sequence[NewTask], session: object = None) -> frozenset[str] | None:
+    """Add calls to the current canvas, to the running task's outcome, or to the store.
+
+    Returns the ids of those that were stored already, or None if that is not known yet.
+    """
+    canvas = canvas_of(app)
+    if canvas is not None and session is None:
+        canvas.calls += calls
+        return None
+    attempt = current_attempt.get()
+    if attempt is not None and session is None:
+        calls = [call for call in calls if not attempt.capture(call)]
+    if not calls:
+        return None
+    duplicates: frozenset[str] | None = app.outbox.enqueue_many(calls, session)
+    return duplicates
+
+
+@contextmanager
+def collected(app: Any, queue: str, session: object = None, *, follows: bool = False) -> Iterator[None]:
+    """Collect the block's calls, and send them unless it raises. With `follows`, they wait for a task's outcome."""
+    canvas = Canvas(app, queue, subscribes=not follows)
+    with assigned(current_canvas, canvas):
+        yield
+    canvas.send(session, follows=follows)
+
+
+@cache
+def extend_canvas() -> None:
+    """Make Celery's chains, groups and chords collect their calls if they contain a durable task."""
+    _chain.run = _collecting(_on_a_copy(_chain.run))
+    group.apply_async = _collecting(group.apply_async)
+    _chord.apply_async = _collecting(_chord.apply_async)
+
+
+def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(original)
+    def apply(signature: Any, /, *args: Any, **options: Any) -> Any:
+        app = signature.app
+        if not hasattr(app, "outbox") or (canvas_of(app) and options.get("session") is None):
+            return original(signature, *args, **options)
+        durable = first_durable(app, [signature, *(options.get("chain") or ())])
+        if durable is None:
+            return original(signature, *args, **options)
+        session = options.pop("session", None)  # Celery would copy it with the other options.
+        send = partial(original, signature, *args, **options)
+        if app.conf.task_always_eager:
+            return send()
+        tenant = options.get("tenant", signature.options.get("tenant"))
+        if tenant is None and not isinstance(signature, group):  # A group's members may have different tenants.
+            tenant = durable["options"].get("tenant")
+        with acting_for(as_id(tenant or current_tenant.get())), collected(app, _queue_of(app, durable), session):
+            return send()
+
+    return apply
+
+
+def _queue_of(app: Any, signature: Any) -> str:
+    task = task_of(app, signature)
+    if not is_durable(task):
+        task = remote_task(app, signature["task"])
+    options = {**task._get_exec_options(), **signature["options"]}  # noqa: SLF001 - as apply_async does
+    return str(routed(task, signature["args"], signature["kwargs"], options)["queue"])
+
+
+def _on_a_copy(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Run a copy of each chain that ends in a durable task.
+
+    Celery 5.7 writes the last step's id back to the chain, so a second call would repeat it and lose that step.
+    """
+
+    @wraps(original)
+    def run(chain: Any, /, *args: Any, **options: Any) -> Any:
+        steps = chain["kwargs"]["tasks"]
+        if not steps or first_durable(chain.app, steps[-1]) is None:
+            return original(chain, *args, **options)
+        copy = dict.__new__(type(chain))
+        dict.update(copy, chain, options=dict(chain.options))
+        vars(copy).update(vars(chain))
+        return original(copy, *args, **options)
+
+    return run

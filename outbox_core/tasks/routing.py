@@ -1,0 +1,69 @@
+"""Find the one queue that Celery would deliver a call to."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any
+
+from kombu.common import Broadcast
+
+from outbox_core.effects.flow import is_queue_name
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+_WILDCARDS = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*"}
+
+
+def routed(task: Any, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that are set, after `task_routes`. `queue` is the queue's name, or "" for the default one."""
+    router = task.app.amqp.router
+    default = task.app.conf.task_default_queue
+    options = {name: value for name, value in given.items() if value is not None}
+    route_name = options.pop("route_name", task.name)
+    if router.routes or "queue" in options:
+        options = router.route(options, route_name, args, kwargs, task)
+    queue = options.get("queue")
+    if queue is None or queue.name == default:
+        queue = _bound_queue(task.app, options)
+    if isinstance(queue, Broadcast) or not is_queue_name(queue.name):
+        raise InvalidInputError(f"queue {queue.name!r:.80} is a broadcast queue or has an invalid name; use another")
+    options["queue"] = "" if queue.name == default else queue.name
+    return options
+
+
+def _bound_queue(app: Any, options: Mapping[str, Any]) -> Any:
+    """Return the queue of a call that names none. As in Celery, a direct exchange needs both options to reroute it."""
+    exchange = options.get("exchange")
+    exchange = getattr(exchange, "name", exchange)
+    key = options.get("routing_key")
+    if not (exchange and key):
+        default = app.amqp.router.expand_destination(app.conf.task_default_queue)["queue"]
+        if not (exchange or key) or (options.get("exchange_type") or default.exchange.type) == "direct":
+            return default
+        exchange = exchange or default.exchange.name
+        key = key or default.routing_key
+    queues = [queue for queue in list(app.amqp.queues.values()) if _is_bound(queue, exchange, key)]
+    if len(queues) != 1:
+        raise InvalidInputError(
+            f"exchange {exchange!r:.80} routes {key!r:.80} to {len(queues)} of the queues in task_queues, "
+            "but a durable task needs exactly one; name its queue"
+        )
+    return queues[0]
+
+
+def _is_bound(queue: Any, exchange: str, key: str) -> bool:
+    for binding in (queue, *queue.bindings):
+        if binding.exchange is None or binding.exchange.name != exchange:
+            continue
+        if binding.exchange.type == "fanout" or binding.routing_key == key:
+            return True
+        if binding.exchange.type == "topic" and _matches_topic(binding.routing_key, key):
+            return True
+    return False
+
+
+def _matches_topic(pattern: str, key: str) -> bool:
+    words = [_WILDCARDS.get(word) or re.escape(f".{word}") for word in pattern.split(".")]
+    return re.fullmatch("".join(words), f".{key}") is not None

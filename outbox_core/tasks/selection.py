@@ -1,0 +1,82 @@
+"""Make the tasks whose names match `install(app, durable=...)` durable, whatever their base class."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.errors import ConfigurationError
+from outbox_core.tasks.task import DurableTask, is_durable, prepare_task
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+_NEVER = ("celery.", "outbox.")
+
+
+class _SelectingRegistry(dict[str, Any]):
+    """Mixed into an app's task registry, which every way of defining a task passes through."""
+
+    durable_patterns: Sequence[str] = ()
+
+    def __setitem__(self, name: str, task: Any) -> None:
+        if _matches(self.durable_patterns, name):
+            _make_durable(task)
+        super().__setitem__(name, task)
+
+
+def parse_patterns(durable: str | Iterable[str]) -> list[str]:
+    """Return the patterns as a list. Raises ConfigurationError."""
+    given = durable if isinstance(durable, list | tuple | set | frozenset) else [durable]
+    patterns = [pattern for pattern in given if isinstance(pattern, str) and pattern]
+    if len(patterns) != len(given):
+        raise ConfigurationError(f'durable takes task names or patterns, such as ["shop.*"], not {durable!r:.80}')
+    return patterns
+
+
+def select_tasks(app: Any, patterns: Sequence[str]) -> None:
+    """Apply patterns to the app's present and future tasks, without finalizing it."""
+    if not patterns:
+        return
+    registry = app._tasks  # noqa: SLF001 - `tasks` would finalize the app
+    if not isinstance(registry, _SelectingRegistry):
+        cls = type(registry)
+        registry.__class__ = type(cls.__name__, (_SelectingRegistry, cls), {})
+    registry.durable_patterns = list(dict.fromkeys([*registry.durable_patterns, *patterns]))
+    for name, task in list(registry.items()):
+        registry[name] = task
+
+
+def patterns_of(app: Any) -> Sequence[str]:
+    """Return the patterns that were given for an app."""
+    return getattr(app._tasks, "durable_patterns", ())  # noqa: SLF001 - as above
+
+
+def is_selected(app: Any, name: str) -> bool:
+    """Return whether a task's name matches one of the app's patterns."""
+    return _matches(patterns_of(app), name)
+
+
+def durable_names(app: Any) -> list[str]:
+    """Return the names of the application's durable tasks."""
+    return sorted(name for name, task in app.tasks.items() if is_durable(task) and not name.startswith(_NEVER))
+
+
+def unused_patterns(app: Any) -> list[str]:
+    """Return the patterns that match no task that this process has imported."""
+    return [pattern for pattern in patterns_of(app) if not any(_matches([pattern], name) for name in app.tasks)]
+
+
+def _matches(patterns: Sequence[str], name: str) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns) and not name.startswith(_NEVER)
+
+
+def _make_durable(task: Any) -> None:
+    """Insert DurableTask after the task's own base classes, so that their overrides still come first."""
+    if isinstance(task, DurableTask):
+        return
+    cls = type(task)
+    task.__class__ = type(cls.__name__, (cls, DurableTask), {"__module__": cls.__module__, "__doc__": cls.__doc__})
+    prepare_task(task)
+    if "request_stack" in vars(cls):  # Celery has bound it already.
+        task.bind(task.app)

@@ -1,0 +1,118 @@
+"""The stored text of a call: JSON, with the arguments inside it or encoded by another of kombu's serializers."""
+
+from __future__ import annotations
+
+import base64
+import json
+from typing import TYPE_CHECKING, Any
+
+from bson import ObjectId
+from kombu import serialization
+from kombu.exceptions import ContentDisallowed, EncodeError, SerializerNotInstalled
+from kombu.utils import json as celery_json
+
+from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.display import ENCODED
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
+"""The fields of a request that hold signatures. As in Celery, they are encoded with the arguments."""
+
+_JSON = "application/json"
+
+
+class _Encoder(celery_json.JSONEncoder):
+    def default(self, o: object) -> Any:
+        if isinstance(o, ObjectId):
+            return {"__type__": "outbox.objectid", "__value__": str(o)}
+        return super().default(o)  # type: ignore[no-untyped-call]
+
+
+def _decode_object(value: dict[str, Any]) -> Any:
+    if "__type__" not in value:
+        return value
+    if value["__type__"] == "outbox.objectid":
+        return ObjectId(value["__value__"])
+    return celery_json.object_hook(value)
+
+
+_to_json = _Encoder(separators=(",", ":")).encode
+_from_json = json.JSONDecoder(object_hook=_decode_object).decode
+
+
+def encode_message(request: Mapping[str, Any], serializer: str, max_bytes: int) -> str:
+    """Encode the fields of a request, which include `args` and `kwargs`. Raises InvalidInputError."""
+    if not _is_builtin_json(serializer):
+        request = _with_encoded_body(request, serializer)
+    try:
+        text = _to_json(request)
+        if '"__type__"' in text:
+            _from_json(text)
+    except (TypeError, ValueError, RecursionError) as error:
+        problem = f"its arguments or options cannot be stored as JSON ({error!s:.200}); convert them"
+        raise InvalidInputError(problem) from None
+    if len(text) > max_bytes:
+        raise InvalidInputError(
+            f"the call is {len(text)} bytes as JSON, above OUTBOX_MAX_EVENT_BYTES ({max_bytes}); pass an id instead"
+        )
+    return text
+
+
+def _is_builtin_json(serializer: str) -> bool:
+    """An application may have registered its own serializer under the name json."""
+    if serializer != "json":
+        return False
+    codec = serialization.registry._encoders.get("json")  # noqa: SLF001 - no public form
+    return codec is not None and codec.encoder is celery_json.dumps
+
+
+def _with_encoded_body(request: Mapping[str, Any], serializer: str) -> dict[str, Any]:
+    headers = dict(request)
+    embedded = {name: headers.pop(name, None) for name in EMBEDDED}
+    body = (headers.pop("args"), headers.pop("kwargs"), embedded)
+    content_type, encoding, data = dump_body(body, serializer)
+    if isinstance(data, str):
+        data = data.encode(encoding)
+    return {**headers, ENCODED: [content_type, encoding, base64.b64encode(data).decode()]}
+
+
+def dump_body(body: object, serializer: str) -> tuple[str, str, bytes | str]:
+    """Return the content type, encoding and data of a message body. Raises InvalidInputError."""
+    try:
+        dumped: tuple[str, str, bytes | str] = serialization.dumps(body, serializer)  # type: ignore[no-untyped-call]
+    except SerializerNotInstalled as error:
+        raise InvalidInputError(f"{error!s:.200}; register it with kombu, or choose another serializer") from None
+    except EncodeError as error:
+        raise InvalidInputError(f"its arguments cannot be encoded by {serializer} ({error!s:.200})") from None
+    return dumped
+
+
+def decode_message(text: str, app: Any) -> dict[str, Any]:
+    """Return the fields of a stored request. Raises ContentDisallowed unless `accept_content` allows its format."""
+    accepted = serialization.prepare_accept_content(app.conf.accept_content)  # type: ignore[no-untyped-call]
+    request: dict[str, Any] = _from_json(text)
+    if ENCODED not in request:
+        if accepted is not None and _JSON not in accepted:
+            raise ContentDisallowed(f"Refusing to deserialize untrusted content of type json ({_JSON})")
+        return request
+    content_type, encoding, data = request.pop(ENCODED)
+    body = serialization.loads(base64.b64decode(data), content_type, encoding, accept=accepted)  # type: ignore[no-untyped-call]
+    args, kwargs, embedded = body
+    # Every signature comes from the body, because only the body may be signed.
+    return {**request, **{name: embedded.get(name) for name in EMBEDDED}, "args": args, "kwargs": kwargs}
+
+
+def without_object_ids(value: Any) -> Any:
+    """Return decoded arguments with each ObjectId as a string, which Celery's own serializer accepts."""
+    if isinstance(value, dict):
+        return {key: without_object_ids(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [without_object_ids(item) for item in value]
+    return str(value) if isinstance(value, ObjectId) else value
+
+
+def read_headers(text: str) -> dict[str, Any]:
+    """Return the fields of a request that this process has just encoded, without its arguments."""
+    return {name: value for name, value in _from_json(text).items() if name not in {ENCODED, "args", "kwargs"}}

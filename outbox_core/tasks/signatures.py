@@ -1,0 +1,110 @@
+"""Read nested Celery signatures, whether they are objects or the dicts of a decoded message."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from celery.utils.functional import _regen, maybe_list
+
+from outbox_core.effects.chords import Member
+from outbox_core.tasks.task import is_durable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+CHORD_MARK = "outbox_chord"
+"""The option of a chord's body that tells the members to report to the outbox instead of the result backend."""
+
+FOLLOW_ON_OPTIONS = ("link", "link_error", "chain")
+
+_CONTAINERS = {"chain": ("tasks",), "group": ("tasks",), "chord": ("header", "body")}
+_MAPS = ("celery.map", "celery.starmap", "celery.chunks")
+
+
+class ChordMark(NamedTuple):
+    """Identifies a stored chord. `queue` is the stored queue in which its checks run."""
+
+    chord_id: str
+    tenant_id: str
+    queue: str
+
+
+def chord_mark(body: Mapping[str, Any] | None) -> ChordMark | None:
+    """Return the mark of a chord's body, or None if the result backend counts its members."""
+    mark = body["options"].get(CHORD_MARK) if body else None
+    return ChordMark(*mark) if mark else None
+
+
+def walk(signatures: Any) -> Iterator[Any]:
+    """Yield each signature, everything that it contains, and the rest of its chain.
+
+    Of a generator that has not been consumed, only the first item is read.
+    """
+    if isinstance(signatures, _regen) and not signatures.fully_consumed():
+        signatures = next(iter(signatures), None)
+    for signature in _as_list(signatures):
+        yield signature
+        for name in _CONTAINERS.get(signature.get("subtask_type"), ()):
+            yield from walk(signature["kwargs"].get(name))
+        yield from walk(signature.get("options", {}).get("chain"))
+
+
+def _as_list(signatures: Any) -> Any:
+    if isinstance(signatures, dict):
+        return [signatures]
+    return signatures if isinstance(signatures, list | tuple) else ()
+
+
+def task_of(app: Any, signature: Mapping[str, Any]) -> Any:
+    """Return the task that a signature calls, directly or for each item of a map. None if it is unknown here."""
+    if signature["task"] in _MAPS:
+        signature = signature["kwargs"]["task"]
+    return app.tasks.get(signature["task"])
+
+
+def first_durable(app: Any, signatures: Any) -> Any:
+    """Return the first signature of a durable task, or None."""
+    for signature in walk(signatures):
+        if is_durable(task_of(app, signature)) or signature["options"].get("durable"):
+            return signature
+    return None
+
+
+def serializer_of(app: Any, body: Mapping[str, Any]) -> str:
+    """Return the serializer of the first task in a chord's body, which is the one that receives the results."""
+    for signature in walk(body):
+        if signature.get("subtask_type") not in _CONTAINERS:
+            task = task_of(app, signature)
+            return str(signature["options"].get("serializer") or getattr(task, "serializer", app.conf.task_serializer))
+    return str(app.conf.task_serializer)
+
+
+def chord_members(signatures: Any) -> Iterator[tuple[ChordMark, Member, Any]]:
+    """Yield each task in these signatures that a stored chord waits for, with that chord's mark and body."""
+    for signature in walk(signatures):
+        options = signature["options"]
+        mark = chord_mark(options.get("chord"))
+        if mark and options.get("task_id") and signature.get("subtask_type") not in _CONTAINERS:
+            yield mark, Member(mark.chord_id, options["task_id"]), options["chord"]
+
+
+def with_tenant(app: Any, options: Mapping[str, Any], tenant_id: str) -> dict[str, Any]:
+    """Return options whose durable follow-on tasks name a tenant, because an ordinary task cannot pass it on."""
+    copied = dict(options)
+    for name in FOLLOW_ON_OPTIONS:
+        if options.get(name):
+            copied[name] = [_signature_with_tenant(app, one, tenant_id) for one in maybe_list(options[name])]
+    return copied
+
+
+def _signature_with_tenant(app: Any, signature: Mapping[str, Any], tenant_id: str) -> dict[str, Any]:
+    kwargs = dict(signature["kwargs"])
+    for name in _CONTAINERS.get(signature.get("subtask_type", ""), ()):
+        if isinstance(kwargs.get(name), dict):
+            kwargs[name] = _signature_with_tenant(app, kwargs[name], tenant_id)
+        elif kwargs.get(name):
+            kwargs[name] = [_signature_with_tenant(app, one, tenant_id) for one in kwargs[name]]
+    options = with_tenant(app, signature["options"], tenant_id)
+    if is_durable(task_of(app, signature)) or options.get("durable"):
+        options.setdefault("tenant", tenant_id)
+    return {**signature, "kwargs": kwargs, "options": options}

@@ -1,0 +1,273 @@
+"""Chords, replacements, maps and ordinary follow-on tasks, on both stores."""
+
+from contextlib import ExitStack, closing
+from datetime import timedelta
+
+import pytest
+from celery import Celery, Task, chord, group
+from celery.app.trace import build_tracer
+from celery.exceptions import ChordError, Reject
+from pymongo import MongoClient
+
+from outbox_core import DurableTask, install
+from outbox_core.testing import OutboxTest
+from tests.tasks.deployment import published
+
+pytestmark = pytest.mark.promise("T10")
+OPERATOR = {"by": "ann", "why": "test"}
+
+
+class Shop:
+    """Tasks that record their runs, and a worker in the test's own thread."""
+
+    def __init__(self, app):
+        self.app = app
+        self.runs = []
+        self.broken = set()
+        self.value = self._task("value", self._value)
+        self.plain = self._task("plain", self._value, base=Task)
+        self.total = self._task("total", lambda _, values: self._note("total", values))
+        self.errback = self._task("errback", lambda _, task_id: self._note("errback", task_id))
+        self.become = self._task("become", lambda task, signature: task.replace(app.signature(signature)))
+
+    def _task(self, name, function, **options):
+        def run(task, *args):
+            return function(task, *args)
+
+        return Celery.task(self.app, run, name=name, bind=True, shared=False, **options)
+
+    def _value(self, _task, *args):
+        if args[-1] in list(self.broken):
+            raise OSError(f"{args[-1]} is down")
+        return self._note("value", args[-1])
+
+    def _note(self, name, value):
+        self.runs.append((name, value))
+        return value
+
+    def ran(self, name):
+        return [value for task, value in self.runs if task == name]
+
+    def work(self, tenant="default"):
+        while self.app.outbox.run_slice(tenant).claimed or self._run_messages():
+            pass
+
+    def _run_messages(self):
+        messages = published(self.app)
+        for message in messages:
+            args, kwargs, embedded = message.payload
+            request = {**message.headers, **embedded, "delivery_info": {}}
+            task = self.app.tasks[request["task"]]
+            build_tracer(task.name, task, app=self.app)(request["id"], args, kwargs, request)
+        return messages
+
+    def effect_id(self, task_id):
+        return f"default|#task|{task_id}"
+
+    def unfinished(self):
+        counts = self.app.outbox.tenant("default").effects.counts()
+        return {state: count for state, count in counts.items() if not state.startswith("done")}
+
+
+@pytest.fixture(params=["memory", "mongo"])
+def shop(request, app):
+    with ExitStack() as stack:
+        if request.param == "memory":
+            stack.enter_context(OutboxTest(app=app, bots={}))
+        yield Shop(app)
+
+
+def test_the_body_gets_the_results_in_order_once(shop):
+    result = chord((shop.value.s(number).set(priority=number % 3) for number in range(30)), shop.total.s()).delay()
+    shop.work()
+    assert shop.ran("total") == [result.get(1)] == [list(range(30))]
+    assert shop.unfinished() == {}
+
+
+def test_nested_and_empty_chords(shop):
+    value, total = shop.value, shop.total
+    inner = chord([value.s(1), value.s(2)], total.s())
+    header = [inner, value.s(0) | group(value.s(3), value.s(4)), chord([], total.s()), value.s(0) | value.s(5)]
+    result = (chord(header, total.s()) | total.s()).delay()
+    shop.work()
+    assert result.get(1) == [[1, 2], [3, 4], [], 5]
+
+
+def test_ordinary_and_durable_tasks_mix_and_keep_the_tenant(shop):
+    header = [shop.plain.s(1), shop.value.s(2), shop.plain.s(0) | shop.value.s(3), shop.value.s(0) | shop.plain.s(4)]
+    result = (chord(header, shop.plain.s(5)) | shop.total.s()).apply_async(tenant="acme")
+    assert published(shop.app) == []
+    shop.work("acme")
+    assert (result.get(1), sorted(shop.ran("value"))) == (5, [0, 0, 1, 2, 3, 4, 5])
+    assert list(shop.app.outbox.tenants()) == ["acme"]
+
+
+def test_an_ordinary_task_is_published_only_after_the_outcome_before_it(shop):
+    shop.broken.add("first")
+    (shop.value.s("first") | shop.plain.s("second")).on_error(shop.plain.si("told")).delay()
+    shop.work()
+    assert shop.ran("value") == ["told"]
+
+
+def test_a_failed_member_fails_the_chord_once_and_a_replay_finishes_it(shop):
+    shop.broken |= {1, 2}
+    members = [shop.value.s(number).set(task_id=f"m{number}") for number in range(3)]
+    result = chord(members, shop.total.s().on_error(shop.errback.s())).delay()
+    shop.work()
+    with pytest.raises(ChordError, match=r"Dependency m1 raised OSError\('1 is down'\)"):
+        result.get(1)
+    shop.broken.clear()
+    for task_id in ("m1", "m2"):
+        assert shop.ran("total") == []
+        shop.app.outbox.replay_letters(shop.effect_id(task_id), **OPERATOR)
+        shop.work()
+    assert (shop.ran("total"), shop.ran("errback")) == ([[0, 1, 2]], [result.id])
+    assert shop.app.AsyncResult(result.id).state == "SUCCESS"
+
+
+@pytest.mark.parametrize("how", ["cancel", "revoke", "expire", "reject", "fail"])
+def test_a_member_whose_first_step_never_succeeds_ends_every_chord_around_it(shop, how):
+    def reject(_task):
+        raise Reject("no", requeue=False)
+
+    first = shop._task("reject", reject).s() if how == "reject" else shop.value.s("first")
+    first.set(task_id="first", expires=-1 if how == "expire" else None)
+    shop.broken.add("first")
+    inner = chord([first | shop.value.s(1), shop.value.s(2)], shop.total.s())
+    result = chord([inner, shop.value.s(3)], shop.total.s().on_error(shop.errback.s())).delay()
+    if how == "cancel":
+        assert shop.app.outbox.cancel(shop.effect_id("first"), **OPERATOR)
+    if how == "revoke":
+        assert shop.app.outbox.revoke("first")
+    shop.work()
+    assert (result.state, shop.ran("errback"), shop.ran("total")) == ("FAILURE", [result.id], [])
+
+
+def test_discarding_a_member_that_the_store_dead_lettered_ends_its_chord(app, mongo_harness):
+    shop = Shop(app)
+    result = chord([shop.value.s(1).set(task_id="m"), shop.value.s(2)], shop.total.s()).delay()
+    mongo_harness.change("trigger_effects", shop.effect_id("m"), retries="damaged")
+    shop.work()
+    assert (result.state, shop.unfinished()) == ("PENDING", {"failed": 1})
+    app.outbox.discard_letters(shop.effect_id("m"), **OPERATOR)
+    shop.work()
+    assert result.state == "FAILURE"
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_chord_commits_or_aborts_with_the_callers_transaction(app, mongo_server, mongo_harness, commits):
+    shop = Shop(app)
+    with MongoClient(mongo_server.url) as client, client.start_session() as session:
+        session.start_transaction()
+        chord([shop.value.s(1), shop.plain.s(2)], shop.total.s()).apply_async(session=session)
+        shop.work()
+        assert shop.runs == []
+        (session.commit_transaction if commits else session.abort_transaction)()
+    shop.work()
+    assert shop.ran("total") == ([[1, 2]] if commits else [])
+    assert len(mongo_harness.raw("chords")) == (3 if commits else 0)
+
+
+@pytest.mark.parametrize("backend", [None, "down"])
+def test_a_chord_needs_no_result_backend(app, backend, monkeypatch):
+    other = Celery(
+        "bare", broker="memory://", backend=backend and "cache+memory://", task_cls=DurableTask, set_as_current=False
+    )
+    with closing(install(other, app.outbox.settings)):
+        if backend:
+            monkeypatch.setattr(other.backend, "client", None)
+        shop = Shop(other)
+        shop.broken.add(4)
+        (shop.value.s(0) | group(shop.value.s(1), shop.value.s(2)) | shop.total.s()).delay()
+        chord([shop.value.s(4) | shop.value.s(5)], shop.total.s().on_error(shop.errback.s())).delay()
+        shop.work()
+    assert (shop.ran("total"), len(shop.ran("errback"))) == ([[1, 2]], 1)
+
+
+def test_large_results_reach_the_body_and_its_retry_by_reference(shop):
+    def measure(task, values):
+        if not task.request.retries:
+            raise task.retry(countdown=0)
+        return sum(map(len, values))
+
+    big = shop._task("big", lambda _: "x" * 100_000)
+    durable = chord([big.s() for _ in range(5)], shop._task("measure", measure).s()).delay()
+    ordinary = chord([big.s() for _ in range(5)], shop._task("count", lambda _, v: len(v), base=Task).s()).delay()
+    shop.work()
+    assert (durable.get(1), ordinary.get(1)) == (500_000, 5)
+
+
+@pytest.mark.parametrize("lazy", [False, True])
+def test_a_member_adds_another(shop, lazy):
+    def add(task):
+        added = task.add_to_chord(shop.value.s("added"), lazy=lazy)
+        if lazy:
+            added.delay()
+        return "adder"
+
+    result = chord([shop._task("add", add).s(), shop.value.s(1)], shop.total.s()).delay()
+    shop.work()
+    assert shop.ran("total") == [result.get(1)] == [["adder", 1, "added"]]
+
+
+def test_a_chords_documents_expire_after_its_end_and_not_before(app):
+    with OutboxTest(app=app, bots={}) as test:
+        shop = Shop(app)
+        chord([shop.value.s(1), shop.value.s(2).set(countdown=200 * 86_400)], shop.total.s()).delay()
+        test.run_to_the_end(within=timedelta(days=201))
+        assert shop.ran("total") == [[1, 2]]
+        test.advance(timedelta(days=8))
+        shop.value.delay(3)
+        assert not test.outbox.twin.database.documents("chords")
+
+
+@pytest.mark.parametrize(
+    ("replacement", "expected"),
+    [
+        (lambda shop: shop.value.s(1), 1),
+        (lambda shop: shop.plain.s(1), 1),
+        (lambda shop: shop.become.s(shop.become.s(shop.value.s(1))), 1),
+        (lambda shop: shop.plain.s(0) | shop.value.s(1), 1),
+        (lambda shop: group(shop.value.s(1), shop.plain.s(2)), [1, 2]),
+        (lambda shop: chord([shop.value.s(1)], shop.total.s()), [1]),
+    ],
+)
+def test_a_replacement_takes_over_the_id_the_chain_and_the_chord(shop, replacement, expected):
+    alone = shop.become.delay(replacement(shop))
+    member = shop.become.s(replacement(shop)) | shop.total.s()
+    around = chord([member, shop.become.s(replacement(shop))], shop.total.s()).delay()
+    shop.work()
+    assert (alone.get(1), around.get(1), shop.unfinished()) == (expected, [expected, expected], {})
+
+
+def test_a_caller_cannot_take_over_a_replaced_id(shop):
+    shop.become.apply_async((shop.value.s(0).set(countdown=600) | shop.value.s(1),), task_id="once")
+    shop.work()
+    assert shop.value.apply_async((2,), task_id="once").duplicate
+
+
+def test_a_replaced_task_passes_on_its_ordering_key(shop):
+    shop.become.apply_async((shop.value.s(1),), ordering_key="k")
+    shop.value.apply_async((2,), ordering_key="k")
+    for _ in range(2):
+        shop.app.outbox.tenant("default").effects.unblock()
+        shop.work()
+    assert sorted(shop.ran("value")) == [1, 2]
+
+
+def test_maps_of_a_durable_task_are_stored(shop):
+    value = shop.value
+    results = [value.map([1, 2]).delay(), value.starmap([(0, 3)]).delay(), value.chunks([(4,), (5,), (6,)], 2).delay()]
+    assert published(shop.app) == []
+    shop.work()
+    assert [result.get(1) for result in results] == [[1, 2], [3], [[4, 5], [6]]]
+
+
+def test_the_outboxs_own_tasks_refuse_a_message_from_the_broker(shop):
+    shop.app.amqp.send_task_message(
+        shop.app.producer_pool.acquire(),
+        "outbox.map",
+        shop.app.amqp.as_task_v2("forged", "outbox.map", (), {"task": shop.value.s(), "it": [1]}),
+    )
+    shop.work()
+    assert shop.runs == []
