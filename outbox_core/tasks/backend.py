@@ -22,7 +22,7 @@ from outbox_core.tasks.signatures import CHORD_MARK, ChordMark, chord_mark, chor
 from outbox_core.tasks.task import calling_task, current_attempt, is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from celery.backends.base import Backend
 
@@ -36,6 +36,9 @@ _logger = logging.getLogger("outbox.run")
 
 class DurableBackend(Backend):
     """Mixed into the backend's class. Everything that concerns only ordinary tasks goes to that class unchanged."""
+
+    own_apply_chord: Callable[..., Any] | None = None
+    """The `apply_chord` that some backends set on the instance, where it would hide this class's."""
 
     def store_result(self, task_id: str, *args: Any, **options: Any) -> Any:
         """Log a failure during a durable run. The tracer would fail the task, or skip its error links."""
@@ -75,7 +78,7 @@ class DurableBackend(Backend):
         """Add a chord to the canvas, and mark the body, of which each member carries a copy."""
         canvas = canvas_of(self.app)
         if canvas is None:
-            return super().apply_chord(header_result_args, body, **options)
+            return (self.own_apply_chord or super().apply_chord)(header_result_args, body, **options)
         chord_id, results = header_result_args
         require_event_id(chord_id, "group id")
         mark = ChordMark(chord_id, require_id(current_tenant.get(), "tenant"), canvas.queue)
@@ -170,6 +173,7 @@ def extend_backend(backend: Any) -> Any:
     """Mix DurableBackend into a backend, and return it."""
     if not isinstance(backend, DurableBackend):
         backend.__class__ = _durable_class(backend.__class__)
+        backend.own_apply_chord = vars(backend).pop("apply_chord", None)
     return backend
 
 

@@ -146,7 +146,7 @@ def _results(app: Any, chord: Chord, shape: Shape) -> list[Any]:
 
 
 def _decoded(app: Any, text: str) -> Any:
-    return decode_message(text, app)["args"][0]
+    return decode_message(text, app, app.conf.task_serializer)["args"][0]
 
 
 def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[str, Any]) -> None:

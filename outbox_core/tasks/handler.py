@@ -139,7 +139,7 @@ class Handler:
         if self.task.name in {CHECK, END}:
             # Operators' tools, which have no serializers, also store these. Only their plain arguments are read.
             return {"args": json.loads(message)["args"], "kwargs": {}}
-        return decode_message(message, self.task.app)
+        return decode_message(message, self.task.app, self.task.serializer)
 
     def _request(self, run: ClaimedTask) -> dict[str, Any]:
         stored = self._decode(run.call.message)

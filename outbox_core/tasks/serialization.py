@@ -21,6 +21,7 @@ EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
 """The fields of a request that hold signatures. As in Celery, they are encoded with the arguments."""
 
 _JSON = "application/json"
+_UNSIGNED = frozenset({"json", "pickle", "msgpack", "yaml"})
 
 
 class _Encoder(celery_json.JSONEncoder):
@@ -89,12 +90,16 @@ def dump_body(body: object, serializer: str) -> tuple[str, str, bytes | str]:
     return dumped
 
 
-def decode_message(text: str, app: Any) -> dict[str, Any]:
-    """Return the fields of a stored request. Raises ContentDisallowed unless `accept_content` allows its format."""
+def decode_message(text: str, app: Any, serializer: str) -> dict[str, Any]:
+    """Return the fields of a request. Raises ContentDisallowed unless `accept_content` allows its format.
+
+    `serializer` is the task's. Earlier releases ran JSON calls whatever the app accepts, so those are refused only
+    if that serializer may be one that signs or encrypts.
+    """
     accepted = serialization.prepare_accept_content(app.conf.accept_content)  # type: ignore[no-untyped-call]
     request: dict[str, Any] = _from_json(text)
     if ENCODED not in request:
-        if accepted is not None and _JSON not in accepted:
+        if accepted is not None and _JSON not in accepted and serializer not in _UNSIGNED:
             raise ContentDisallowed(f"Refusing to deserialize untrusted content of type json ({_JSON})")
         return request
     content_type, encoding, data = request.pop(ENCODED)

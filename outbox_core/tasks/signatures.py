@@ -40,7 +40,7 @@ def walk(signatures: Any) -> Iterator[Any]:
 
     Of a generator that has not been consumed, only the first item is read.
     """
-    if isinstance(signatures, _regen) and not signatures.fully_consumed():
+    if isinstance(signatures, _regen) and not getattr(signatures, "_regen__done", True):
         signatures = next(iter(signatures), None)
     for signature in _as_list(signatures):
         yield signature

@@ -131,18 +131,19 @@ def secret():
     serialization.unregister("secret")
 
 
-def test_pickled_arguments_arrive_and_follow_a_chain(app, kit):
-    app.conf.update(task_serializer="pickle", accept_content=["pickle"])
+def test_pickled_arguments_arrive_and_follow_a_chain(app, work):
+    app.conf.update(task_serializer="pickle", result_serializer="pickle", accept_content=["pickle"])
     add = app.task(name="add")(lambda x, y: x + y)
     text = app.task(name="text")(lambda values: str(sum(values)))
     result = chord([add.s(Fraction(1, 3), 1) | add.s(Fraction(1, 3)), add.s(0, 1)], text.s()).delay()
-    kit.run_to_the_end()
+    work()
     assert result.get(1) == "8/3"
 
 
-@pytest.mark.parametrize(("serializer", "accepted"), [("pickle", "json"), ("json", "pickle")])
-def test_a_format_that_is_not_accepted_is_kept_as_a_dead_letter(app, echo, kit, serializer, accepted):
+@pytest.mark.parametrize(("serializer", "accepted"), [("pickle", "json"), ("json", "secret")])
+def test_a_format_that_is_not_accepted_is_kept_as_a_dead_letter(app, kit, secret, serializer, accepted):
     app.conf.accept_content = [accepted]
+    echo = app.task(name="echo", serializer=accepted)(lambda *args: list(args))
     result = echo.apply_async((1,), serializer=serializer)
     (effect,) = kit.run_to_the_end()
     assert (effect.dead, "Refusing to deserialize" in effect.error) == (True, True)
@@ -153,7 +154,7 @@ def test_a_format_that_is_not_accepted_is_kept_as_a_dead_letter(app, echo, kit, 
 
 
 def test_encrypted_arguments_and_results_are_stored_nowhere_in_clear(app, work, mongo_harness, secret):
-    app.conf.update(task_serializer=secret, accept_content=[secret])
+    app.conf.update(task_serializer=secret, result_serializer=secret, accept_content=[secret])
     echo = app.task(name="echo")(lambda *args: list(args))
     result = chord([echo.s("card-1") | echo.s("card-2")], echo.s("card-3")).delay()
     work()

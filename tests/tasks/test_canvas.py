@@ -115,7 +115,7 @@ def test_a_failed_member_fails_the_chord_once_and_a_replay_finishes_it(shop):
     result = chord(members, shop.total.s().on_error(shop.errback.s())).delay()
     shop.work()
     with pytest.raises(ChordError, match=r"Dependency m1 raised OSError\('1 is down'\)"):
-        result.get(1)
+        shop.app.AsyncResult(result.id).get(1)
     shop.broken.clear()
     for task_id in ("m1", "m2"):
         assert shop.ran("total") == []

@@ -206,7 +206,7 @@ def test_special_exceptions(app, kit, error, state, attempts):
 
 @pytest.mark.parametrize(("divisor", "follow_on"), [(1, "link"), (0, "link_error")])
 def test_a_failing_result_backend_does_not_change_which_tasks_run(app, kit, monkeypatch, divisor, follow_on):
-    monkeypatch.setattr(app.backend, "store_result", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(app.backend, "_store_result", lambda *_, **__: 1 / 0)
     links = {name: app.task(name=name)(lambda _: None).s() for name in ("link", "link_error")}
     app.task(name="divide", track_started=True)(lambda: 1 / divisor).apply_async(**links)
     ran = [(one.bot_id, one.delivered, one.claims) for one in kit.run_to_the_end()]
