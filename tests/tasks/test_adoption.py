@@ -131,7 +131,8 @@ def secret():
     serialization.unregister("secret")
 
 
-def test_pickled_arguments_arrive_and_follow_a_chain(app, work):
+def test_pickled_arguments_arrive_and_follow_a_chain(app, work, monkeypatch):
+    monkeypatch.setattr("celery._state._tls.current_app", app)  # As in a worker. A pickled signature has no app.
     app.conf.update(task_serializer="pickle", result_serializer="pickle", accept_content=["pickle"])
     add = app.task(name="add")(lambda x, y: x + y)
     text = app.task(name="text")(lambda values: str(sum(values)))
@@ -141,7 +142,8 @@ def test_pickled_arguments_arrive_and_follow_a_chain(app, work):
 
 
 @pytest.mark.parametrize(("serializer", "accepted"), [("pickle", "json"), ("json", "secret")])
-def test_a_format_that_is_not_accepted_is_kept_as_a_dead_letter(app, kit, secret, serializer, accepted):
+@pytest.mark.usefixtures("secret")
+def test_a_format_that_is_not_accepted_is_kept_as_a_dead_letter(app, kit, serializer, accepted):
     app.conf.accept_content = [accepted]
     echo = app.task(name="echo", serializer=accepted)(lambda *args: list(args))
     result = echo.apply_async((1,), serializer=serializer)
