@@ -33,6 +33,8 @@ READS = frozenset(
         "group.read",
         "effects.key_holder",
         "effects.limiter",
+        "effects.chord_state",
+        "effects.chord",
         "maintenance.tenants_to_unblock",
         "limiters.read",
         "limiters.permitted",

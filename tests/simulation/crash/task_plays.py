@@ -2,26 +2,29 @@
 
 from collections import Counter
 from contextvars import ContextVar
-from functools import partial
 from types import SimpleNamespace
 
-from celery import Celery
+from celery import Celery, chord, group
 
 from outbox_core import DurableTask, Outbox
 from outbox_core.boards.model import Card
+from outbox_core.effects.chords import CHECK, END
 from outbox_core.effects.flow import NO_FLOW
-from outbox_core.effects.running import assigned
+from outbox_core.effects.running import acting_for, assigned
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
 from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.tasks.calls import build_call
+from outbox_core.tasks.canvas import Canvas
 from outbox_core.tasks.handler import AppTasks
-from outbox_core.tasks.sending import send_task
+from outbox_core.tasks.sending import extend_sending
+from outbox_core.tasks.task import current_canvas
 from tests.harness.examples import said
 from tests.simulation.crash.plays import CLAIM, Play, shared_claims
 
 _actor = ContextVar("actor")
 app = Celery("crash", broker="memory://", task_cls=DurableTask, set_as_current=False)
-app.outbox, app.send_task = Outbox.local(bots={}), partial(send_task, app, None)
+app.outbox = Outbox.local(bots={})
+extend_sending(app)
 
 
 def _step(self, *_args, retries=0, fails=False):
@@ -50,6 +53,11 @@ def errback(self, _task_id):
     _step(self)
 
 
+@app.task(name="become", bind=True, shared=False)
+def become(self, signature):
+    raise self.replace(app.signature(signature))
+
+
 _TASKS = AppTasks(app)
 
 
@@ -58,7 +66,7 @@ def _tasks(actor):
         with assigned(_actor, actor):
             return _TASKS.get(claimed.effect.bot_id).run(claimed)
 
-    names = ("step", "atomic", "errback")
+    names = ("step", "atomic", "errback", "become", CHECK, END, "outbox.accumulate")
     return {name: SimpleNamespace(flow=NO_FLOW, run=run, transactional=name == "atomic") for name in names}
 
 
@@ -87,6 +95,44 @@ def _ends_with(*expected, cards=0):
     return check
 
 
+def _chord(scene, members=(step, atomic), kwargs=None):
+    """Return the calls that store a chord, with the same ids each time."""
+    header = [task.s(**kwargs or {}).set(task_id=f"member-{index}") for index, task in enumerate(members)]
+    body = step.s().on_error(errback.s().set(task_id="errback"))
+    canvas = Canvas(app, "", subscribes=False)
+    with acting_for(scene.tenant), assigned(current_canvas, canvas):
+        chord(group(header, app=app).set(task_id="chord"), body, app=app).apply_async(task_id="body")
+    return canvas.calls
+
+
+def _stored_chord(*args):
+    return lambda scene: scene.store.effects.enqueue(_chord(scene, *args))
+
+
+def _call_chord(scene, actor):
+    enqueue_tasks(actor.faulty, actor.runtime, _chord(scene))
+
+
+def _whole_chord_or_nothing(scene):
+    if scene.raw("chords") or scene.raw("trigger_effects"):
+        yield from _runs_once("member-0", "member-1", "body", cards=1)(scene)
+
+
+def _runs_once(*task_ids, cards=0, failed=()):
+    def check(scene):
+        runs = Counter(task_id for task_id, _retries in scene.task_runs)
+        if runs.keys() != set(task_ids) or runs.total() > len(runs) + 1:
+            yield f"the runs were {runs}"
+        rows = scene.raw("trigger_effects")
+        unfinished = [row["event_id"] for row in rows if row.get("outcome") != "delivered"]
+        if unfinished != list(failed):
+            yield f"these tasks were not delivered: {unfinished}"
+        if len(scene.raw("board_cards")) != cards:
+            yield "a transaction's write was lost or repeated"
+
+    return check
+
+
 def _in_transaction(scene, actor):
     def body(transaction):
         enqueue_tasks(actor.faulty, actor.runtime, _call(scene), transaction)
@@ -101,6 +147,12 @@ def _both_or_neither(scene):
 
 def _run(scene, actor):
     shared_claims(scene, actor)
+
+
+def _run_rounds(scene, actor):
+    """Run the members, the check and the end of a chord."""
+    for _ in range(3):
+        shared_claims(scene, actor)
 
 
 def _enqueue_and_run(scene, actor):
@@ -135,7 +187,7 @@ def _audited_with_the_change(scene):
 
 
 def _play(name, prepare, check, act=_run, **more):
-    claims = CLAIM if act is _run else ""
+    claims = CLAIM if act in {_run, _run_rounds} else ""
     fixed = {"rules": lambda _: (), "tasks": _tasks, "promises": ("T02", "T04"), "claims": claims}
     return Play(name=name, prepare=prepare, act=act, check=check, **fixed, **more)
 
@@ -151,6 +203,20 @@ OF_TASKS = (
     _play("transactional task", _stored(atomic, chain=[step.s()]), _ends_with(DONE, DONE, cards=1)),
     _play("transactional task retry", _stored(atomic, {"retries": 1}), _ends_with(("delivered", 1), cards=1)),
     _play("task revocation", _stored(countdown=600), _ends_with(("revoked", 0)), _revoke, **_REPEATED),
+    _play("chord call", lambda _: None, _whole_chord_or_nothing, _call_chord),
+    _play("chord", _stored_chord(), _runs_once("member-0", "member-1", "body", cards=1), _run_rounds),
+    _play(
+        "failed chord",
+        _stored_chord([step], {"fails": True}),
+        _runs_once("member-0", "errback", failed=["member-0"]),
+        _run_rounds,
+    ),
+    _play(
+        "replace",
+        _stored(become, {"signature": step.s().set(task_id="a") | step.s()}, chain=[step.s().set(task_id="next")]),
+        _runs_once("a", "first", "next"),
+        _run_rounds,
+    ),
     *(
         _play(f"task {one}", _stored(countdown=600), _audited_with_the_change, _by_operator(one))
         for one in ("cancel", "run_now")

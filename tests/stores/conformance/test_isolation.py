@@ -10,6 +10,7 @@ import pytest
 
 from outbox_core.boards.model import Binding, Board, Card
 from outbox_core.effects import states as lifecycle
+from outbox_core.effects.chords import CHECK, ChordStarted, ChordState
 from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask
@@ -81,6 +82,7 @@ COLLECTIONS = (
     "lifecycle_dead_letters",
     "run_audit",
     "pauses",
+    "chords",
 )
 
 
@@ -94,6 +96,10 @@ class Victim:
             store.effects.unblock()
             call = {"bot_id": "bot", "message": "{}", "queue": "ordered", "key": OrderingKey(key)}
             store.effects.enqueue([NewTask(tenant_id="other", task_id=key, **call)])
+        started = ChordStarted("theirs", "{}", ["member"])
+        store.effects.enqueue(
+            [NewTask(tenant_id="other", task_id="c", bot_id=CHECK, message="{}", chord_write=started)]
+        )
         use_limiter(harness.store, "other|bot")
         append(store, "e1", "e2", source="board", subject="c1")
         read = store.progress.load()
@@ -222,6 +228,8 @@ ATTACKS: dict[str, Attack] = {
         True,
     ),
     "effects.enqueue": (lambda acme, _: _raises(InvariantError, lambda: acme.effects.enqueue([_TASK])), True),
+    "effects.chord_state": (lambda acme, _: acme.effects.chord_state("theirs"), ChordState.ENDED),
+    "effects.chord": (lambda acme, _: acme.effects.chord("theirs"), None),
     "effects.revoke": (lambda acme, _: acme.effects.revoke([_TASK.task_id]), []),
     "effects.cancel": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel(t, "other|#task|t", said())),
