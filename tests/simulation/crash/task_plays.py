@@ -4,7 +4,7 @@ from collections import Counter
 from contextvars import ContextVar
 from types import SimpleNamespace
 
-from celery import Celery, chord, group
+from celery import Celery, chord
 
 from outbox_core import DurableTask, Outbox
 from outbox_core.boards.model import Card
@@ -96,32 +96,38 @@ def _ends_with(*expected, cards=0):
 
 
 def _chord(scene, members=(step, atomic), kwargs=None):
-    """Return the calls that store a chord, with the same ids each time."""
+    """Return the calls that store a chord."""
     header = [task.s(**kwargs or {}).set(task_id=f"member-{index}") for index, task in enumerate(members)]
     body = step.s().on_error(errback.s().set(task_id="errback"))
     canvas = Canvas(app, "", subscribes=False)
     with acting_for(scene.tenant), assigned(current_canvas, canvas):
-        chord(group(header, app=app).set(task_id="chord"), body, app=app).apply_async(task_id="body")
+        chord(header, body, app=app).apply_async(task_id="body")
     return canvas.calls
 
 
-def _stored_chord(*args):
-    return lambda scene: scene.store.effects.enqueue(_chord(scene, *args))
+def _stored_chord(rounds, *args):
+    def prepare(scene):
+        scene.store.effects.enqueue(_chord(scene, *args))
+        for _ in range(rounds):
+            _run(scene, scene.actor("earlier"))
+
+    return prepare
 
 
 def _call_chord(scene, actor):
     enqueue_tasks(actor.faulty, actor.runtime, _chord(scene))
+    _run(scene, actor)
 
 
 def _whole_chord_or_nothing(scene):
     if scene.raw("chords") or scene.raw("trigger_effects"):
-        yield from _runs_once("member-0", "member-1", "body", cards=1)(scene)
+        yield from _runs("member-0", "member-1", "body", cards=1)(scene)
 
 
-def _runs_once(*task_ids, cards=0, failed=()):
+def _runs(*task_ids, cards=0, failed=()):
     def check(scene):
         runs = Counter(task_id for task_id, _retries in scene.task_runs)
-        if runs.keys() != set(task_ids) or runs.total() > len(runs) + 1:
+        if runs.keys() != set(task_ids) or max(runs.values()) > 2:  # One fault repeats one claim's tasks.
             yield f"the runs were {runs}"
         rows = scene.raw("trigger_effects")
         unfinished = [row["event_id"] for row in rows if row.get("outcome") != "delivered"]
@@ -147,12 +153,6 @@ def _both_or_neither(scene):
 
 def _run(scene, actor):
     shared_claims(scene, actor)
-
-
-def _run_rounds(scene, actor):
-    """Run the members, the check and the end of a chord."""
-    for _ in range(3):
-        shared_claims(scene, actor)
 
 
 def _enqueue_and_run(scene, actor):
@@ -187,12 +187,13 @@ def _audited_with_the_change(scene):
 
 
 def _play(name, prepare, check, act=_run, **more):
-    claims = CLAIM if act in {_run, _run_rounds} else ""
+    claims = CLAIM if act is _run else ""
     fixed = {"rules": lambda _: (), "tasks": _tasks, "promises": ("T02", "T04"), "claims": claims}
     return Play(name=name, prepare=prepare, act=act, check=check, **fixed, **more)
 
 
 DONE = ("delivered", 0)
+_FAILS = ([step], {"fails": True})
 _REPEATED = {"sent_again": True, "must_be_sent": True}
 OF_TASKS = (
     _play("task call", lambda _: None, _ends_with(DONE), _enqueue_and_run, **_REPEATED),
@@ -204,18 +205,15 @@ OF_TASKS = (
     _play("transactional task retry", _stored(atomic, {"retries": 1}), _ends_with(("delivered", 1), cards=1)),
     _play("task revocation", _stored(countdown=600), _ends_with(("revoked", 0)), _revoke, **_REPEATED),
     _play("chord call", lambda _: None, _whole_chord_or_nothing, _call_chord),
-    _play("chord", _stored_chord(), _runs_once("member-0", "member-1", "body", cards=1), _run_rounds),
-    _play(
-        "failed chord",
-        _stored_chord([step], {"fails": True}),
-        _runs_once("member-0", "errback", failed=["member-0"]),
-        _run_rounds,
-    ),
+    _play("chord members", _stored_chord(0), _runs("member-0", "member-1", "body", cards=1)),
+    _play("chord check", _stored_chord(1), _runs("body", cards=1)),
+    _play("chord end", _stored_chord(2), _runs("body", cards=1)),
+    _play("failed chord member", _stored_chord(0, *_FAILS), _runs("member-0", "errback", failed=["member-0"])),
+    _play("failed chord end", _stored_chord(2, *_FAILS), _runs("errback", failed=["member-0"])),
     _play(
         "replace",
         _stored(become, {"signature": step.s().set(task_id="a") | step.s()}, chain=[step.s().set(task_id="next")]),
-        _runs_once("a", "first", "next"),
-        _run_rounds,
+        _runs("a", "first", "next"),
     ),
     *(
         _play(f"task {one}", _stored(countdown=600), _audited_with_the_change, _by_operator(one))

@@ -1,0 +1,48 @@
+"""Pytest fixtures that install an outbox in Celery's `celery_app` fixture. See docs/how-to/tasks.md."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import TYPE_CHECKING
+from secrets import token_hex
+
+import pytest
+
+from outbox_core.dev import EmbeddedMongo
+from outbox_core.settings import Settings
+from outbox_core.worker.install import install
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from celery import Celery
+
+    from outbox_core.outbox import Outbox
+
+
+@pytest.fixture(scope="session")
+def outbox_mongo_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Start an embedded MongoDB for the session. Override this to use a disposable server of your own."""
+    with EmbeddedMongo(tmp_path_factory.mktemp("outbox-mongo")) as server:
+        yield server.url
+
+
+@pytest.fixture
+def outbox_durable() -> Sequence[str]:
+    """Return the patterns for `install(durable=...)`. Override this to match your application."""
+    return ()
+
+
+@pytest.fixture
+def celery_outbox(celery_app: Celery, outbox_mongo_url: str, outbox_durable: Sequence[str]) -> Iterator[Outbox]:
+    """Install an outbox with an empty database in `celery_app`."""
+    settings = Settings.model_validate({"mongo_url": outbox_mongo_url, "mongo_db": f"test_{token_hex(8)}"})
+    with closing(install(celery_app, settings, durable=outbox_durable)) as outbox:
+        outbox.ensure_schema()
+        yield outbox
+
+
+@pytest.fixture(autouse=True)
+def _install_before_the_worker_starts(request: pytest.FixtureRequest) -> None:
+    if "celery_app" in request.fixturenames:
+        request.getfixturevalue("celery_outbox")

@@ -1,0 +1,59 @@
+"""The shipped fixtures, in a pytest session of their own."""
+
+import os
+import subprocess
+import sys
+
+from tests.acceptance.stack import ROOT
+
+CONFTEST = """
+import os
+import threading
+
+import pytest
+
+pytest_plugins = ["celery.contrib.pytest", "outbox_core.pytest_plugin"]
+
+
+@pytest.fixture(scope="session")
+def outbox_mongo_url():
+    before = set(threading.enumerate())
+    yield os.environ["TEST_MONGO_URL"]
+    for thread in set(threading.enumerate()) - before:
+        thread.join(5)
+    assert set(threading.enumerate()) == before
+
+
+@pytest.fixture
+def outbox_durable():
+    return ["shop.*"]
+"""
+
+TESTS = """
+import pytest
+from celery import chord, shared_task
+
+
+@shared_task(name="shop.add")
+def add(numbers):
+    return sum(numbers)
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_each_test_has_its_own_outbox(celery_worker, celery_outbox, number):
+    result = add.apply_async(([number, 1],), task_id=f"order-{number}")
+    assert (result.duplicate, result.get(30, interval=0.02)) == (False, number + 1)
+    assert add.apply_async(([],), task_id="same", countdown=3600).duplicate is False
+    assert chord([add.s([1]), add.s([2])], add.s()).delay().get(30, interval=0.02) == 3
+"""
+
+
+def test_the_fixtures_run_durable_tasks_isolate_tests_and_leave_no_thread(tmp_path, mongo_server):
+    (tmp_path / "conftest.py").write_text(CONFTEST)
+    (tmp_path / "test_shop.py").write_text(TESTS)
+    variables = {"PYTHONPATH": str(ROOT), "TEST_MONGO_URL": mongo_server.url, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-q"]
+    done = subprocess.run(
+        command, cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True, check=False
+    )
+    assert (done.returncode, "2 passed" in done.stdout) == (0, True), done.stdout
