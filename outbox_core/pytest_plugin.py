@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from contextlib import closing
-from typing import TYPE_CHECKING
 from secrets import token_hex
+from typing import TYPE_CHECKING
 
 import pytest
 

@@ -93,6 +93,13 @@ class WorkerService:
         if self.dispatcher is not None:
             self.dispatcher.flush(self.outbox.settings.limits.effect_lease.total_seconds())
         self.outbox.flush_meters()
+        threading.Thread(target=self._close, name="outbox: closing", daemon=True).start()
+
+    def _close(self) -> None:
+        """Close the connection without delaying the shutdown. The process may continue, as it does in tests."""
+        for loop in (self._starter, *self._loops):
+            loop.join(_IDLE_S)
+        self.outbox.close()
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:
         """Wake the drainer for events that a tick has found."""

@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from tests.acceptance.stack import ROOT
 
 CONFTEST = """
@@ -21,7 +23,7 @@ def outbox_mongo_url():
     yield os.environ["TEST_MONGO_URL"]
     for thread in set(threading.enumerate()) - before:
         thread.join(5)
-    assert set(threading.enumerate()) == before
+    assert [thread.name for thread in set(threading.enumerate()) - before] == []
 
 
 @pytest.fixture
@@ -48,6 +50,7 @@ def test_each_test_has_its_own_outbox(celery_worker, celery_outbox, number):
 """
 
 
+@pytest.mark.long
 def test_the_fixtures_run_durable_tasks_isolate_tests_and_leave_no_thread(tmp_path, mongo_server):
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_shop.py").write_text(TESTS)
