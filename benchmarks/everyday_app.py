@@ -1,7 +1,8 @@
 """One job that sleeps, as a bot and as a plain or durable Celery task, and a process that sends it.
 
 `python -m benchmarks.everyday_app outbox|celery|durable` reads a mode and batches of `Job` from each JSON line, sends
-them, and prints the time at which it began. In the mode `session`, that is the start of the commit. With an
+them, and prints the time at which it began. In the mode `session`, that is the start of the commit. In the
+mode `chord`, a job is the body of a chord with `copies` members. With an
 interval, calls arrive at random with that mean spacing, the same for each system, and their times are recorded.
 """
 
@@ -17,7 +18,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celery import Celery
+from celery import Celery, chord
 
 from benchmarks.ledger import FOLDER
 
@@ -30,6 +31,8 @@ BOT = "sleep"
 
 app = Celery("everyday", broker=os.environ.get("BENCH_BROKER_URL", "memory://"), set_as_current=False)
 app.conf.update(task_acks_late=True, task_ignore_result=True)
+if "BENCH_RESULTS" in os.environ:
+    app.conf.result_backend = app.conf.broker_url
 DURABLE = "BENCH_DURABLE" in os.environ
 base = None
 # Plain Celery imports neither the outbox nor pymongo, which would count towards its memory.
@@ -65,6 +68,11 @@ def work(number: int, seconds: float) -> None:
 task = app.task(name="everyday.work", shared=False, base=base)(work)
 
 
+@app.task(name="everyday.member", shared=False, base=base, ignore_result=False)  # type: ignore[untyped-decorator]
+def member() -> None:
+    """Do nothing, as a member of a chord."""
+
+
 def sleep(run: Run, offset: int) -> None:
     work(run.event.data["number"] + offset, run.event.data["seconds"])
 
@@ -80,6 +88,10 @@ def _send(system: str, mode: str, jobs: list[Job]) -> None:
         from tasks import outbox  # noqa: PLC0415 - it reads the outbox's settings on import
 
         outbox.append_many(jobs[0].tenant, [{"type": f"job-{job.copies}", "data": job._asdict()} for job in jobs])
+        return
+    if mode == "chord":
+        (job,) = jobs
+        chord([member.s() for _ in range(job.copies)], task.si(job.number, 0)).delay()
         return
     options = {"countdown": 30 * 86_400} if mode == "eta" else {}
     with app.outbox.batch() if DURABLE and len(jobs) > 1 else nullcontext():

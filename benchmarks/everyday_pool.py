@@ -89,7 +89,7 @@ class Pool:
         """
         names = tenant_names(tenants)
         jobs = [Job(self.sent + index * copies, seconds, names[index % tenants], copies) for index in range(count)]
-        self.sent += 0 if mode == "eta" else count * copies
+        self.sent += {"eta": 0, "chord": count}.get(mode, count * copies)
         batches = [jobs] if bulk else [[job] for job in jobs]
         print(json.dumps([mode, interval, batches]), file=self._sender.stdin, flush=True)
         if self._sender.stdout is None or not (began := self._sender.stdout.readline()):
@@ -123,7 +123,14 @@ class Pool:
 
 @contextmanager
 def pool(
-    system: str, folder: Path, workers: tuple[int, ...], tenants: int = 1, kind: str = "prefork", **limits: str
+    system: str,
+    folder: Path,
+    workers: tuple[int, ...],
+    tenants: int = 1,
+    kind: str = "prefork",
+    *,
+    results: bool = False,
+    **limits: str,
 ) -> Iterator[Pool]:
     """Start `outbox`, `durable` or `celery` with default settings. `workers` has each worker's process count."""
     with ExitStack() as stack:
@@ -146,6 +153,8 @@ def pool(
             environment = {name: value for name, value in os.environ.items() if not name.startswith("CELERY_")}
             environment |= {"BENCH_BROKER_URL": broker.url, FOLDER: str(folder / "ledger")}
             servers = [broker.pid]
+        if results:
+            environment = {**environment, "BENCH_RESULTS": "1"}
         started = Pool(system, environment, folder, stack)
         started.servers = servers
         if stage is not None:

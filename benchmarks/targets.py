@@ -75,6 +75,8 @@ TARGETS = (
     Target("no-op events one by one, against Celery", 0.6, None, _row("events-single")),
     Target("no-op events over 500 tenants, against Celery", 0.45, None, _row("events-tenants")),
     Target("no-op events in bulk, against Celery", 3, None, _row("events-bulk")),
+    Target("chord of 1,000: time against Celery", None, 1.25, _figure("chords", "ratio", "median")),
+    Target("chord of 10,000 vs 1,000", None, 12, _figure("chords", "growth", "median")),
     Target("CPU to import and create an app, against Celery", None, 2, _figure("sender", "create", "ratio", "median")),
     Target(
         "ms from a caller's commit to the task's start",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from benchmarks.cases import (
     appends,
+    chords,
     commands,
     dispatcher,
     drains,
@@ -25,6 +26,7 @@ from benchmarks.cases import (
 CASES = (
     *dispatcher.CASES,
     *durable.CASES,
+    *chords.CASES,
     *everyday.CASES,
     *flow.CASES,
     *retention.CASES,
