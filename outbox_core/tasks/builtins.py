@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery.canvas import signature
 from celery.exceptions import ChordError, Reject, TaskRevokedError
+from celery.utils.functional import maybe_list
 from kombu.exceptions import OperationalError
 
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
@@ -19,6 +20,7 @@ from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import PUBLISH
 from outbox_core.tasks.serialization import decode_message
+from outbox_core.tasks.signatures import chord_mark
 from outbox_core.tasks.task import DurableTask, current_attempt
 
 if TYPE_CHECKING:
@@ -106,12 +108,19 @@ def _call_body(task: _OwnTask, body: Any, results: object, last: Part | None) ->
 
 def _fail_body(task: _OwnTask, body: Any, error: ChordError) -> None:
     backend = task.app.backend
+    outer = body.options.get("chord")
+    if chord_mark(outer):  # Celery copies that chord's error links to this one. They are called when that one fails.
+        body.options["link_error"] = [link for link in _error_links(body) if link not in _error_links(outer)]
     try:
         raise error
     except ChordError:
         with task.attempt.following():
             backend.fail_members(body, error)
             backend.chord_error_from_stack(body, error)
+
+
+def _error_links(body: Any) -> list[Any]:
+    return maybe_list(body["options"].get("link_error")) or []
 
 
 def _dependency_error(app: Any, part: Part) -> ChordError:

@@ -125,6 +125,16 @@ def test_a_failed_member_fails_the_chord_once_and_a_replay_finishes_it(shop):
     assert shop.app.AsyncResult(result.id).state == "SUCCESS"
 
 
+@pytest.mark.filterwarnings("ignore:task_allow_error_cb_on_chord_header")
+def test_the_error_link_of_nested_chords_is_called_once(shop):
+    shop.broken.add(1)
+    outer = chord([shop.value.s(0), chord([shop.value.s(1)], shop.total.s())], shop.total.s())
+    outer.link_error(shop.errback.s())
+    result = outer.delay()
+    shop.work()
+    assert (shop.ran("errback"), result.state) == ([result.id], "FAILURE")
+
+
 @pytest.mark.parametrize("how", ["cancel", "revoke", "expire", "reject", "fail"])
 def test_a_member_whose_first_step_never_succeeds_ends_every_chord_around_it(shop, how):
     def reject(_task):
