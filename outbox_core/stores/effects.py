@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import dead_event_key, join_key
+from outbox_core.common.ids import dead_event_key, join_key, task_key
 from outbox_core.effects import states
-from outbox_core.effects.chords import ChordState
+from outbox_core.effects.chords import ChordState, failed_parts, stored_members
 from outbox_core.effects.dead_letters import (
     AUDIT_CANCELLED,
     AUDIT_DISCARDED,
@@ -30,7 +30,7 @@ from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_created
 from outbox_core.stores.codec.transitions import DUE, FIRST_DATE, LAST_DATE, MALFORMED, NOW
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.common.limits import Limits
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.chords import Chord
     from outbox_core.effects.dead_letters import DeadFilter, OperatorRequest
     from outbox_core.effects.limits import Limiter
-    from outbox_core.effects.model import Claim
+    from outbox_core.effects.model import Claim, NewTask
     from outbox_core.effects.states import Edge
     from outbox_core.effects.store import CreatedEffect
 
@@ -258,6 +258,21 @@ class BaseEffectStore(ABC):
         if not find({**own, "member": True, "succeeded": {"$ne": True}}, ["_id"], hint="by_chord"):
             return ChordState.SUCCEEDED
         return ChordState.ENDED if found[0].get("failed") else ChordState.FAILED
+
+    def _parts_of_duplicates(self, tasks: Sequence[NewTask], duplicates: Container[str]) -> list[NewTask]:
+        """Fail the members whose calls were discarded, unless the stored calls report to the same chords."""
+        discarded = [task for task in tasks if task.members and task.task_id in duplicates]
+        by_id = {task_key(task.tenant_id, task.task_id): task for task in discarded}
+        if not by_id:
+            return []
+        query = {"_id": {"$in": list(by_id)}, "tenant_id": self._tenants}
+        parts = []
+        for stored in self._find(EFFECTS, query, ["members"], hint=BY_ID, latest=True):
+            task = by_id[stored["_id"]]
+            members = [member for member in task.members if member not in stored_members(stored.get("members"))]
+            reason = f"the task id {task.task_id} was stored already"
+            parts += failed_parts(self._entropy, task.tenant_id, task.queue, members, reason)
+        return parts
 
     def chord(self, chord_id: str) -> Chord | None:
         query = {"tenant_id": self._tenant, "chord_id": chord_id}

@@ -62,6 +62,7 @@ class OutboxRequest(Request):
         """Create a request from the fields of `Task.request`, as Celery's strategy does from a message."""
         delivery_info = fields.get("delivery_info", {})
         properties = {
+            **fields.get("properties", {}),
             "correlation_id": fields["id"],
             "reply_to": fields.get("reply_to"),
             "priority": delivery_info.get("priority"),

@@ -135,6 +135,17 @@ def test_the_error_link_of_nested_chords_is_called_once(shop):
     assert (shop.ran("errback"), result.state) == ([result.id], "FAILURE")
 
 
+def test_a_member_whose_id_is_taken_fails_its_chord_but_a_repeated_chord_runs_once(shop):
+    shop.value.apply_async((0,), task_id="taken")
+    failing = chord([shop.value.s(1).set(task_id="taken")], shop.total.s().on_error(shop.errback.s())).delay()
+    frozen = chord(group(shop.value.s(2)), shop.total.s().on_error(shop.errback.s()))
+    frozen.freeze()
+    for _ in range(2):
+        frozen.delay()
+    shop.work()
+    assert (shop.ran("errback"), shop.ran("total")) == ([failing.id], [[2]])
+
+
 @pytest.mark.parametrize("how", ["cancel", "revoke", "expire", "reject", "fail"])
 def test_a_member_whose_first_step_never_succeeds_ends_every_chord_around_it(shop, how):
     def reject(_task):

@@ -111,6 +111,8 @@ class MemoryEffectStore(BaseEffectStore):
                     self._database.put(EFFECTS, document, opened)
                 else:
                     duplicates.add(task.task_id)
+        if parts := self._parts_of_duplicates(tasks, duplicates):
+            self.enqueue(parts, transaction)
         return Enqueued(now, frozenset(duplicates))
 
     def _pass_on_flag(self, replaced: Document | None, opened: MemoryTransaction | None) -> None:

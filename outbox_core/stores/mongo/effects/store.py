@@ -56,6 +56,8 @@ class MongoEffectStore(Claiming, Settling, Ordering, Operations):
         size = self._limits.command_rows
         for start in range(0, len(tasks), size):
             duplicates |= self._insert_tasks(database, tasks[start : start + size], now, session)
+        if parts := self._parts_of_duplicates(tasks, duplicates):
+            self.enqueue(parts, transaction)
         return Enqueued(now, frozenset(duplicates))
 
     def _insert_tasks(
