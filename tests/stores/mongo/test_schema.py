@@ -12,6 +12,7 @@ from pymongo.errors import WriteError
 
 from outbox_core.boards.model import Board, Card
 from outbox_core.common.limits import Limits
+from outbox_core.effects.chords import CHECK, ChordStarted
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.pauses import PauseKind, Scope
@@ -230,6 +231,8 @@ def test_running_everything_makes_nothing_that_no_step_made(mongo_harness: Mongo
     use_limiter(mongo_harness.store, "bot")
     mongo_harness.store.schedules.add({"_id": "acme|s", "tenant_id": "acme"})
     store.effects.enqueue([NewTask(tenant_id="acme", task_id="t", bot_id="task", message="{}", key=OrderingKey("k"))])
+    started = ChordStarted("c", "{}", ["t"])
+    store.effects.enqueue([NewTask(tenant_id="acme", task_id="c", bot_id=CHECK, message="{}", chord_write=started)])
     mongo_harness.store.metrics.add({("settled", "done"): 1.0})
     mongo_harness.store.metrics.raised([Raised(alarm="dead_event", subject="acme", text="it broke")])
     written = {name for name in described(mongo_harness.database) if mongo_harness.raw(name)}
