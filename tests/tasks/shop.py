@@ -71,6 +71,11 @@ def describe(_self, *args, **kwargs):
 
 
 @task()
+def become(self, signature):
+    return self.replace(self.app.signature(signature))
+
+
+@task()
 def routed(self):
     return self.request.delivery_info["routing_key"], self.request.hostname
 

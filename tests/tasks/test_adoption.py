@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 from contextlib import closing
+from datetime import timedelta
 from decimal import Decimal
 from fractions import Fraction
 
@@ -18,7 +19,11 @@ from pymongo import MongoClient
 
 from outbox_core import ConfigurationError, DurableTask, InvalidInputError, install
 from outbox_core.cli import outbox as command
+from outbox_core.dev import Supervisor, find_mongod
+from outbox_core.dev.servers import port_is_open
+from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
+from tests.tasks.deployment import free_ports
 
 pytestmark = pytest.mark.promise("T03")
 
@@ -260,3 +265,25 @@ def test_an_applications_own_tasks_folder_is_not_hidden(tmp_path):
     program = "import sys, tasks.beat; print(tasks.beat.OWN, 'celery' in sys.modules); print(tasks.app.main)"
     done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["True", "False", "outbox"]
+
+
+@pytest.mark.long
+def test_a_call_on_a_standalone_mongod_says_how_to_make_it_a_replica_set(tmp_path):
+    (port,) = free_ports(1)
+    argv = [
+        str(find_mongod()),
+        "--dbpath",
+        str(tmp_path),
+        "--bind_ip",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "--nounixsocket",
+    ]
+    app = Celery("standalone", broker="memory://", set_as_current=False)
+    settings = Settings(mongo_url=f"mongodb://127.0.0.1:{port}")
+    with Supervisor() as supervisor, closing(install(app, settings)):
+        server = supervisor.spawn("mongod", argv, log=tmp_path / "mongod.log")
+        server.await_ready(lambda: port_is_open(port), timedelta(minutes=1))
+        with pytest.raises(ConfigurationError, match=r"--replSet rs0 and run rs\.initiate"):
+            app.send_task("anything", durable=True)

@@ -6,7 +6,7 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 
 import pytest
-from celery import Celery, chain, group, signals
+from celery import Celery, chain, chord, group, signals
 from celery.exceptions import TaskRevokedError, TimeLimitExceeded
 
 from tests.tasks.deployment import deployment
@@ -45,6 +45,13 @@ def test_every_way_to_call_returns_the_result(shop):
         assert all(shop.row(result) for result in results[:6])
     with pytest.raises(TypeError):
         shop.add.delay(1)
+
+
+def test_chords_replacements_and_maps(shop):
+    members = [shop.add.s(1, 2), shop.become.s(shop.add.s(1, 1) | shop.add.s(2)), shop.add.starmap([(2, 3)])]
+    assert chord(members, shop.add.s([6])).delay().get(30) == [3, 4, [5], 6]
+    assert shop.add.chunks([(1, 1)] * 3, 2).apply_async().get(30) == [[2, 2], [2]]
+    assert shop.request.apply_async(kwargs={"names": ["properties"]}, app_id="shop").get(30)[0]["app_id"] == "shop"
 
 
 def test_arguments_keep_their_types(shop):

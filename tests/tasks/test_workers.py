@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import pytest
 import redis
-from celery import Celery
+from celery import Celery, chord
 from celery.exceptions import TimeLimitExceeded
 
 from tests.acceptance.stack import ROOT
@@ -62,6 +62,20 @@ def test_a_task_runs_again_after_its_process_is_killed_and_fails_if_it_ignores_i
     assert type(stuck.get(90, propagate=False)).__name__ == "TimeLimitExceeded"
     wait_until(lambda: shop.row(stuck)["state"] == "failed")
     assert [len(set(pids(shop, result))) for result in (killed, stuck)] == [2, 1]
+
+
+@pytest.mark.long
+@pytest.mark.promise("T10")
+def test_a_chord_survives_a_killed_member_and_the_loss_of_the_result_backends_data(deploy):
+    shop = deploy()
+    shop.worker()
+    result = chord([shop.add.s(1, 2), shop.sleep.s(3)], shop.describe.s()).delay()
+    quick, slow = result.parent.results
+    wait_until(lambda: pids(shop, slow) and shop.row(quick)["state"] == "done")
+    shop.app.backend.client.flushall()
+    os.kill(pids(shop, slow)[0], signal.SIGKILL)
+    assert result.get(60) == "(([3, 'slept'],), {})"
+    assert (len(pids(shop, slow)), shop.row(result)["claims"]) == (2, 1)
 
 
 @pytest.mark.long
