@@ -20,6 +20,7 @@ from pymongo import MongoClient
 from outbox_core import ConfigurationError, DurableTask, InvalidInputError, install
 from outbox_core.cli import outbox as command
 from outbox_core.dev import Supervisor, find_mongod
+from outbox_core.dev.programs import runnable
 from outbox_core.dev.servers import port_is_open
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
@@ -271,7 +272,7 @@ def test_an_applications_own_tasks_folder_is_not_hidden(tmp_path):
 def test_a_call_on_a_standalone_mongod_says_how_to_make_it_a_replica_set(tmp_path):
     (port,) = free_ports(1)
     argv = [
-        str(find_mongod()),
+        str(runnable(find_mongod(), tmp_path)),
         "--dbpath",
         str(tmp_path),
         "--bind_ip",
