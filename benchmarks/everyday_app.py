@@ -1,9 +1,9 @@
 """One job that sleeps, as a bot and as a plain or durable Celery task, and a process that sends it.
 
 `python -m benchmarks.everyday_app outbox|celery|durable` reads a mode and batches of `Job` from each JSON line, sends
-them, and prints the time at which it began. In the mode `session`, that is the start of the commit. In the
-mode `chord`, a job is the body of a chord with `copies` members. With an
-interval, calls arrive at random with that mean spacing, the same for each system, and their times are recorded.
+them, and prints the time at which it began. In the mode `session`, that is the start of the commit. With an
+interval, calls arrive at random with that mean spacing, the same for each system, and their times are recorded. In the
+mode `chord`, a job is the body of a chord with `copies` members.
 """
 
 from __future__ import annotations
