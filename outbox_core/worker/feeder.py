@@ -78,10 +78,10 @@ class PoolFeeder:
         self.has_processes = isinstance(pool, prefork.TaskPool)
         self.has_limits = self.has_processes or pool.is_green
         self._is_solo = isinstance(pool, solo.TaskPool)
-        # Without prefetching, Celery asks the broker for a message only if its loop sees a free process.
-        prefetches = not consumer.app.conf.worker_disable_prefetch
+        self._prefetches = not consumer.app.conf.worker_disable_prefetch
+        self._polls_to_skip = 0
         self._buffers_events = self.has_processes and consumer.hub is not None
-        self._feeds_at_once = self.has_processes and consumer.hub is not None and prefetches
+        self._feeds_at_once = self.has_processes and consumer.hub is not None and self._prefetches
         self._events_flush_at = 0.0
         self.loop = Loop("starting requests", self._step)
         if consumer.hub is not None:
@@ -213,6 +213,10 @@ class PoolFeeder:
         with suppress(BlockingIOError):
             self._reader.recv(64)
         self._woken = False
+        if self._polls_to_skip:
+            self._polls_to_skip -= 1
+            self._wake()
+            return
         self._feed()
 
     def _feed(self) -> None:
@@ -269,6 +273,9 @@ class PoolFeeder:
         """Note that a request has left the pool. With `feed`, the next one may be started before this returns."""
         state.task_ready(request)
         self._requests.pop(request, None)
+        if not self._prefetches:
+            # Celery asks for a message, and reads the reply, only while a process is free. Leave it one whole poll.
+            self._polls_to_skip = 2
         if self._queued and feed and self._feeds_at_once:
             self._feed()
         elif self._queued:

@@ -1,6 +1,5 @@
 """Celery's worker features, applied to durable tasks in real workers with `install`."""
 
-import gc
 import time
 
 import psutil
@@ -140,7 +139,6 @@ def test_a_stamp_revokes_running_and_waiting_tasks(deploy):
 @pytest.mark.long
 @pytest.mark.parametrize("prefetch", [True, False])
 def test_ordinary_tasks_progress_beside_a_durable_backlog(deploy, prefetch):
-    gc.collect()  # An earlier test's result can block for 30 s when it unsubscribes from its stopped server.
     shop = deploy(worker_disable_prefetch=not prefetch)
     with shop.app.outbox.batch():
         for _ in range(300):

@@ -224,6 +224,8 @@ def _renamed(document: dict[str, Any], tenant: str) -> dict[str, Any]:
     renamed = {**document, "_id": document["_id"].replace(_TEMPLATE, tenant), "tenant_id": tenant}
     if isinstance(copy := document.get("event"), dict):
         renamed["event"] = {**copy, "tenant_id": tenant}
+    for name in {"message", "body"} & document.keys():  # A chord's mark names its tenant.
+        renamed[name] = document[name].replace(_TEMPLATE, tenant)
     return renamed
 
 
