@@ -219,10 +219,8 @@ class OperatorMethods(Wiring):
         from outbox_core.effects.dead_letters import Settling
         from outbox_core.operations.dead_letters import settle_letters
 
-        settling = Settling.REPLAY
-        request = {"by": by, "why": why}
         return settle_letters(
-            self._letters, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping
+            self._letters, self.runtime, Settling.REPLAY, letter_ids, by=by, why=why, rate=rate, stopping=stopping
         )
 
     def discard_letters(
@@ -237,10 +235,8 @@ class OperatorMethods(Wiring):
         from outbox_core.effects.dead_letters import Settling
         from outbox_core.operations.dead_letters import settle_letters
 
-        settling = Settling.DISCARD
-        request = {"by": by, "why": why}
         return settle_letters(
-            self._letters, self.runtime, settling, letter_ids, **request, rate=rate, stopping=stopping
+            self._letters, self.runtime, Settling.DISCARD, letter_ids, by=by, why=why, rate=rate, stopping=stopping
         )
 
     def explain(  # noqa: PLR0913 - one keyword per kind of target

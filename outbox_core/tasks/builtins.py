@@ -59,7 +59,7 @@ def register_builtins(app: Any) -> None:
 
 
 def _check_chord(self: _OwnTask, chord_id: str) -> None:
-    """Call the chord's ending if every member has ended. Its id makes that happen once for each of the two states."""
+    """Enqueue `outbox.chord_end` if every member has ended. Its id allows one for success, and one for failure."""
     state = self.attempt.run.store.effects.chord_state(chord_id)
     if state not in {ChordState.SUCCEEDED, ChordState.FAILED}:
         return
@@ -160,7 +160,7 @@ def _decoded(app: Any, text: str) -> Any:
 
 def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[str, Any]) -> None:
     """Publish an ordinary task, now that the write that it had to wait for is committed."""
-    request = self.attempt.task.request
+    request = self.attempt.task.request  # `attempt` refuses a message from the broker.
     request.called_directly = True  # Otherwise Celery records this task as the parent.
     try:
         self.app.send_task(name, args, kwargs, **options)
@@ -173,7 +173,7 @@ def _map(self: _OwnTask, task: Any, it: Any) -> list[Any]:
 
 
 def _starmap(self: _OwnTask, task: Any, it: Any) -> list[Any]:
-    inner = signature(task, app=self.attempt.task.app).type
+    inner = signature(task, app=self.attempt.task.app).type  # `attempt` refuses a message from the broker.
     results = []
     for item in it:
         result = inner(*item)
