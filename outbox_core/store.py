@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from outbox_core.effects.states import State
 from outbox_core.lifecycle.store import CardEntities, LifecycleMaintenance
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
-    from datetime import datetime
+    from datetime import datetime, timedelta
 
     from outbox_core.boards.model import BoardStore, CardStore
     from outbox_core.common.transactions import Transaction, Transactions
@@ -75,6 +75,10 @@ class Store(Protocol):
     @property
     def search(self) -> Search:
         """Lookups across tenants."""
+
+    @property
+    def results(self) -> ResultStore:
+        """The storage of the result backend."""
 
     @property
     def limiters(self) -> LimiterStore:
@@ -180,6 +184,32 @@ class Search(Protocol):
 
     def owners(self, kind: str, after: str, limit: int) -> Sequence[str]:
         """Return a page of the tenants that have something of a kind in OWNED."""
+
+
+class StoredValue(NamedTuple):
+    """A value of the result backend. If it is a durable task's progress, `run` names the tenant and the claim."""
+
+    text: str
+    run: str
+
+
+class ResultStore(Protocol):
+    """As in Celery, a task's id is enough to find its result. Every call may raise TransientError."""
+
+    def tasks(self, task_ids: Sequence[str], tenant_id: str | None = None) -> Sequence[Mapping[str, Any]]:
+        """Return the state and result of the durable tasks with these ids, in one tenant or in all."""
+
+    def forget(self, tenant_id: str, task_id: str) -> None:
+        """Replace the result of a task that has ended by ""."""
+
+    def values(self, keys: Sequence[str]) -> Mapping[str, StoredValue]:
+        """Return the values that exist."""
+
+    def put(self, key: str, text: str, keep: timedelta | None, run: str = "") -> None:
+        """Store a value, for ever if `keep` is None."""
+
+    def delete(self, key: str) -> None:
+        """Remove a value if it exists."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -302,9 +302,13 @@ def _results_in_memory(app: Any) -> Iterator[None]:  # noqa: ANN401 - a Celery a
     from celery.backends.cache import CacheBackend  # noqa: PLC0415 - as above
 
     from outbox_core.tasks.backend import extend_backend  # noqa: PLC0415 - as above
+    from outbox_core.tasks.results import OutboxBackend  # noqa: PLC0415 - as above
 
     trace._install_stack_protection()  # noqa: SLF001 - as in a worker; a task otherwise gets a copy of its request
-    backend = extend_backend(CacheBackend(app, backend="memory"))
-    backend.client.cache = {}
-    with mock.patch.object(app, "_backend_cache", backend):
+    if (app.backend_cls or app.conf.result_backend) == "outbox":
+        backend = OutboxBackend(app)
+    else:
+        backend = CacheBackend(app, backend="memory")
+        backend.client.cache = {}
+    with mock.patch.object(app, "_backend_cache", extend_backend(backend)):
         yield

@@ -50,6 +50,9 @@ MAX_HISTORY = 20
 MAX_HISTORY_ERROR_CHARS = 500
 MAX_ATTRIBUTES_BYTES = 8 * 1024
 MAX_JSON_DEPTH = 64
+MAX_TASK_RESULT_BYTES = 4 * 1024 * 1024
+"""For the result backend "outbox". The result shares a document of at most 16 MiB with its call."""
+
 MAX_RESULT_BYTES = 64 * 1024
 MAX_VARS_BYTES = 64 * 1024
 MAX_SUBSCRIPTION_BYTES = 1024 * 1024

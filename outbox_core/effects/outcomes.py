@@ -57,10 +57,14 @@ class RunRecord:
 
 @dataclass(frozen=True)
 class Delivered:
-    """The effect succeeded. `run` is None if there was no run or an earlier claim already recorded it."""
+    """The effect succeeded. `run` is None if there was no run or an earlier claim already recorded it.
+
+    Here and in other outcomes, `result` is what a task stored through the result backend "outbox".
+    """
 
     run: RunRecord | None = None
     outcome: str = DELIVERED
+    result: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +72,7 @@ class Dropped:
     """The effect is no longer required."""
 
     reason: DropReason
+    result: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +87,7 @@ class Failed:
     run: RunRecord | None = None
     error_class: str = ""
     traceback: str = ""
+    result: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +158,7 @@ class TransitionValues:
     error: str = ""
     error_class: str = ""
     traceback: str = ""
+    result: str = ""
     by: str = ""
     why: str = ""
     operation: str = ""
@@ -169,6 +176,7 @@ class Settlement:
     error: str = ""
     error_class: str = ""
     traceback: str = ""
+    result: str = ""
     delay: timedelta = timedelta(0)
     run: RunRecord | None = None
     retry: NewTask | None = None
@@ -182,6 +190,7 @@ class Settlement:
             error=self.error,
             error_class=self.error_class,
             traceback=self.traceback,
+            result=self.result,
             retry=self.retry,
             placement=self.placement,
         )
@@ -200,13 +209,13 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
     `now` is the worker's estimate of server time. `jitter` scales the backoff, from 0.8 to 1.2.
     """
     match outcome:
-        case Delivered(run, name):
-            return Settlement(edge=states.DONE, outcome=name, run=run)
+        case Delivered(run, name, result):
+            return Settlement(edge=states.DONE, outcome=name, run=run, result=result)
         case Crashed(error):
             earlier = min(effect.due_at - now, timedelta(0))
             return Settlement(edge=states.RETRY, error=bounded(error), error_class="WorkerLostError", delay=earlier)
-        case Dropped(reason):
-            return Settlement(edge=states.DROP, outcome=reason.value)
+        case Dropped(reason, result):
+            return Settlement(edge=states.DROP, outcome=reason.value, result=result)
         case Refused(error):
             return Settlement(edge=states.REFUSE, error=bounded(error), error_class="CrossTenant")
         case Hung():
@@ -224,12 +233,13 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
         case Retried(task, cause):
             failure = settlement(effect, cause, now, limits, jitter)
             return replace(failure, edge=states.RETRY_TASK, delay=task.delay(now), retry=task)
-        case Failed(error, definitive, run, error_class, traceback):
+        case Failed(error, definitive, run, error_class, traceback, result):
             failure = Settlement(
                 edge=states.FAIL,
                 error=bounded(error),
                 error_class=bounded_error_class(error_class),
                 traceback=traceback,
+                result=result,
                 run=run,
             )
             if definitive or effect.attempts + 1 >= retries.attempts(limits):

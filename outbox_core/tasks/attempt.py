@@ -25,6 +25,7 @@ from outbox_core.tasks.backend import extend_backend
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import collected
+from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.signatures import chord_mark
 from outbox_core.tasks.task import around_body, current_attempt, outbox_of
 
@@ -61,6 +62,13 @@ class Attempt:
         self._replacing = False
         self._chord_results: tuple[ChordResults, list[Any]] | None = None
         self.traced: Any = None
+        self.stored_result = ""
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the body has ended, or will never start, so that what is stored now belongs to the outcome."""
+        before_start_raised = not self._body_started and sys.exception() is not None
+        return self._body_ended or before_start_raised
 
     def load_results(self, chord_id: str) -> list[Any]:
         """Return the results of the chord whose body this task is, and remember them for a retry."""
@@ -110,11 +118,9 @@ class Attempt:
         effect = self.run.effect
         if self._settled or call.tenant_id != effect.tenant_id:
             return False
-        before_start_raised = not self._body_started and sys.exception() is not None
-        ended = self._body_ended or before_start_raised
         if (call.task_id, call.bot_id) == (effect.event_id, effect.bot_id) and not self._replacing:
             self._retry = replace(call, key=None)  # The effect keeps its key and position.
-        elif ended and current_transaction.get() in (None, self._transaction):
+        elif self.is_ending and current_transaction.get() in (None, self._transaction):
             self.run.follow_ons.append(replace(call, follows=True))
         else:
             return False
@@ -164,7 +170,16 @@ class Attempt:
             raise self._lost
         if self._retry is not None and not committed and not isinstance(outcome, Retried | Postponed | Hung):
             # As in Celery, a retry that was sent runs even if the task then failed, or a handler sent it.
-            return Retried(self._retry, outcome if isinstance(outcome, Failed) else Failed(""))
+            outcome = Retried(self._retry, outcome if isinstance(outcome, Failed) else Failed(""))
+        return self._with_result(outcome)
+
+    def _with_result(self, outcome: Outcome) -> Outcome:
+        if not self.stored_result:
+            return outcome
+        if isinstance(outcome, Retried):
+            return replace(outcome, cause=replace(outcome.cause, result=self.stored_result))
+        if isinstance(outcome, Delivered | Dropped | Failed):
+            return replace(outcome, result=self.stored_result)
         return outcome
 
     def _report_rejection(self, context: Context, error: Reject, einfo: Any) -> None:
@@ -215,12 +230,21 @@ class Attempt:
         if not task.transactional or hard is None:
             return self._call(body, hard, soft)
         try:
-            postponed = self.run.transact(hard, lambda: self._call(body, hard, soft))
+            postponed = self.run.transact(hard, lambda: self._call_in_transaction(body, hard, soft))
         except (ClaimLostError, UnclearCommitError) as error:
             self._lost = error
             return Postponed(timedelta(0), str(error))
         self._settled = postponed is None
         return postponed or self._success()
+
+    def _call_in_transaction(self, body: Callable[[], Any], hard: timedelta, soft: timedelta | None) -> Outcome:
+        """Also encode the result, because the outcome is committed before the tracer does that."""
+        outcome = self._call(body, hard, soft)
+        backend = self.task.backend
+        request = self.task.request
+        if isinstance(backend, OutboxBackend) and not request.ignore_result and not self._replacing:
+            backend.store_result(request.id, self._result, states.SUCCESS, request=request)
+        return self._with_result(outcome)
 
     def _call(self, body: Callable[[], Any], hard: timedelta | None, soft: timedelta | None) -> Outcome:
         self._transaction = current_transaction.get()

@@ -31,5 +31,6 @@ def with_hidden_arguments(effect: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a stored effect without the arguments that `argsrepr` or `kwargsrepr` hide."""
     request = read_message(effect.get("message"))
     if "argsrepr" in request or "kwargsrepr" in request:
-        return {**effect, "message": json.dumps(request)}
+        # With `result_extended`, a result also contains them.
+        return {**effect, "message": json.dumps(request), **({"result": "(hidden)"} if "result" in effect else {})}
     return effect

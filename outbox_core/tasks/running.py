@@ -95,6 +95,7 @@ class ClaimedTask:
         self._runtime = runtime
         self._job = job
         self.effect = job.effect
+        self.claim_id = job.claim_id
         self.call = cast("StoredCall", job.effect.call)
         self.follow_ons: list[NewTask] = job.result.follow_ons
         self.exhausted = job.effect.attempts >= runtime.limits.max_effect_attempts

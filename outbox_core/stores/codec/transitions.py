@@ -80,20 +80,29 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
     fields |= _flags(edge) | _ordering(edge)
     if edge is RECLAIM:
         fields |= _reclaim(values)
+    fields |= _given(values)
+    if edge.attempts is Attempts.RESET:
+        fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE"}
+    if edge.remembered:
+        fields["history"] = _history(edge, values)
+    return [{"$set": fields}]
+
+
+def _given(values: TransitionValues) -> dict[str, Any]:
+    """Return the fields that an outcome writes."""
+    fields: dict[str, Any] = {}
     if values.outcome:
         fields["outcome"] = {"$literal": values.outcome}
     if values.error:
         fields |= {"last_error": {"$literal": values.error}, "error_class": {"$literal": values.error_class}}
         fields["traceback"] = {"$literal": values.traceback} if values.traceback else "$$REMOVE"
+    if values.result:
+        fields["result"] = {"$literal": values.result}
     if values.retry is not None:
         fields |= {name: {"$literal": value} for name, value in call_fields(values.retry).items()}
     if values.placement is not None:
         fields |= {name: {"$literal": value} for name, value in values.placement.fields().items()}
-    if edge.attempts is Attempts.RESET:
-        fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE"}
-    if edge.remembered:
-        fields["history"] = _history(edge, values)
-    return [{"$set": fields}]
+    return fields
 
 
 def _reclaim(values: TransitionValues) -> dict[str, Any]:

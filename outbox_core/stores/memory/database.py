@@ -40,6 +40,7 @@ TIME_TO_LIVE = {
     "trigger_effects": ("done_at", DONE_TTL, State.DONE),
     "runs": ("finished_at", RUN_TTL, None),
     "chords": ("expires_at", timedelta(0), None),
+    "results": ("expires_at", timedelta(0), None),
 }
 """The timestamp field, retention period and required state of each TTL index."""
 

@@ -18,6 +18,7 @@ from outbox_core.stores.memory.limiters import MemoryLimiters
 from outbox_core.stores.memory.maintenance import MemoryMaintenance
 from outbox_core.stores.memory.metrics import MemoryMetricsStore
 from outbox_core.stores.memory.pauses import MemoryPauses
+from outbox_core.stores.memory.results import MemoryResults
 from outbox_core.stores.memory.schedules import MemorySchedules
 from outbox_core.stores.memory.search import MemorySearch
 
@@ -54,6 +55,7 @@ class MemoryStore:
         self._clock = local or clock
         self._entropy = entropy
         self.search = MemorySearch(self.database)
+        self.results = MemoryResults(self.database)
         self.limiters = MemoryLimiters(self.database)
         self.schedules = MemorySchedules(self.database)
         self.maintenance = MemoryMaintenance(self.database, limits, entropy)

@@ -42,7 +42,7 @@ _APPLICATION = {
     "update": "pauses",  # A new subscription locks the pauses that apply to it.
     "insert update": "event_sequences lifecycle_sequences trigger_effects chords ordering_keys revocations "
     "boards board_cards",
-    "insert update remove": "trigger_subscriptions schedules",
+    "insert update remove": "trigger_subscriptions schedules results",
 }
 _WORKER = {
     "changeStream": "trigger_effects board_events lifecycle_outbox",

@@ -19,7 +19,7 @@ from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.effects.limits import LIMITER_TTL
-from outbox_core.effects.model import BOARD
+from outbox_core.effects.model import BOARD, TASK
 from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import ConfigurationError
 from outbox_core.lifecycle.consumers import LetterState
@@ -351,6 +351,15 @@ _CHORDS = (
     ),
 )
 
+_RESULTS = (
+    Collection(
+        name="trigger_effects",
+        # A task by its id alone.
+        indexes=(_index("by_task_id", "event_id", partialFilterExpression={"kind": TASK}),),
+    ),
+    Collection(name="results", indexes=(_index("result_ttl", "expires_at", expireAfterSeconds=0),), of_tenant=False),
+)
+
 STEPS = (
     Step(number=1, name="log", collections=_LOG),
     Step(number=2, name="drain", collections=_DRAIN),
@@ -364,6 +373,7 @@ STEPS = (
     Step(number=10, name="activity", collections=_ACTIVITY),
     Step(number=11, name="flow", collections=_FLOW),
     Step(number=12, name="chords", collections=_CHORDS),
+    Step(number=13, name="results", collections=_RESULTS),
 )
 
 

@@ -18,6 +18,7 @@ from outbox_core.stores.mongo.limiters import MongoLimiters
 from outbox_core.stores.mongo.maintenance import MongoMaintenance
 from outbox_core.stores.mongo.metrics import MongoMetricsStore
 from outbox_core.stores.mongo.pauses import MongoPauses
+from outbox_core.stores.mongo.results import MongoResults
 from outbox_core.stores.mongo.schedules import MongoSchedules
 from outbox_core.stores.mongo.search import MongoSearch
 from outbox_core.stores.mongo.sessions import CallersSessions
@@ -47,6 +48,7 @@ class MongoStore:
         self._transactions = MongoTransactions(database, limits, CallersSessions(database, clock))
         self._history = SubscriptionHistory(database)
         self.search = MongoSearch(database)
+        self.results = MongoResults(database)
         self.limiters = MongoLimiters(database)
         self.schedules = MongoSchedules(database)
         self.maintenance = MongoMaintenance(database, limits)

@@ -165,7 +165,7 @@ def test_the_indexes_of_what_is_busy_hold_nothing_that_is_not(databases: Databas
         "_id_": 32,
         "live": 2,
         "queued": 2,
-        **dict.fromkeys(("paused", "blocked", "ordered", "key_held", "key_changed"), 0),
+        **dict.fromkeys(("paused", "blocked", "ordered", "key_held", "key_changed", "by_task_id"), 0),
         "done_ttl": 20,
         "done": 20,
         "dead": 10,
@@ -233,6 +233,7 @@ def test_running_everything_makes_nothing_that_no_step_made(mongo_harness: Mongo
     store.effects.enqueue([NewTask(tenant_id="acme", task_id="t", bot_id="task", message="{}", key=OrderingKey("k"))])
     started = ChordStarted("c", "{}", ["t"])
     store.effects.enqueue([NewTask(tenant_id="acme", task_id="c", bot_id=CHECK, message="{}", chord_write=started)])
+    mongo_harness.store.results.put("key", "{}", None)
     mongo_harness.store.metrics.add({("settled", "done"): 1.0})
     mongo_harness.store.metrics.raised([Raised(alarm="dead_event", subject="acme", text="it broke")])
     written = {name for name in described(mongo_harness.database) if mongo_harness.raw(name)}

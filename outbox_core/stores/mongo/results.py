@@ -1,0 +1,48 @@
+"""What the result backend reads and writes on MongoDB."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.store import StoredValue
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.results import FORGET, RESULTS, TASK_FIELDS, forget_filter, tasks_filter, value_document
+from outbox_core.stores.effects import BY_ID
+from outbox_core.stores.mongo.client import TOLERANT, estimated_now
+from outbox_core.stores.mongo.errors import translated
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import timedelta
+
+    from pymongo.database import Database
+
+
+class MongoResults:
+    """A `ResultStore` on MongoDB."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database.with_options(codec_options=TOLERANT)
+
+    def tasks(self, task_ids: Sequence[str], tenant_id: str | None = None) -> Sequence[Mapping[str, Any]]:
+        query = tasks_filter(task_ids, tenant_id)
+        with translated():
+            return list(self._database[EFFECTS].find(query, TASK_FIELDS, batch_size=len(task_ids) + 1))
+
+    def forget(self, tenant_id: str, task_id: str) -> None:
+        with translated():
+            self._database[EFFECTS].update_many(forget_filter(tenant_id, task_id), FORGET, hint=BY_ID)
+
+    def values(self, keys: Sequence[str]) -> Mapping[str, StoredValue]:
+        with translated():
+            found = self._database[RESULTS].find({"_id": {"$in": list(keys)}}, batch_size=len(keys) + 1)
+            return {one["_id"]: StoredValue(one["value"], one["run"]) for one in found}
+
+    def put(self, key: str, text: str, keep: timedelta | None, run: str = "") -> None:
+        document = value_document(key, StoredValue(text, run), estimated_now(self._database), keep)
+        with translated():
+            self._database[RESULTS].replace_one({"_id": key}, document, upsert=True)
+
+    def delete(self, key: str) -> None:
+        with translated():
+            self._database[RESULTS].delete_one({"_id": key})

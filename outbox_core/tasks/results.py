@@ -1,0 +1,302 @@
+"""The result backend "outbox". A durable task's result is stored in its effect, with the fenced outcome.
+
+Progress, groups and the results of ordinary tasks are values in a collection of their own.
+"""
+
+from __future__ import annotations
+
+import base64
+import logging
+import time
+from collections import defaultdict
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from celery import states
+from celery.backends.base import KeyValueStoreBackend
+from celery.exceptions import TaskRevokedError
+from celery.exceptions import TimeoutError as ResultTimeoutError
+from kombu.exceptions import EncodeError
+
+from outbox_core.common.ids import as_id, join_key, require_id
+from outbox_core.common.limits import DONE_TTL, MAX_TASK_RESULT_BYTES
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.outcomes import CANCELLED, DELIVERED, DISCARDED, DropReason
+from outbox_core.effects.running import current_tenant
+from outbox_core.effects.states import State
+from outbox_core.errors import DefinitiveError, InvalidInputError, TransientError
+from outbox_core.tasks.task import current_attempt
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    from outbox_core.store import ResultStore, StoredValue
+    from outbox_core.tasks.attempt import Attempt
+
+    Meta = dict[str, Any]
+    Row = Mapping[str, Any]
+
+STORE_RESULT = "outbox.store_result"
+
+_logger = logging.getLogger("outbox.results")
+_BASE64 = "base64:"
+_FIRST_POLL_S = 0.01
+_IDS_PER_READ = 10_000
+_REVOKED = frozenset({DropReason.REVOKED, DropReason.EXPIRED, CANCELLED})
+_WITHOUT_RESULT = {DropReason.IGNORED.value: states.IGNORED, DropReason.REPLACED.value: states.STARTED}
+
+
+class OutboxBackend(KeyValueStoreBackend):
+    """Reports the stored state of a durable task, and keeps Celery's usual values for everything else."""
+
+    key_t = str
+    supports_native_join = True
+    supports_autoexpire = True
+    supports_result_compression = True
+    tenant: str | None = None
+
+    def for_tenant(self, tenant: object) -> OutboxBackend:
+        """Return a backend that reads only this tenant's tasks, for ids that several tenants use."""
+        backend = type(self)(app=self.app)
+        backend.tenant = require_id(as_id(tenant), "tenant")
+        return backend
+
+    def as_uri(self, include_password: bool = False) -> str:  # noqa: ARG002, FBT001, FBT002 - Celery's signature
+        """Return the name that a worker shows when it starts."""
+        return "outbox"
+
+    def exception_safe_to_retry(self, exc: BaseException) -> bool:
+        """Tell `result_backend_always_retry` which errors are temporary."""
+        return isinstance(exc, TransientError)
+
+    @property
+    def _store(self) -> ResultStore:
+        results: ResultStore = self.app.outbox.store.results
+        return results
+
+    # Values
+
+    def get(self, key: str) -> str | bytes | None:
+        """Return a value, or None."""
+        value = self._store.values([key]).get(key)
+        return None if value is None else _payload(value.text)
+
+    def set(self, key: str, value: str | bytes) -> None:
+        """Store a value until `result_expires` has passed."""
+        self.put(key, _text(value))
+
+    def put(self, key: str, text: str) -> None:
+        """Like `set`, for a value that is already text."""
+        self._store.put(key, text, timedelta(seconds=self.expires) if self.expires else None)
+
+    def delete(self, key: str) -> None:
+        """Remove a value."""
+        self._store.delete(key)
+
+    # Writing
+
+    def _store_result(
+        self, task_id: Any, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
+    ) -> Any:
+        attempt = current_attempt.get()
+        task_id = as_id(task_id)
+        if attempt is None or attempt.task.app is not self.app:
+            return super()._store_result(task_id, result, state, traceback, request, **options)
+        meta = {**self._get_result_meta(result, state, traceback, request), "task_id": task_id}
+        if task_id == attempt.run.effect.event_id:
+            self._store_own(attempt, meta)
+        elif attempt.is_ending and state in states.PROPAGATE_STATES:
+            # The failure of a later step, or of a chord's body, is stored with this task's outcome.
+            queue = broker_queue(attempt.run.effect.queue) or self.app.conf.task_default_queue
+            with attempt.following():
+                self.app.tasks[STORE_RESULT].apply_async((task_id, self._meta_text(meta)), queue=queue)
+        else:
+            super()._store_result(task_id, result, state, traceback, request, **options)
+        return result
+
+    def _store_own(self, attempt: Attempt, meta: Meta) -> None:
+        """Keep a result for the outcome. Progress is not written to the effect, which could abort its transaction."""
+        attempt.stored_result = self._meta_text(meta)
+        if not attempt.is_ending:
+            run = attempt.run
+            key = self.get_key_for_task(meta["task_id"])
+            self._store.put(key, attempt.stored_result, DONE_TTL, join_key(run.effect.tenant_id, run.claim_id))
+
+    def _meta_text(self, meta: Meta) -> str:
+        try:
+            return _text(self.encode(meta))
+        except EncodeError:
+            if meta["status"] not in states.EXCEPTION_STATES:
+                raise
+        error = DefinitiveError(f"{meta['result']!r:.1000}")
+        return _text(self.encode({**meta, "result": self.prepare_exception(error), "traceback": None}))
+
+    def _forget(self, task_id: Any) -> None:
+        task_id = as_id(task_id)
+        if row := self._rows([task_id]).get(task_id):
+            self._store.forget(row["tenant_id"], task_id)
+        super()._forget(task_id)
+
+    # Reading
+
+    def _get_task_meta_for(self, task_id: Any) -> Meta:
+        task_id = as_id(task_id)
+        return self._read([task_id])[task_id]
+
+    def task_result_exists(self, task_id: Any) -> bool:
+        """Return whether a task has a state other than PENDING."""
+        return bool(self._get_task_meta_for(task_id)["status"] != states.PENDING)
+
+    def _read(self, task_ids: Sequence[str]) -> dict[str, Meta]:
+        rows = self._rows(task_ids)
+        metas = {task_id: self._final(row) for task_id, row in rows.items() if _is_final(row)}
+        keys = {task_id: self.get_key_for_task(task_id) for task_id in task_ids if task_id not in metas}
+        values = self._store.values(list(keys.values())) if keys else {}
+        for task_id, key in keys.items():
+            metas[task_id] = self._current(rows.get(task_id), values.get(key))
+        return {task_id: {**meta, "task_id": task_id} for task_id, meta in metas.items()}
+
+    def _rows(self, task_ids: Sequence[str]) -> dict[str, Row]:
+        """Return the effect of each id that has one: that of the current tenant, or else the only one."""
+        by_id: dict[str, dict[str, Row]] = defaultdict(dict)
+        for row in self._store.tasks(task_ids, self.tenant):
+            by_id[row["event_id"]][row["tenant_id"]] = row
+        rows = {}
+        for task_id, by_tenant in by_id.items():
+            own = by_tenant.get(current_tenant.get())
+            if own is None and len(by_tenant) > 1:
+                raise InvalidInputError(
+                    f"several tenants have a task {task_id}; pass backend=app.backend.for_tenant(...) to AsyncResult"
+                )
+            rows[task_id] = own or next(iter(by_tenant.values()))
+        return rows
+
+    def _final(self, row: Row) -> Meta:
+        """Return the result of a task that has ended. One that was not stored is derived from its outcome."""
+        if row.get("result") == "":
+            return _meta(states.PENDING)
+        outcome = row.get("outcome") if row["state"] == State.DONE else DISCARDED
+        done = {"date_done": row["updated_at"].isoformat()}
+        if outcome in _REVOKED:
+            return _meta(states.REVOKED, TaskRevokedError(outcome), **done)
+        stored = self._decoded(row.get("result"))
+        if outcome == DELIVERED:
+            return stored if stored["status"] in states.READY_STATES else _meta(states.SUCCESS, **done)
+        if stored["status"] == states.FAILURE:
+            return stored
+        return _meta(states.FAILURE, DefinitiveError(row.get("last_error")), traceback=row.get("traceback"), **done)
+
+    def _current(self, row: Row | None, value: StoredValue | None) -> Meta:
+        """Return the state of an ordinary task, of one that has not ended, or of one that left its result to others."""
+        claimed = row is not None and row["state"] == State.CLAIMED
+        if row and value and claimed and value.run == join_key(row["tenant_id"], row["claim_id"]):
+            return self._decoded(value.text)
+        outside = self._decoded(value.text) if value and not value.run else None
+        if row is None:
+            return outside or _meta(states.PENDING)
+        if row["state"] == State.DONE:
+            return outside or self._left_by_run(row)
+        if outside and outside["status"] not in states.READY_STATES:
+            return outside
+        if claimed:
+            return _meta(states.STARTED, {"hostname": row.get("claimed_by")})
+        return self._waiting(row)
+
+    def _waiting(self, row: Row) -> Meta:
+        if row.get("revoked"):
+            return _meta(states.REVOKED, TaskRevokedError(DropReason.REVOKED.value))
+        stored = self._decoded(row.get("result"))
+        return stored if stored["status"] == states.RETRY else _meta(states.PENDING)
+
+    def _left_by_run(self, row: Row) -> Meta:
+        stored = self._decoded(row.get("result"))
+        if row.get("result") is None or stored["status"] == states.RETRY:
+            return _meta(_WITHOUT_RESULT[row["outcome"]])
+        return stored
+
+    def _decoded(self, text: str | None) -> Meta:
+        meta: Meta = self.decode_result(_payload(text)) if text else _meta(states.PENDING)
+        return meta
+
+    # Waiting
+
+    def wait_for_pending(self, result: Any, callback: Any = None, *, propagate: bool = True, **options: Any) -> Any:
+        """Wait for a result. Unlike Celery's other polling backends, this reports progress to `on_message`."""
+        self._ensure_not_eager()
+        for _task_id, meta in self.get_many([result.id], **options):
+            result._maybe_set_cache(meta)  # noqa: SLF001 - as Celery's backends do
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def get_many(
+        self,
+        task_ids: Iterable[Any],
+        timeout: float | None = None,
+        interval: float | None = 0.5,
+        on_message: Callable[[Meta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        **_options: Any,
+    ) -> Iterator[tuple[Any, Meta]]:
+        """Yield each task's id and result when it is ready. Polls quickly at first, and outlasts a failover."""
+        waiting = {as_id(task_id): task_id for task_id in task_ids}
+        reported: dict[str, str] = {}
+        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        pause = _FIRST_POLL_S
+        while True:
+            for task_id, meta in self._poll(list(waiting)):
+                if on_message and meta["status"] != states.PENDING and reported.get(task_id) != repr(meta):
+                    reported[task_id] = repr(meta)
+                    on_message(meta)
+                if meta["status"] in states.READY_STATES:
+                    yield waiting.pop(task_id), meta
+            if not waiting:
+                return
+            if on_interval:
+                on_interval()
+            remaining = deadline - time.monotonic()
+            if remaining <= 0:
+                raise ResultTimeoutError("The operation timed out.")
+            pause = min(1.5 * pause, interval or 0.5)
+            time.sleep(min(pause, remaining))
+
+    def _poll(self, task_ids: Sequence[str]) -> Iterator[tuple[str, Meta]]:
+        for start in range(0, len(task_ids), _IDS_PER_READ):
+            try:
+                metas = self._read(task_ids[start : start + _IDS_PER_READ])
+            except TransientError as error:
+                _logger.warning("results cannot be read, still waiting: %s", error)
+                return
+            yield from metas.items()
+
+
+def _is_final(row: Row) -> bool:
+    return row["state"] == State.FAILED or (row["state"] == State.DONE and row.get("outcome") not in _WITHOUT_RESULT)
+
+
+def _meta(status: str, result: object = None, **fields: Any) -> Meta:
+    return {"status": status, "result": result, "traceback": None, "children": [], **fields}
+
+
+def _text(payload: str | bytes) -> str:
+    if len(payload) > MAX_TASK_RESULT_BYTES:
+        raise EncodeError(f"the result is {len(payload)} bytes, above {MAX_TASK_RESULT_BYTES}; return an id instead")
+    return payload if isinstance(payload, str) else _BASE64 + base64.b64encode(payload).decode()
+
+
+def _payload(text: str) -> str | bytes:
+    return base64.b64decode(text.removeprefix(_BASE64)) if text.startswith(_BASE64) else text
+
+
+def register_backend(app: Any) -> None:
+    from celery.app.backends import BACKEND_ALIASES
+
+    from outbox_core.tasks.builtins import _OwnTask
+
+    BACKEND_ALIASES["outbox"] = "outbox_core.tasks.results:OutboxBackend"
+
+    def _store_result(self, task_id, text):
+        backend = self.attempt.task.backend
+        backend.put(backend.get_key_for_task(task_id), text)
+
+    app.task(name=STORE_RESULT, base=_OwnTask, bind=True, shared=False, ignore_result=True, serializer="json")(
+        _store_result
+    )

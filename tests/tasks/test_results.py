@@ -1,0 +1,293 @@
+"""The result backend "outbox", on both stores and with real workers."""
+
+import os
+import signal
+from contextlib import ExitStack
+from datetime import timedelta
+
+import pytest
+from celery import chord, group, states
+from celery.exceptions import ChordError, Ignore, TaskRevokedError, TimeLimitExceeded
+from celery.exceptions import TimeoutError as ResultTimeoutError
+from kombu.exceptions import EncodeError
+
+from outbox_core.common.limits import MAX_TASK_RESULT_BYTES
+from outbox_core.errors import InvalidInputError, TransientError
+from outbox_core.testing import OutboxTest
+from tests.tasks.deployment import pids
+from tests.tasks.test_canvas import OPERATOR, Shop
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.promise("T11")
+
+
+@pytest.fixture(params=["memory", "mongo"])
+def shop(request, app):
+    app.backend_cls = None
+    app.conf.result_backend = "outbox"
+    vars(app._local).pop("backend", None)
+    with ExitStack() as stack:
+        if request.param == "memory":
+            stack.enter_context(OutboxTest(app=app, bots={}))
+        yield Shop(app)
+
+
+def row(shop, result, tenant="default"):
+    return shop.app.outbox.tenant(tenant).effects.get(f"{tenant}|#task|{result.id}")
+
+
+def state(shop, result):
+    return shop.app.AsyncResult(result.id).state
+
+
+@pytest.mark.parametrize("transactional", [False, True])
+def test_the_result_is_in_the_row_and_appears_only_with_the_outcome(shop, transactional):
+    seen = []
+
+    def report(task):
+        seen.append(task.AsyncResult(task.request.id).state)
+        task.update_state(state="PROGRESS", meta={"done": 3})
+        seen.append(task.AsyncResult(task.request.id).info)
+        return {"total": 7}
+
+    def on_success(task, _value, task_id, *_):
+        seen.append(task.AsyncResult(task_id).state)
+
+    result = shop._task("report", report, transactional=transactional, on_success=on_success).delay()
+    assert result.state == states.PENDING
+    shop.work()
+    assert seen[1:] == [{"done": 3}, states.SUCCESS if transactional else "PROGRESS"]
+    assert seen[0] == states.STARTED
+    assert result.get(1) == {"total": 7}
+    assert result.date_done is not None
+    assert '"total": 7' in row(shop, result)["result"]
+    assert row(shop, result)["claims"] == 1
+
+
+def test_a_failure_is_raised_and_a_replay_replaces_it(shop):
+    shop.broken.add("mail")
+    result = (shop.value.s("mail") | shop.value.s("next") | shop.plain.s("last")).delay()
+    first = result.parent.parent
+    shop.work()
+    for one in (first, result.parent, result):
+        with pytest.raises(OSError, match="mail is down"):
+            shop.app.AsyncResult(one.id).get(1)
+    assert "mail is down" in shop.app.AsyncResult(first.id).traceback
+    shop.broken.clear()
+    shop.app.outbox.replay_letters(shop.effect_id(first.id), **OPERATOR)
+    assert state(shop, first) == states.PENDING
+    shop.work()
+    assert [shop.app.AsyncResult(one.id).get(1) for one in (first, result.parent, result)] == ["mail", "next", "last"]
+
+
+def test_the_failure_of_later_steps_survives_an_outage_of_the_values(shop, monkeypatch):
+    shop.broken.add("mail")
+    result = (shop.value.s("mail") | shop.value.s("next")).delay()
+
+    def unavailable(*_):
+        raise TransientError("no primary")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(type(shop.app.outbox.store.results), "put", unavailable)
+        shop.work()
+    assert state(shop, result) == states.PENDING
+    [waiting] = shop.app.outbox.tenant("default").effects.list(state="pending")
+    shop.app.outbox.run_now(waiting["_id"], **OPERATOR)
+    shop.work()
+    assert state(shop, result) == states.FAILURE
+
+
+def test_a_waiting_retry_shows_its_cause_until_it_is_cancelled(shop):
+    result = shop._task("again", lambda task: task.retry(exc=KeyError("k"), countdown=60)).delay()
+    shop.work()
+    assert (result.state, repr(result.info)) == (states.RETRY, "KeyError('k')")
+    shop.app.outbox.cancel(shop.effect_id(result.id), **OPERATOR)
+    with pytest.raises(TaskRevokedError, match="cancelled"):
+        result.get(1)
+
+
+def test_a_revoked_task_is_revoked_before_and_after_a_worker_drops_it(shop):
+    result = shop.value.apply_async((1,), countdown=60)
+    shop.app.outbox.revoke(result.id)
+    assert state(shop, result) == states.REVOKED
+    shop.work()
+    assert (state(shop, result), shop.runs) == (states.REVOKED, [])
+
+
+def test_an_ignored_result_is_not_stored_but_the_state_is_real(shop):
+    result = shop.value.apply_async(("secret",), ignore_result=True)
+    shop.work()
+    assert "result" not in row(shop, result)
+    assert (state(shop, result), shop.app.AsyncResult(result.id).result) == (states.SUCCESS, None)
+
+
+@pytest.mark.parametrize("name", ["value", "plain"])
+def test_forget_removes_the_result_and_keeps_the_task(shop, name):
+    task = getattr(shop, name)
+    result = task.delay("card 4242")
+    shop.work()
+    assert result.get(1) == "card 4242"
+    result.forget()
+    assert (result.state, result.result) == (states.PENDING, None)
+    if name == "value":
+        assert row(shop, result)["result"] == ""
+        assert task.apply_async(("again",), task_id=result.id).duplicate is True
+
+
+def test_a_task_that_ignores_itself_keeps_its_state_until_another_process_stores_one(shop):
+    def hand_over(task):
+        task.update_state(state="WAITING", meta="for the bank")
+        raise Ignore
+
+    result = shop._task("hand_over", hand_over).delay()
+    shop.work()
+    assert (result.state, result.info) == ("WAITING", "for the bank")
+    shop.app.backend.mark_as_done(result.id, "paid")
+    assert result.get(1) == "paid"
+
+
+def test_a_state_that_the_sender_stores_shows_until_the_task_ends(shop):
+    result = shop.value.delay(1)
+    shop.app.backend.store_result(result.id, None, "SENT")
+    assert result.state == "SENT"
+    shop.work()
+    assert result.get(1) == 1
+
+
+@pytest.mark.parametrize("name", ["value", "plain"])
+def test_a_replaced_task_has_the_result_of_its_replacement(shop, name):
+    result = shop.become.delay(getattr(shop, name).s("new"))
+    shop.work()
+    assert result.get(1) == "new"
+
+
+def test_groups_and_chords_of_both_kinds(shop):
+    members = group(shop.value.s(1), shop.plain.s(2)).delay()
+    members.save()
+    total = chord([shop.value.s(3), shop.plain.s(4)], shop.total.s()).delay()
+    shop.broken.add(5)
+    failed = chord([shop.value.s(5)], shop.total.s()).delay()
+    shop.work()
+    assert shop.app.GroupResult.restore(members.id).get(1) == [1, 2]
+    assert total.get(1) == [3, 4]
+    with pytest.raises(ChordError, match="5 is down"):
+        shop.app.AsyncResult(failed.id).get(1)
+    members.delete()
+    assert shop.app.GroupResult.restore(members.id) is None
+
+
+@pytest.mark.parametrize(
+    ("value", "says"), [(object, "not JSON serializable"), (lambda: "x" * MAX_TASK_RESULT_BYTES, "return an id")]
+)
+def test_a_result_that_cannot_be_stored_is_an_error_and_the_task_is_not_repeated(shop, value, says):
+    result = shop._task("odd", lambda _: value()).delay()
+    shop.work()
+    with pytest.raises(EncodeError, match=says):
+        result.get(1)
+    assert (row(shop, result)["claims"], shop.unfinished()) == (1, {})
+
+
+def test_an_exception_that_is_too_large_is_shortened(shop):
+    def fail(_task):
+        raise ValueError("x" * MAX_TASK_RESULT_BYTES)
+
+    result = shop._task("fail", fail).delay()
+    shop.work()
+    assert (result.state, "ValueError" in str(result.result)) == (states.FAILURE, True)
+
+
+@pytest.mark.parametrize("settings", [{"result_serializer": "pickle"}, {"result_compression": "gzip"}])
+def test_binary_results(app, work, settings):
+    app.backend_cls = "outbox"
+    app.conf.update(result_accept_content=["json", "pickle"], result_extended=True, **settings)
+    vars(app._local).pop("backend", None)
+    result = app.task(name="text")(lambda text: text * 2).delay("é")
+    work()
+    assert (result.get(1), result.name, list(result.args)) == ("éé", "text", ["é"])
+
+
+def test_tenants_with_the_same_task_id_have_their_own_results(shop):
+    results = [shop.value.apply_async((tenant,), task_id="order-17", tenant=tenant) for tenant in ("acme", "globex")]
+    only = shop.value.apply_async(("only",), tenant="acme")
+    shop.work("acme")
+    assert [result.state for result in results] == [states.SUCCESS, states.PENDING]
+    shop.work("globex")
+    assert [result.get(1) for result in results] == ["acme", "globex"]
+    assert shop.app.AsyncResult(only.id).get(1) == "only"
+    with pytest.raises(InvalidInputError, match="for_tenant"):
+        shop.app.AsyncResult("order-17").get(1)
+
+
+def test_waiting_times_out_and_outlasts_a_store_error(shop, monkeypatch):
+    result = shop.value.delay(1)
+    with pytest.raises(ResultTimeoutError):
+        result.get(0.03)
+    shop.work()
+
+    def unavailable(*_):
+        monkeypatch.undo()
+        raise TransientError("no primary")
+
+    monkeypatch.setattr(type(shop.app.outbox.store.results), "tasks", unavailable)
+    messages = []
+    assert result.get(5, on_message=messages.append) == 1
+    assert [(one["task_id"], one["status"]) for one in messages] == [(result.id, states.SUCCESS)]
+
+
+def test_a_run_that_lost_its_claim_changes_neither_the_result_nor_the_progress(app):
+    app.backend_cls = "outbox"
+    seen = []
+
+    @app.task(name="slow", bind=True)
+    def slow(task):
+        if seen:
+            return "second"
+        seen.append("first")
+        kit.advance(timedelta(hours=1))
+        app.outbox.tenant("default").effects.reclaim()
+        task.update_state(state="PROGRESS", meta="stale")
+        seen.append(result.state)
+        kit.outbox.run_slice("default")
+        return "first"
+
+    with OutboxTest(app=app, bots={}) as kit:
+        result = slow.delay()
+        kit.drain_and_run_all()
+        assert (seen, result.get(1)) == (["first", states.PENDING], "second")
+
+
+def test_an_ordinary_result_expires(app):
+    app.backend_cls = "outbox"
+    with OutboxTest(app=app, bots={}) as kit:
+        app.backend.mark_as_done("plain", 1)
+        kit.advance(timedelta(hours=23))
+        assert app.AsyncResult("plain").state == states.SUCCESS
+        kit.advance(timedelta(hours=1))
+        assert app.AsyncResult("plain").state == states.PENDING
+
+
+@pytest.mark.long
+def test_results_survive_a_killed_process_and_a_flushed_broker(deploy):
+    shop = deploy(backend="outbox")
+    shop.worker()
+    total = (shop.add.s(1, 2) | shop.add.s(3)).delay()
+    slow = shop.sleep.delay(2)
+    wait_until(lambda: pids(shop, slow), 30)
+    assert slow.state == states.STARTED
+    os.kill(pids(shop, slow)[0], signal.SIGKILL)
+    shop.app.connection_for_write().default_channel.client.flushall()
+    slow.get(60)
+    assert (total.get(60), len(pids(shop, slow))) == (6, 2)
+    with pytest.raises(TimeLimitExceeded):
+        shop.sleep.apply_async((60,), time_limit=1).get(60)
+
+
+@pytest.mark.long
+def test_an_ordinary_chord_works_with_this_backend(deploy):
+    shop = deploy(backend="outbox")
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write("from celery import Task\n@app.task(base=Task, name='plain')\ndef plain(value): return value\n")
+    shop.worker()
+    plain = shop.app.signature("plain")
+    assert chord([plain.clone((1,)), plain.clone((2,))], plain).delay().get(60) == [1, 2]
+    assert shop.database["trigger_effects"].count_documents({}) == 0
