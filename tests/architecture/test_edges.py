@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.effects.pauses import PauseStore
-from outbox_core.store import Maintenance, Search, Store, TenantGroup
+from outbox_core.store import Maintenance, ResultStore, Search, Store, TenantGroup
 from outbox_core.stores.mongo.finding import WorkFinder
 from outbox_core.telemetry.metrics import MetricsStore
 from tests.harness.faults import port_methods
@@ -158,6 +158,8 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "read",  # Numbers alone.
     }
     assert port_methods(Search) == ("heads", "locate", "owners")  # Names and times only.
+    # Celery finds a result by its task's id alone.
+    assert port_methods(ResultStore) == ("tasks", "forget", "values", "put", "delete")
     assert set(port_methods(PauseStore)) == {
         "pause",  # What its scope names: of all tenants, a bot alone.
         "resume",  # As above.
