@@ -6,6 +6,7 @@ state transition that the store writes.
 
 from __future__ import annotations
 
+import json
 import re
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -15,6 +16,7 @@ from outbox_core.common.ids import dead_event_key, fitting_id, is_id, launch_key
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json
 from outbox_core.effects import states
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.errors import InvariantError
 
@@ -55,6 +57,12 @@ RESTORED = "Restored"
 
 TASK = "task"
 DEFAULT_TENANT = "default"
+
+FAIL_CANVAS = "outbox.fail_canvas"
+"""The task that is stored in place of a follow-on call whose id belongs to a dead letter."""
+
+DISCARDED_CALL = "outbox_discarded"
+"""The field that `FAIL_CANVAS` adds to that call's message: its task id, its bot id and the dead letter's error."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -325,6 +333,12 @@ class NewTask:
     def takes_over(self) -> bool:
         """Whether the call is stored in place of a replaced task with its id."""
         return self.may_exist and (self.follows or self.replaces)
+
+    def failing_canvas(self, task_id: str, error: str) -> NewTask:
+        """Return the call of `FAIL_CANVAS` that stands in for this one, under a new id."""
+        message = json.dumps({**json.loads(self.message), DISCARDED_CALL: [self.task_id, self.bot_id, error]})
+        queue = broker_queue(self.queue)
+        return NewTask(tenant_id=self.tenant_id, task_id=task_id, bot_id=FAIL_CANVAS, message=message, queue=queue)
 
     def revocation_keys(self) -> list[str]:
         """Return the keys under which an earlier revocation of a follow-on task is remembered."""

@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import dead_event_key, join_key, task_key
+from outbox_core.common.payload import stored_text
 from outbox_core.effects import states
 from outbox_core.effects.chords import ChordState, failed_parts, stored_members
 from outbox_core.effects.dead_letters import (
@@ -260,18 +261,27 @@ class BaseEffectStore(ABC):
         return ChordState.ENDED if found[0].get("failed") else ChordState.FAILED
 
     def _parts_of_duplicates(self, tasks: Sequence[NewTask], duplicates: Container[str]) -> list[NewTask]:
-        """Fail the members whose calls were discarded, unless the stored calls report to the same chords."""
-        discarded = [task for task in tasks if task.members and task.task_id in duplicates]
-        by_id = {task_key(task.tenant_id, task.task_id): task for task in discarded}
-        if not by_id:
+        """Return the calls that fail what waits for discarded calls.
+
+        That is each chord to which the stored call does not report and, if it is a dead letter, a follow-on's canvas.
+        """
+        discarded = [task for task in tasks if (task.members or task.follows) and task.task_id in duplicates]
+        keys = [task_key(task.tenant_id, task.task_id) for task in discarded]
+        if not keys:
             return []
-        query = {"_id": {"$in": list(by_id)}, "tenant_id": self._tenants}
+        query = {"_id": {"$in": keys}, "tenant_id": self._tenants}
+        found = self._find(EFFECTS, query, ["members", "state", "last_error"], hint=BY_ID, latest=True)
+        by_id = {stored["_id"]: stored for stored in found}
         parts = []
-        for stored in self._find(EFFECTS, query, ["members"], hint=BY_ID, latest=True):
-            task = by_id[stored["_id"]]
+        for key, task in zip(keys, discarded, strict=True):
+            stored = by_id.get(key)
+            if stored is None:
+                continue
             members = [member for member in task.members if member not in stored_members(stored.get("members"))]
             reason = f"the task id {task.task_id} was stored already"
             parts += failed_parts(self._entropy, task.tenant_id, task.queue, members, reason)
+            if task.follows and stored.get("state") == State.FAILED:
+                parts.append(task.failing_canvas(self._entropy.token(), stored_text(stored, "last_error")))
         return parts
 
     def chord(self, chord_id: str) -> Chord | None:

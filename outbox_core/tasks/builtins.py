@@ -1,12 +1,15 @@
-"""The outbox's own durable tasks, which end chords, publish ordinary follow-on tasks and run maps."""
+"""The outbox's own durable tasks, which end chords and canvases, publish ordinary follow-on tasks and run maps."""
 
 from __future__ import annotations
 
 import inspect
+from contextlib import suppress
 from datetime import timedelta
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+from celery import states
+from celery.app.task import Context
 from celery.canvas import signature
 from celery.exceptions import ChordError, Reject, TaskRevokedError
 from celery.utils.functional import maybe_list
@@ -15,6 +18,7 @@ from kombu.exceptions import OperationalError
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
 from outbox_core.effects.chords import CHECK, END, ChordEnded, ChordState, check_call, task_ids
 from outbox_core.effects.event_loop import run_coroutine
+from outbox_core.effects.model import FAIL_CANVAS
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.calls import ChordResults
@@ -28,6 +32,10 @@ if TYPE_CHECKING:
     from outbox_core.store import TenantStore
     from outbox_core.tasks.attempt import Attempt
 
+MAP = "outbox.map"
+STARMAP = "outbox.starmap"
+ACCUMULATE = "outbox.accumulate"
+
 _NEVER_RAN = {DropReason.REVOKED, DropReason.EXPIRED, CANCELLED}
 
 
@@ -37,13 +45,17 @@ class _OwnTask(DurableTask):
         """Override the application's default and annotations."""
         cls.rate_limit = None
 
-    @property
-    def attempt(self) -> Attempt:
-        """The current run. These tasks call other tasks by name, so a message from the broker is refused."""
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Refuse a message from the broker, because these tasks call other tasks by name."""
         attempt = current_attempt.get()
         if attempt is None or attempt.task is not self:
             raise Reject(f"{self.name} runs only as a stored call", requeue=False)
-        return attempt
+        return super().__call__(*args, **kwargs)
+
+    @property
+    def attempt(self) -> Attempt:
+        """The current run."""
+        return cast("Attempt", current_attempt.get())
 
 
 def register_builtins(app: Any) -> None:
@@ -53,9 +65,10 @@ def register_builtins(app: Any) -> None:
     app.task(name=CHECK, serializer="json", autoretry_for=(TransientError,), **quiet)(_check_chord)
     app.task(name=END, serializer="json", autoretry_for=(TransientError,), **quiet)(_end_chord)
     app.task(name=PUBLISH, autoretry_for=(OperationalError, OSError), retry_backoff_max=30, **quiet)(_publish)
-    app.task(name="outbox.map", **shared)(_map)
-    app.task(name="outbox.starmap", **shared)(_starmap)
-    app.task(name="outbox.accumulate", **shared)(_accumulate)
+    app.task(name=FAIL_CANVAS, serializer="json", **quiet)(_fail_canvas)
+    app.task(name=MAP, **shared)(_map)
+    app.task(name=STARMAP, **shared)(_starmap)
+    app.task(name=ACCUMULATE, **shared)(_accumulate)
 
 
 def _check_chord(self: _OwnTask, chord_id: str) -> None:
@@ -136,6 +149,23 @@ def _dependency_error(app: Any, part: Part) -> ChordError:
     return error
 
 
+def _fail_canvas(self: _OwnTask, task_id: str, bot_id: str, last_error: str) -> None:
+    """Call the error links of a discarded call and fail its later steps, with the failure of its id's dead letter."""
+    handler = self.app.outbox.tasks.get(bot_id)
+    task = handler.task if handler else self
+    call = decode_message(self.attempt.run.call.message, self.app, task.serializer)
+    request = Context(call, id=task_id, task=task.name, delivery_info=self.request.delivery_info)
+    meta = {}
+    with suppress(Exception):  # The backend may be down or disabled.
+        meta = task.backend.get_task_meta(task_id, cache=False)
+    error = meta["result"] if meta.get("status") == states.FAILURE else DefinitiveError(last_error)
+    # Celery cannot store only the later steps' results, and the dead letter's own must stay as it is.
+    result_id = self.request.id if meta.get("status") in states.READY_STATES else task_id
+    store = not request.ignore_result or task.store_errors_even_if_ignored
+    with self.attempt.following():
+        task.backend.mark_as_failure(result_id, error, meta.get("traceback"), request=request, store_result=store)
+
+
 def load_results(app: Any, store: TenantStore, chord_id: str) -> list[Any]:
     """Return the results that a `ChordResults` refers to. Raises DefinitiveError if they have expired."""
     chord = store.effects.chord(chord_id)
@@ -160,7 +190,7 @@ def _decoded(app: Any, text: str) -> Any:
 
 def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[str, Any]) -> None:
     """Publish an ordinary task, now that the write that it had to wait for is committed."""
-    request = self.attempt.task.request  # `attempt` refuses a message from the broker.
+    request = self.request
     request.called_directly = True  # Otherwise Celery records this task as the parent.
     try:
         self.app.send_task(name, args, kwargs, **options)
@@ -173,7 +203,7 @@ def _map(self: _OwnTask, task: Any, it: Any) -> list[Any]:
 
 
 def _starmap(self: _OwnTask, task: Any, it: Any) -> list[Any]:
-    inner = signature(task, app=self.attempt.task.app).type  # `attempt` refuses a message from the broker.
+    inner = signature(task, app=self.app).type
     results = []
     for item in it:
         result = inner(*item)

@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Any
 from celery import signals
 from celery.app import trace
 from celery.app.task import Context
+from celery.utils.collections import ConfigurationView
 from celery.utils.functional import maybe_list
 
 from outbox_core.effects.chords import CHECK, END
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.model import MALFORMED_ROW, task_bot_id
+from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW, task_bot_id
 from outbox_core.effects.outcomes import Dropped, DropReason, Failed
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.attempt import Attempt
@@ -48,6 +49,17 @@ class Exchange:
 
 
 current_exchange: ContextVar[Exchange | None] = ContextVar("outbox_exchange", default=None)
+
+
+class _WithoutDeduplication:
+    """An app as the tracer sees it, which must not skip a task whose result was stored but whose outcome was not."""
+
+    def __init__(self, app: Any) -> None:
+        self._app = app
+        self.conf = ConfigurationView({"worker_deduplicate_successful_tasks": False}, [app.conf])
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._app, name)
 
 
 class AppTasks:
@@ -133,12 +145,15 @@ class Handler:
 
     @cached_property
     def _tracer(self) -> Any:
-        return trace.build_tracer(self.task.name, self.task, hostname=self._worker.hostname, app=self.task.app)
+        app = _WithoutDeduplication(self.task.app)
+        return trace.build_tracer(self.task.name, self.task, hostname=self._worker.hostname, app=app)
 
     def _decode(self, message: str) -> dict[str, Any]:
         if self.task.name in {CHECK, END}:
             # Operators' tools, which have no serializers, also store these. Only their plain arguments are read.
             return {"args": json.loads(message)["args"], "kwargs": {}}
+        if self.task.name == FAIL_CANVAS:  # The rest of the message is the discarded call.
+            return {"args": json.loads(message)[DISCARDED_CALL], "kwargs": {}}
         return decode_message(message, self.task.app, self.task.serializer)
 
     def _request(self, run: ClaimedTask) -> dict[str, Any]:
@@ -162,9 +177,8 @@ class Handler:
             "delivery_info": {
                 "exchange": "",
                 "routing_key": broker_queue(run.effect.queue) or self.task.app.conf.task_default_queue,
-                "priority": stored.get("delivery_info", {}).get("priority"),
-                # If true, the tracer could skip a task whose result was stored but whose follow-on tasks were not.
-                "redelivered": False,
+                "priority": stored.get("delivery_info", {}).get("priority", 0),
+                "redelivered": run.effect.waiting_since is not None or run.effect.attempts > 0,
             },
         }
 

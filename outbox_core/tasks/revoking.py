@@ -8,6 +8,8 @@ from celery.app.control import Control
 from celery.utils.functional import maybe_list
 from celery.utils.imports import symbol_by_name
 
+from outbox_core.tasks.notices import announce_revoked
+
 if TYPE_CHECKING:
     from outbox_core.effects.model import Revoked
 
@@ -16,7 +18,7 @@ class DurableControl(Control):
     """The `app.control` of an app with an outbox."""
 
     def revoke(self, task_id: Any, destination: Any = None, terminate: bool = False, *args: Any, **kwargs: Any) -> Any:  # noqa: FBT001, FBT002 - Celery's signature
-        """Mark durable tasks as revoked, and tell the workers about the others and those to terminate."""
+        """Mark durable tasks as revoked, and tell the workers. Only other tasks and terminating need the broker."""
         task_ids = list(maybe_list(task_id) or ())
         revoked: list[Revoked] = []
         try:
@@ -25,6 +27,8 @@ class DurableControl(Control):
             ordinary = set(map(str, task_ids)) - {task.task_id for task in revoked}
             broadcast = ordinary or kwargs.get("reply") or (terminate and any(task.claimed for task in revoked))
             replies = super().revoke(task_id, destination, terminate, *args, **kwargs) if broadcast else None
+        if revoked and not broadcast:
+            announce_revoked(self.app, [task.task_id for task in revoked], destination)
         return replies
 
 

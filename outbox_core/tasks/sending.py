@@ -13,9 +13,10 @@ from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.backend import extend_backend
-from outbox_core.tasks.builtins import register_builtins
+from outbox_core.tasks.builtins import ACCUMULATE, MAP, STARMAP, register_builtins
 from outbox_core.tasks.calls import build_call, check_follow_ons
 from outbox_core.tasks.canvas import Message, canvas_of, extend_canvas, store_calls
+from outbox_core.tasks.notices import send_sent_event
 from outbox_core.tasks.selection import is_selected
 from outbox_core.tasks.serialization import read_headers
 from outbox_core.tasks.signatures import FOLLOW_ON_OPTIONS, with_tenant
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.tasks.task import DurableTask
 
 _POSITIONAL = ("countdown", "eta", "task_id")
-_MAPS = {"celery.map": "outbox.map", "celery.starmap": "outbox.starmap"}
+_MAPS = {"celery.map": MAP, "celery.starmap": STARMAP}
 
 
 def extend_sending(app: Any) -> None:
@@ -97,7 +98,7 @@ def _builtin(app: Any, name: str, kwargs: Any, options: dict[str, Any], canvas: 
     """Return the durable task that stands in for one of Celery's built-in tasks, or None. Adjusts the options."""
     if name == "celery.accumulate" and canvas is not None:
         options["queue"] = canvas.queue_name
-        return app.tasks["outbox.accumulate"]
+        return app.tasks[ACCUMULATE]
     if name not in _MAPS:
         return None
     inner = app.tasks.get(kwargs["task"]["task"])
@@ -127,6 +128,8 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
         _send_after_publish(task, call, args, kwargs)
     result = _result(app, options.get("result_cls") or task.AsyncResult, call.task_id, options)
     result.duplicate = _is_duplicate(call, duplicates)
+    if app.conf.task_send_sent_event and not result.duplicate and not task.name.startswith("outbox."):
+        send_sent_event(task, call, args, kwargs, options)
     return result
 
 

@@ -5,15 +5,19 @@ from __future__ import annotations
 import logging
 import threading
 from concurrent.futures import Future
+from contextlib import suppress
+from datetime import datetime, timedelta
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from celery.utils.functional import maybe_list
+from celery.worker import state as worker_state
 from celery.worker.control import Panel
 
 from outbox_core.effects.flow import broker_queue
 from outbox_core.errors import OutboxError
 from outbox_core.tasks.display import read_message
+from outbox_core.tasks.notices import STORED
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -37,8 +41,12 @@ def extend_panel() -> None:
 
 def _revoke(original: Callable[..., Any], state: Any, **options: Any) -> Any:
     """Also store the revocation, for senders that have no outbox, such as `celery control` and Flower."""
+    task_ids = maybe_list(options.get("task_id")) or ()
+    if options.get(STORED):  # The worker that claims the call stores its result.
+        worker_state.revoked.update(task_ids)
+        return None
     if service := getattr(state.consumer, "outbox_service", None):
-        _in_thread(partial(_store_revocation, service.outbox, maybe_list(options.get("task_id")) or ()))
+        _in_thread(partial(_store_revocation, service.outbox, task_ids))
     return original(state, **options)
 
 
@@ -78,6 +86,7 @@ def _entry(consumer: Any, document: Mapping[str, Any]) -> dict[str, Any]:
     handler = consumer.app.outbox.tasks.get(str(document.get("bot_id")))
     name = handler.task.name if handler else str(document.get("bot_id"))
     queue = broker_queue(document.get("queue") or "") or consumer.app.conf.task_default_queue
+    priority = call.get("delivery_info", {}).get("priority", 0)
     request = {
         "id": str(document.get("event_id")),
         "name": call.get("shadow") or name,
@@ -87,10 +96,18 @@ def _entry(consumer: Any, document: Mapping[str, Any]) -> dict[str, Any]:
         "hostname": consumer.hostname,
         "time_start": None,
         "acknowledged": False,
-        "delivery_info": {"exchange": "", "routing_key": queue},
+        "delivery_info": {"exchange": "", "routing_key": queue, "priority": priority, "redelivered": False},
         "worker_pid": None,
     }
-    return {"eta": document["not_before"].isoformat(), "priority": 6, "request": request}
+    return {"eta": _eta(call, document["not_before"]), "priority": 6, "request": request}
+
+
+def _eta(call: Mapping[str, Any], due: datetime) -> str:
+    """Return the due time, with the caller's microseconds if it is still the caller's. MongoDB keeps milliseconds."""
+    with suppress(KeyError, TypeError, ValueError):
+        if abs(datetime.fromisoformat(call["eta"]) - due) < timedelta(milliseconds=1):
+            return str(call["eta"])
+    return due.isoformat()
 
 
 def _in_thread(function: Callable[[], Any]) -> Future[Any]:

@@ -78,7 +78,7 @@ class PoolFeeder:
         self.has_processes = isinstance(pool, prefork.TaskPool)
         self.has_limits = self.has_processes or pool.is_green
         self._is_solo = isinstance(pool, solo.TaskPool)
-        self._prefetches = not consumer.app.conf.worker_disable_prefetch
+        self._prefetches = not consumer.app.conf.get("worker_disable_prefetch")
         self._polls_to_skip = 0
         self._buffers_events = self.has_processes and consumer.hub is not None
         self._feeds_at_once = self.has_processes and consumer.hub is not None and self._prefetches

@@ -324,10 +324,11 @@ class EffectRequest(OutboxRequest):
         return str(self._kwargsrepr or _shown(without_object_ids(self.kwargs)))
 
     def info(self, safe: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002 - Celery's signature
-        """Describe the request for `inspect`."""
+        """Describe the request for `inspect`, with `acknowledged` as Celery would report it for a message."""
+        acknowledged = bool(self.time_start) and not self.task.acks_late
         args = self.argsrepr if safe else without_object_ids(self.args)
         kwargs = self.kwargsrepr if safe else without_object_ids(self.kwargs)
-        return {**super().info(safe), "args": args, "kwargs": kwargs}
+        return {**super().info(safe), "args": args, "kwargs": kwargs, "acknowledged": acknowledged}
 
 
 @cache

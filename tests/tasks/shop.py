@@ -165,6 +165,16 @@ def refuse(_self):
     raise Reject("bad input", requeue=False)
 
 
+@task(acks_late=True)
+def requeue(self):
+    note(self, f"redelivered {self.request.delivery_info['redelivered']}")
+    if self.request.retries:
+        return
+    if self.request.delivery_info["redelivered"]:
+        raise self.retry(countdown=0)
+    raise Reject(requeue=True)
+
+
 @task()
 def parent(self):
     return self.app.tasks["request"].delay(names=["parent_id", "root_id"]).id

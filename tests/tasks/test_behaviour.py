@@ -136,6 +136,60 @@ def test_a_revoked_task_does_not_run(shop):
     assert result.state == "REVOKED"
 
 
+def test_inspect_describes_running_scheduled_and_revoked_calls(shop):
+    inspect = shop.app.control.inspect(["main@test"], timeout=30)
+    delivery_info = {"exchange": "", "routing_key": "celery", "priority": 0, "redelivered": False}
+    eta = (datetime.now(UTC) + timedelta(hours=1)).replace(microsecond=123_456)
+    waiting = shop.now.apply_async(eta=eta)
+    running = shop.sleep.delay(2)
+    active, scheduled = {}, {}
+
+    def listed():
+        active.update({one["id"]: one for one in inspect.active()["main@test"]})
+        scheduled.update({one["request"]["id"]: one for one in inspect.scheduled()["main@test"]})
+        return running.id in active and waiting.id in scheduled
+
+    wait_until(listed)
+    assert (active[running.id]["acknowledged"], active[running.id]["delivery_info"]) == (True, delivery_info)
+    assert scheduled[waiting.id]["eta"] == eta.isoformat()
+    assert scheduled[waiting.id]["request"]["delivery_info"] == delivery_info
+    waiting.revoke()
+    wait_until(lambda: waiting.id in inspect.revoked()["main@test"])
+
+
+def test_a_call_can_send_the_task_sent_event(shop, monkeypatch):
+    monkeypatch.setitem(shop.app.conf, "task_send_sent_event", True)
+    events, sent = [], []
+    with shop.app.connection_for_read() as connection:
+        receiver = shop.app.events.Receiver(connection, handlers={"task-sent": events.append})
+        # Redis subscribes in the first iteration, so the first event is missed.
+        receiver.on_iteration = lambda: sent.append(shop.add.delay(1, y=2).id)
+        for _ in receiver.consume(limit=100, timeout=30):
+            if events:
+                break
+    expected = {"root_id": events[0]["uuid"], "name": "add", "args": "(1,)", "kwargs": "{'y': 2}", "retries": 0}
+    expected |= {"parent_id": None, "eta": None, "expires": None, "queue": "celery", "routing_key": "celery"}
+    assert {name: events[0][name] for name in expected} == expected
+    assert events[0]["uuid"] in sent
+
+
+def test_a_requeued_task_is_redelivered_and_its_retry_is_not(shop):
+    result = shop.requeue.delay()
+    result.get(30)
+    seen = [note for note in shop.notes(result) if note.startswith("redelivered")]
+    assert seen == ["redelivered False", "redelivered True", "redelivered False"]
+
+
+def test_a_step_with_the_id_of_a_failed_task_fails_its_chain(shop):
+    failed = shop.automatic.apply_async(("key",))
+    failed.get(30, propagate=False)
+    wait_until(lambda: not hasattr(shop.app, "outbox") or shop.row(failed)["state"] == "failed")
+    step = shop.automatic.si("key").set(task_id=failed.id).on_error(shop.errback.s())
+    with pytest.raises(KeyError):
+        (shop.now.si() | step | shop.now.si()).delay().get(30)
+    wait_until(lambda: "errback KeyError('broken')" in shop.notes(failed))
+
+
 def test_routes_and_the_queue_option_choose_the_worker(shop):
     assert shop.routed.delay().get(30) == ["mail.eu", "mail@test"]
     assert shop.routed.apply_async(queue="celery").get(30) == ["celery", "main@test"]

@@ -2,6 +2,7 @@
 
 from contextlib import ExitStack, closing
 from datetime import timedelta
+from uuid import uuid4
 
 import pytest
 from celery import Celery, Task, chord, group
@@ -10,6 +11,7 @@ from celery.exceptions import ChordError, Reject
 from pymongo import MongoClient
 
 from outbox_core import DurableTask, install
+from outbox_core.errors import DefinitiveError
 from outbox_core.testing import OutboxTest
 from tests.tasks.deployment import published
 
@@ -144,6 +146,25 @@ def test_a_member_whose_id_is_taken_fails_its_chord_but_a_repeated_chord_runs_on
         frozen.delay()
     shop.work()
     assert (shop.ran("errback"), shop.ran("total")) == ([failing.id], [[2]])
+
+
+@pytest.mark.parametrize("forgotten", [False, True])
+def test_a_follow_on_with_the_id_of_a_dead_letter_fails_its_canvas_once(shop, forgotten):
+    shop.broken.add("bad")
+    dead = shop.value.apply_async(("bad",), task_id=f"dead-{uuid4()}")
+    shop.work()
+    if forgotten:
+        dead.forget()
+    step = shop.value.s("again").set(task_id=dead.id).on_error(shop.errback.s())
+    assert step.delay().duplicate
+    result = (shop.value.s(1) | step | shop.value.s(2)).delay()
+    outer = chord([shop.value.s(3) | step | shop.value.s(4)], shop.total.s().on_error(shop.errback.s())).delay()
+    shop.work()
+    assert result.state == outer.state == "FAILURE"
+    assert type(result.result) is (DefinitiveError if forgotten else OSError)
+    assert "bad is down" in str(result.result)
+    assert sorted(shop.ran("errback")) == sorted([dead.id, dead.id, outer.id])
+    assert (sorted(shop.ran("value")), shop.unfinished()) == ([1, 3], {"failed": 1})
 
 
 @pytest.mark.parametrize("how", ["cancel", "revoke", "expire", "reject", "fail"])

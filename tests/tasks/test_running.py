@@ -1,6 +1,7 @@
 """Outcomes, transactions and operator tools for durable tasks."""
 
 import asyncio
+import socket
 import sys
 import threading
 from concurrent import futures
@@ -176,7 +177,7 @@ def test_revoking_drops_a_waiting_task_and_the_retry_of_a_running_one(app, outbo
 
 
 @pytest.mark.usefixtures("outbox")
-@pytest.mark.parametrize(("broker", "order"), [("redis://", [None, 3, 9]), ("amqp://", [9, 3, None])])
+@pytest.mark.parametrize(("broker", "order"), [("redis://", [0, 3, 9]), ("amqp://", [9, 3, 0])])
 def test_a_priority_means_what_it_does_on_the_broker(app, work, broker, order):
     app.conf.broker_url, seen = broker, []
     task = app.task(name="t", bind=True)(lambda self: seen.append(self.request.delivery_info["priority"]))
@@ -319,3 +320,36 @@ def test_a_retry_keeps_the_expiry_unless_it_sets_its_own(app, kit, options, outc
     task = app.task(name="t", bind=True)(lambda self: self.request.retries or self.retry(countdown=50, **options))
     task.apply_async(countdown=50, expires=60)
     assert [(ran.outcome, ran.claims) for ran in kit.run_to_the_end()] == [(outcome, 2)]
+
+
+def test_deduplication_never_skips_a_redelivered_run(app, kit, echo):
+    app.conf.update(task_acks_late=True, worker_deduplicate_successful_tasks=True)
+    app.backend.persistent = True
+    seen = []
+
+    @app.task(name="interrupted", bind=True)
+    def interrupted(self):
+        seen.append(self.request.delivery_info["redelivered"])
+        if len(seen) == 1:
+            self.update_state(state="SUCCESS")
+            raise Reject(requeue=True)
+        return "ran"
+
+    result = (interrupted.s() | echo.s()).delay()
+    kit.run_to_the_end()
+    assert (seen, result.get(1)) == ([False, True], ["ran"])
+
+
+def test_calling_and_revoking_work_while_the_broker_is_down(app, outbox, echo, work, caplog):
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        app.conf.broker_write_url = f"redis://127.0.0.1:{unused.getsockname()[1]}"
+        app._pool = app.amqp._producer_pool = None
+        echo.delay()
+        assert caplog.messages == []
+        app.conf.task_send_sent_event = True
+        echo.delay().revoke()
+    work()
+    assert outbox.tenant("default").effects.counts() == {"done:delivered": 1, "done:revoked": 1}
+    assert "task-sent event was dropped" in caplog.text
+    assert "the revocation is stored" in caplog.text

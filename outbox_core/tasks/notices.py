@@ -1,0 +1,82 @@
+"""Tell monitors and workers about stored calls. The store has the facts, so a broker's failure is only logged."""
+
+from __future__ import annotations
+
+import logging
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from celery.utils.saferepr import saferepr
+
+from outbox_core.common.redaction import redact_value
+from outbox_core.effects.flow import broker_queue
+from outbox_core.tasks.serialization import read_headers, without_object_ids
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.effects.model import NewTask
+    from outbox_core.tasks.task import DurableTask
+
+_logger = logging.getLogger("outbox.run")
+
+STORED = "outbox_stored"
+"""The argument of a `revoke` command which says that its sender has stored the revocation."""
+
+_TIMEOUT_S = 1
+_TIMEOUTS = dict.fromkeys(("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout"), _TIMEOUT_S)
+
+
+def send_sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any, options: Mapping[str, Any]) -> None:
+    """Publish `task-sent`, with the caller's producer and retry policy as in Celery."""
+    app = task.app
+    event = _sent_event(task, call, args, kwargs)
+    retry = app.conf.task_publish_retry if options.get("retry") is None else options["retry"]
+    policy = {**app.conf.task_publish_retry_policy, **(options.get("retry_policy") or {})}
+    try:
+        dispatcher = app.amqp._event_dispatcher  # noqa: SLF001 - the one that ordinary calls use
+        with app.producer_or_acquire(options.get("producer")) as producer:
+            producer.connection.ensure_connection(max_retries=0)  # Publishing would wait for the broker.
+            dispatcher.publish("task-sent", event, producer, retry=retry, retry_policy=policy)
+    except Exception as error:  # noqa: BLE001 - each transport has its own errors
+        _logger.warning("task %s[%s]: its task-sent event was dropped: %r", task.name, call.task_id, error)
+
+
+def _sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any) -> dict[str, Any]:
+    amqp = task.app.amqp
+    headers = read_headers(call.message)
+    expires = headers.get("expires")
+    if isinstance(expires, float):
+        expires = (datetime.now(UTC) + timedelta(seconds=expires)).isoformat()
+    queue = broker_queue(call.queue) or task.app.conf.task_default_queue
+    return {
+        "uuid": call.task_id,
+        "root_id": headers.get("root_id") or call.task_id,
+        "parent_id": headers.get("parent_id"),
+        "name": task.name,
+        "args": headers.get("argsrepr") or _shown(tuple(without_object_ids(args or ())), amqp.argsrepr_maxsize),
+        "kwargs": headers.get("kwargsrepr") or _shown(without_object_ids(kwargs or {}), amqp.kwargsrepr_maxsize),
+        "retries": call.retries,
+        "eta": headers.get("eta"),
+        "expires": expires,
+        "queue": queue,
+        "exchange": "",
+        "routing_key": queue,
+    }
+
+
+def _shown(value: object, max_chars: int) -> str:
+    return str(saferepr(redact_value(value), max_chars))
+
+
+def announce_revoked(app: Any, task_ids: Sequence[str], destination: Any) -> None:
+    """Add stored revocations to the workers' lists. `Control.broadcast` would wait for the broker without a limit."""
+    mailbox = app.control.mailbox
+    command = {"method": "revoke", "arguments": {"task_id": task_ids, STORED: True}, "destination": destination or None}
+    try:
+        with app.connection_for_write(connect_timeout=_TIMEOUT_S, transport_options=_TIMEOUTS) as connection:
+            connection.ensure_connection(max_retries=0)
+            producer = connection.Producer(exchange=mailbox.exchange)
+            producer.publish(command, serializer=mailbox.serializer)
+    except Exception as error:  # noqa: BLE001 - each transport has its own errors
+        _logger.warning("the revocation is stored, but `inspect revoked` will not list it: %r", error)
