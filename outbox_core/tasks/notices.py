@@ -44,6 +44,8 @@ def send_sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any, op
 
 def _sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any) -> dict[str, Any]:
     amqp = task.app.amqp
+    args = redact_value(without_object_ids(args or ()))
+    kwargs = redact_value(without_object_ids(kwargs or {}))
     headers = read_headers(call.message)
     expires = headers.get("expires")
     if isinstance(expires, float):
@@ -54,8 +56,8 @@ def _sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any) -> dic
         "root_id": headers.get("root_id") or call.task_id,
         "parent_id": headers.get("parent_id"),
         "name": task.name,
-        "args": headers.get("argsrepr") or _shown(tuple(without_object_ids(args or ())), amqp.argsrepr_maxsize),
-        "kwargs": headers.get("kwargsrepr") or _shown(without_object_ids(kwargs or {}), amqp.kwargsrepr_maxsize),
+        "args": headers.get("argsrepr") or saferepr(tuple(args), amqp.argsrepr_maxsize),
+        "kwargs": headers.get("kwargsrepr") or saferepr(kwargs, amqp.kwargsrepr_maxsize),
         "retries": call.retries,
         "eta": headers.get("eta"),
         "expires": expires,
@@ -63,10 +65,6 @@ def _sent_event(task: DurableTask, call: NewTask, args: Any, kwargs: Any) -> dic
         "exchange": "",
         "routing_key": queue,
     }
-
-
-def _shown(value: object, max_chars: int) -> str:
-    return str(saferepr(redact_value(value), max_chars))
 
 
 def announce_revoked(app: Any, task_ids: Sequence[str], destination: Any) -> None:
