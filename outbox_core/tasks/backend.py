@@ -116,9 +116,10 @@ class DurableBackend(Backend):
             try:
                 part = Part(mark.chord_id, request.id, True, self._encoded(result, request.chord), root_id=root_id)
             except InvalidInputError as error:
+                problem = f"its result cannot be passed to the chord's body: {error}"
                 if current_attempt.get() is not None:
-                    raise
-                raise EncodeError(str(error)) from error  # Celery's tracer then fails the task.
+                    raise InvalidInputError(problem) from None
+                raise EncodeError(problem) from error  # Celery's tracer then fails the task.
         elif state == states.REVOKED and is_durable(self.app.tasks.get(request.task)):
             return None  # The dispatcher reports it with the outcome. This is the worker's event loop.
         else:

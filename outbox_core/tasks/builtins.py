@@ -23,6 +23,7 @@ from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import PUBLISH
+from outbox_core.tasks.results import STORE_RESULT
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.signatures import chord_mark
 from outbox_core.tasks.task import DurableTask, current_attempt
@@ -66,6 +67,7 @@ def register_builtins(app: Any) -> None:
     app.task(name=END, serializer="json", autoretry_for=(TransientError,), **quiet)(_end_chord)
     app.task(name=PUBLISH, autoretry_for=(OperationalError, OSError), retry_backoff_max=30, **quiet)(_publish)
     app.task(name=FAIL_CANVAS, serializer="json", **quiet)(_fail_canvas)
+    app.task(name=STORE_RESULT, serializer="json", autoretry_for=(TransientError,), **quiet)(_store_result)
     app.task(name=MAP, **shared)(_map)
     app.task(name=STARMAP, **shared)(_starmap)
     app.task(name=ACCUMULATE, **shared)(_accumulate)
@@ -196,6 +198,11 @@ def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[s
         self.app.send_task(name, args, kwargs, **options)
     finally:
         request.called_directly = False
+
+
+def _store_result(self: _OwnTask, task_id: str, text: str) -> None:
+    """Store the failure of a task that will not run, for the result backend "outbox"."""
+    self.backend.put(self.backend.get_key_for_task(task_id), text)
 
 
 def _map(self: _OwnTask, task: Any, it: Any) -> list[Any]:

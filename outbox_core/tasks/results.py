@@ -24,7 +24,7 @@ from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import CANCELLED, DELIVERED, DISCARDED, DropReason
 from outbox_core.effects.running import current_tenant
 from outbox_core.effects.states import State
-from outbox_core.errors import DefinitiveError, InvalidInputError, TransientError
+from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError, TransientError
 from outbox_core.tasks.task import current_attempt
 
 if TYPE_CHECKING:
@@ -71,6 +71,8 @@ class OutboxBackend(KeyValueStoreBackend):
 
     @property
     def _store(self) -> ResultStore:
+        if not hasattr(self.app, "outbox"):
+            raise ConfigurationError('the result backend "outbox" needs install(app), also to read results')
         results: ResultStore = self.app.outbox.store.results
         return results
 
@@ -284,19 +286,3 @@ def _text(payload: str | bytes) -> str:
 
 def _payload(text: str) -> str | bytes:
     return base64.b64decode(text.removeprefix(_BASE64)) if text.startswith(_BASE64) else text
-
-
-def register_backend(app: Any) -> None:
-    from celery.app.backends import BACKEND_ALIASES
-
-    from outbox_core.tasks.builtins import _OwnTask
-
-    BACKEND_ALIASES["outbox"] = "outbox_core.tasks.results:OutboxBackend"
-
-    def _store_result(self, task_id, text):
-        backend = self.attempt.task.backend
-        backend.put(backend.get_key_for_task(task_id), text)
-
-    app.task(name=STORE_RESULT, base=_OwnTask, bind=True, shared=False, ignore_result=True, serializer="json")(
-        _store_result
-    )

@@ -80,7 +80,7 @@ def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
 
 
 def _unknown(name: str) -> PassedOver:
-    return PassedOver(f"this worker does not know the task {name!r}")
+    return PassedOver(f"this worker does not know the task {name!r} as a durable one")
 
 
 class ClaimedTask:

@@ -17,6 +17,7 @@ from outbox_core.tasks.builtins import ACCUMULATE, MAP, STARMAP, register_builti
 from outbox_core.tasks.calls import build_call, check_follow_ons
 from outbox_core.tasks.canvas import Message, canvas_of, extend_canvas, store_calls
 from outbox_core.tasks.notices import send_sent_event
+from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.selection import is_selected
 from outbox_core.tasks.serialization import read_headers
 from outbox_core.tasks.signatures import FOLLOW_ON_OPTIONS, with_tenant
@@ -127,6 +128,8 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
     if signals.after_task_publish.receivers and not task.name.startswith("outbox."):
         _send_after_publish(task, call, args, kwargs)
     result = _result(app, options.get("result_cls") or task.AsyncResult, call.task_id, options)
+    if call.may_exist and isinstance(task.backend, OutboxBackend):  # Another tenant may have chosen the same id.
+        result.backend = task.backend.for_tenant(call.tenant_id)
     result.duplicate = _is_duplicate(call, duplicates)
     if app.conf.task_send_sent_event and not result.duplicate and not task.name.startswith("outbox."):
         send_sent_event(task, call, args, kwargs, options)

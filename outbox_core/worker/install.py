@@ -24,7 +24,6 @@ from outbox_core.handlers import import_from_here, load_bots, observers, registr
 from outbox_core.outbox import Outbox
 from outbox_core.settings import load_settings
 from outbox_core.tasks.handler import AppTasks
-from outbox_core.tasks.results import register_backend
 from outbox_core.tasks.revoking import extend_control
 from outbox_core.tasks.selection import durable_names, parse_patterns, patterns_of, select_tasks, unused_patterns
 from outbox_core.tasks.sending import extend_sending
@@ -163,7 +162,6 @@ class Installation:
         app.outbox_installation = self
         extend_sending(app)
         extend_control(app)
-        register_backend(app)
 
     def without_workers(self, queues: Sequence[str], *, own: bool = False) -> list[str] | None:
         """Return the queues that no worker consumes, also checking the outbox's `own` if asked.

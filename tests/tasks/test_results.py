@@ -6,13 +6,13 @@ from contextlib import ExitStack
 from datetime import timedelta
 
 import pytest
-from celery import chord, group, states
+from celery import Celery, chord, group, states
 from celery.exceptions import ChordError, Ignore, TaskRevokedError, TimeLimitExceeded
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from kombu.exceptions import EncodeError
 
 from outbox_core.common.limits import MAX_TASK_RESULT_BYTES
-from outbox_core.errors import InvalidInputError, TransientError
+from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError
 from outbox_core.testing import OutboxTest
 from tests.tasks.deployment import pids
 from tests.tasks.test_canvas import OPERATOR, Shop
@@ -291,3 +291,8 @@ def test_an_ordinary_chord_works_with_this_backend(deploy):
     plain = shop.app.signature("plain")
     assert chord([plain.clone((1,)), plain.clone((2,))], plain).delay().get(60) == [1, 2]
     assert shop.database["trigger_effects"].count_documents({}) == 0
+
+
+def test_without_install_the_backend_says_so():
+    with pytest.raises(ConfigurationError, match=r"install\(app\)"):
+        Celery(backend="outbox", set_as_current=False).AsyncResult("id").get(1)
