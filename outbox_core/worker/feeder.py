@@ -155,7 +155,11 @@ class PoolFeeder:
         if self.is_stopping():
             return 0
         autoscaler = self.consumer.controller.autoscaler
-        return int(autoscaler.max_concurrency if autoscaler else self.consumer.pool.num_processes)
+        if autoscaler:
+            return int(autoscaler.max_concurrency)
+        pool = self.consumer.pool
+        # In Celery 5.5, a gevent pool's `num_processes` counts only the running greenlets.
+        return int(pool.limit if pool.is_green else pool.num_processes)
 
     def _ordinary(self) -> int:
         return max(0, len(state.reserved_requests) - len(self._requests))
