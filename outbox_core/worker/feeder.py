@@ -299,7 +299,11 @@ class PoolFeeder:
         written = [result for result in unaccepted if getattr(result, "_write_to", None) is not None]
         for result in written:
             result._accepted = True  # noqa: SLF001 - its process has it, and is about to say so
+        running = [one.pool_result for one in list(self._requests) if one.time_start and self.has_processes]
         flush()
+        for result in [*running, *written]:
+            if not result.ready():
+                result._cache[result._job] = result  # noqa: SLF001 - Celery 5.5 also forgets the running jobs
         for result in written:
             result._accepted = bool(result.worker_pids())  # noqa: SLF001 - as above
         for request in list(self._requests):

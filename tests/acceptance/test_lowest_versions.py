@@ -37,6 +37,7 @@ def test_commands_and_workers_run_on_the_lowest_versions(tmp_path, monkeypatch, 
         run(outbox, *command.split(), "--tenant", "acme")
     files = [f"tests/acceptance/test_{name}.py" for name in ("end_to_end", "broker_urls", "host_application")]
     files += ["tests/flower/test_routes.py", "tests/worker/test_task_events.py"]
+    files += ["tests/tasks/test_recovery.py::test_a_task_that_is_running_when_the_broker_stops_is_settled"]
     files += ["tests/tasks/test_calls.py", "tests/tasks/test_behaviour.py", "-k", "not rabbitmq and not plain"]
     run(python, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", *files)
     run(python, "-m", "examples.demo")

@@ -176,6 +176,17 @@ def test_work_continues_while_the_broker_is_down(deploy, pool):
     assert worker.poll() is None
 
 
+def test_a_task_that_is_running_when_the_broker_stops_is_settled(deploy):
+    shop = deploy(backend=None)
+    worker = shop.worker("-c1")
+    result = shop.sleep.delay(3)
+    started(shop, result)
+    shop.redis.kill()
+    wait_until(lambda: shop.row(result)["state"] == "done")
+    assert "Connection to broker lost" in worker.log.read_text()
+    assert len(pids(shop, result)) == 1
+
+
 def test_the_pool_survives_kills_while_it_is_registered_again(deploy):
     shop = deploy(backend=None)
     worker = shop.worker("-c4", OUTBOX_MAX_EFFECT_ATTEMPTS="100")
