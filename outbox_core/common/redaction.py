@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+MAX_ARGUMENT_DEPTH = 200
+"""Workers and monitors walk a task's arguments recursively, within Python's limit of 1,000 frames."""
+
 REDACTED = "***"
 SHORTEST_SECRET = 8
 """Shorter secrets are not searched for, because they would match harmless words."""
@@ -74,14 +77,20 @@ def redact(text: str) -> str:
     return _SIGNING_SECRET.sub(REDACTED, text) if "whsec_" in text else text
 
 
-def redact_value(value: object, key: object = "") -> object:
-    """Redact a payload for display. Also hides the values of keys such as `password`, and a webhook `url`'s path."""
+def redact_value(value: object, key: object = "", within: tuple[int, ...] = ()) -> object:
+    """Redact a payload for display. Also hides the values of keys such as `password`, and a webhook `url`'s path.
+
+    `within` has the ids of the enclosing containers, to cut off cycles and very deep values.
+    """
     if _SENSITIVE_KEY.search(str(key)):
         return REDACTED
+    if id(value) in within or len(within) > MAX_ARGUMENT_DEPTH + 1:
+        return "..."
+    within = (*within, id(value))
     if isinstance(value, Mapping):
-        return {redact(str(name)): redact_value(item, name) for name, item in value.items()}
+        return {redact(str(name)): redact_value(item, name, within) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [redact_value(item) for item in value]
+        return [redact_value(item, "", within) for item in value]
     if isinstance(value, str):
         return redact(_URL_PATH.sub(rf"\1{REDACTED}", value) if key == "url" else value)
     return value

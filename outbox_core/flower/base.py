@@ -164,7 +164,7 @@ class Page(BaseHandler):
     def operator(self) -> str:
         """The name to audit, or "" if this request may change nothing."""
         options = self.application.options
-        if getattr(options, "read_only", False) or not self.current_user:
+        if options.read_only or not self.current_user:
             return ""
         if options.auth:
             return str(self.current_user)

@@ -24,6 +24,7 @@ from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import PUBLISH
 from outbox_core.tasks.results import STORE_RESULT
+from outbox_core.tasks.running import UNKNOWN
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.signatures import chord_mark
 from outbox_core.tasks.task import DurableTask, current_attempt
@@ -68,6 +69,7 @@ def register_builtins(app: Any) -> None:
     app.task(name=PUBLISH, autoretry_for=(OperationalError, OSError), retry_backoff_max=30, **quiet)(_publish)
     app.task(name=FAIL_CANVAS, serializer="json", **quiet)(_fail_canvas)
     app.task(name=STORE_RESULT, serializer="json", autoretry_for=(TransientError,), **quiet)(_store_result)
+    app.task(name=UNKNOWN, serializer="json", **shared)(_unknown)
     app.task(name=MAP, **shared)(_map)
     app.task(name=STARMAP, **shared)(_starmap)
     app.task(name=ACCUMULATE, **shared)(_accumulate)
@@ -203,6 +205,11 @@ def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[s
 def _store_result(self: _OwnTask, task_id: str, text: str) -> None:
     """Store the failure of a task that will not run, for the result backend "outbox"."""
     self.backend.put(self.backend.get_key_for_task(task_id), text)
+
+
+def _unknown(self: _OwnTask, *_args: Any, **_kwargs: Any) -> None:
+    """Stand in for a task that this worker lacks, so that Celery can be told of its revoked or expired calls."""
+    raise Reject(f"{self.name} cannot be called", requeue=False)
 
 
 def _map(self: _OwnTask, task: Any, it: Any) -> list[Any]:

@@ -16,7 +16,7 @@ from outbox_core.effects.model import NewTask, task_bot_id
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.display import ENCODED
 from outbox_core.tasks.routing import routed
-from outbox_core.tasks.serialization import EMBEDDED, encode_message
+from outbox_core.tasks.serialization import EMBEDDED, encode_message, require_shallow
 from outbox_core.tasks.signatures import chord_members, walk
 from outbox_core.tasks.task import is_durable, outbox_of
 
@@ -127,6 +127,7 @@ def _members(tenant_id: str, task_id: str, options: Mapping[str, Any]) -> tuple[
 
 def _checked(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the routed options of a call, after checking them and its follow-on tasks."""
+    require_shallow(args, kwargs, given.get("headers"))
     options = routed(task, args, kwargs, given)
     if "task_id" in options:
         require_event_id(as_id(options["task_id"]), "task_id")

@@ -16,7 +16,7 @@ def read_message(message: object) -> dict[str, Any]:
     """Read a stored call for display. `argsrepr` and `kwargsrepr` replace the arguments, which they exist to hide."""
     try:
         request = dict(json.loads(str(message), object_hook=lambda value: value.get("__value__", value)))
-    except (ValueError, TypeError):
+    except (ValueError, TypeError, RecursionError):
         return {}
     encoded = request.pop(ENCODED, None)
     for name in ("args", "kwargs"):

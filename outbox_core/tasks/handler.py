@@ -8,7 +8,6 @@ import logging
 import socket
 from contextvars import ContextVar
 from dataclasses import dataclass
-from datetime import datetime, timedelta
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -25,6 +24,7 @@ from outbox_core.effects.outcomes import Dropped, DropReason, Failed
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.attempt import Attempt
 from outbox_core.tasks.calls import RESULTS_OF, build_call
+from outbox_core.tasks.running import drop_reason, expiry
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.task import is_durable
 
@@ -135,10 +135,12 @@ class Handler:
         """Return the call's request, or its outcome if it is unreadable, revoked or expired."""
         try:
             request = self._request(run)
-            expired = bool(request.get("expires")) and datetime.fromisoformat(request["expires"]) <= run.now()
+            expires = expiry(run.effect, request.get("expires"))
+            expired = expires is not None and expires <= run.now()
             revoked = run.call.revoked or (check_stamps and _has_revoked_stamp(request))
         except Exception as error:  # noqa: BLE001 - decoders of registered types are user code
-            return unreadable(error)
+            reason = drop_reason(run.effect, run.now())
+            return self._drop(Context(id=run.effect.event_id), reason) if reason else unreadable(error)
         if revoked or expired:
             return self._drop(Context(request), DropReason.REVOKED if revoked else DropReason.EXPIRED)
         return request
@@ -159,8 +161,8 @@ class Handler:
     def _request(self, run: ClaimedTask) -> dict[str, Any]:
         stored = self._decode(run.call.message)
         task_id = run.effect.event_id
-        if isinstance(seconds := stored.get("expires"), float):
-            stored["expires"] = (run.effect.created_at + timedelta(seconds=seconds)).isoformat()
+        if expires := expiry(run.effect, stored.get("expires")):
+            stored["expires"] = expires.isoformat()
         return {
             "root_id": task_id,
             "ignore_result": self.task.ignore_result,

@@ -2,28 +2,31 @@
 
 from __future__ import annotations
 
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from outbox_core.effects.flow import Placement, limited_bot, limited_queue
-from outbox_core.effects.outcomes import Hung, PassedOver, Paused, Rerouted
+from outbox_core.effects.outcomes import Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
 from outbox_core.effects.pauses import holds
 from outbox_core.effects.running import acting_for, contended, running
 from outbox_core.errors import EventConflictError, TransientError, UnclearCommitError
 from outbox_core.events.transaction import claim_transaction, commit_outcome
+from outbox_core.tasks.display import read_message
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from contextlib import AbstractContextManager
-    from datetime import datetime, timedelta
 
     from outbox_core.common.system import SoftLimit
     from outbox_core.effects.flow import Flow
     from outbox_core.effects.job import Job, Stores
-    from outbox_core.effects.model import NewTask, StoredCall
+    from outbox_core.effects.model import Effect, NewTask, StoredCall
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
+
+UNKNOWN = "outbox.unknown"
 
 
 class TaskHandler(Protocol):
@@ -57,10 +60,11 @@ class Tasks(Protocol):
 def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
     """Return the outcome of a task that must not run here and now."""
     effect = job.effect
-    revoked = effect.call is not None and effect.call.revoked
-    if holds(pauses, effect.sub_id, effect.bot_id) and not revoked:
+    handler = handler_of(runtime, job)
+    if effect.call is not None and effect.call.revoked:
+        return Dropped(DropReason.REVOKED) if handler is None else None
+    if holds(pauses, effect.sub_id, effect.bot_id):
         return Paused()
-    handler = runtime.tasks.get(effect.bot_id)
     if handler is None:
         return _unknown(effect.bot_id)
     if effect.attempts > runtime.limits.max_effect_attempts:  # Even its failure handlers ended their process.
@@ -72,11 +76,39 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
 
 def run_task(stores: Stores, runtime: Runtime, job: Job) -> Outcome:
     """Run a task that has passed `check_task`."""
-    handler = runtime.tasks.get(job.effect.bot_id)
+    handler = handler_of(runtime, job)
     if handler is None:
         return _unknown(job.effect.bot_id)
     with acting_for(job.effect.tenant_id):
         return handler.run(ClaimedTask(stores, runtime, job))
+
+
+def handler_of(runtime: Runtime, job: Job) -> TaskHandler | None:
+    """Return the handler of a task. A stand-in drops a revoked or expired call whose task this process lacks."""
+    handler = runtime.tasks.get(job.effect.bot_id)
+    if handler is None and drop_reason(job.effect, job.now()):
+        return runtime.tasks.get(UNKNOWN)
+    return handler
+
+
+def drop_reason(effect: Effect, now: datetime) -> DropReason | None:
+    """Return why a call must not run, without decoding its arguments."""
+    call = cast("StoredCall", effect.call)
+    if call.revoked:
+        return DropReason.REVOKED
+    try:
+        expires = expiry(effect, read_message(call.message).get("expires"))
+        expired = expires is not None and expires <= now
+    except (TypeError, ValueError, OverflowError):
+        return None
+    return DropReason.EXPIRED if expired else None
+
+
+def expiry(effect: Effect, stored: Any) -> datetime | None:
+    """Read a call's `expires`, which is a time, or the seconds from its creation."""
+    if isinstance(stored, float):
+        return effect.created_at + timedelta(seconds=stored)
+    return datetime.fromisoformat(stored) if stored else None
 
 
 def _unknown(name: str) -> PassedOver:

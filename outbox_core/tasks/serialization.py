@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from bson import ObjectId
@@ -11,15 +12,17 @@ from kombu import serialization
 from kombu.exceptions import ContentDisallowed, EncodeError, SerializerNotInstalled
 from kombu.utils import json as celery_json
 
+from outbox_core.common.redaction import MAX_ARGUMENT_DEPTH
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.display import ENCODED
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
 EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
 """The fields of a request that hold signatures. As in Celery, they are encoded with the arguments."""
 
+_CONTAINERS = (list, tuple, dict)
 _JSON = "application/json"
 _UNSIGNED = frozenset({"json", "pickle", "msgpack", "yaml"})
 
@@ -109,12 +112,28 @@ def decode_message(text: str, app: Any, serializer: str) -> dict[str, Any]:
     return {**request, **{name: embedded.get(name) for name in EMBEDDED}, "args": args, "kwargs": kwargs}
 
 
-def without_object_ids(value: Any) -> Any:
+def require_shallow(*values: object) -> None:
+    """Raise InvalidInputError if an item of one of these lists or dicts is nested deeper than MAX_ARGUMENT_DEPTH."""
+    seen: set[int] = set()
+    level: Iterable[Any] = values
+    for _ in range(MAX_ARGUMENT_DEPTH + 2):
+        containers = {id(one): one for one in level if isinstance(one, _CONTAINERS) and id(one) not in seen}
+        if not containers:
+            return
+        seen.update(containers)
+        level = chain.from_iterable(one.values() if isinstance(one, dict) else one for one in containers.values())
+    raise InvalidInputError(f"an argument or header is nested deeper than {MAX_ARGUMENT_DEPTH} levels; flatten it")
+
+
+def without_object_ids(value: Any, within: tuple[int, ...] = ()) -> Any:
     """Return decoded arguments with each ObjectId as a string, which Celery's own serializer accepts."""
+    if id(value) in within or len(within) > MAX_ARGUMENT_DEPTH + 1:  # A pickled cycle, or an earlier release's call.
+        return "..."
+    within = (*within, id(value))
     if isinstance(value, dict):
-        return {key: without_object_ids(item) for key, item in value.items()}
+        return {key: without_object_ids(item, within) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [without_object_ids(item) for item in value]
+        return [without_object_ids(item, within) for item in value]
     return str(value) if isinstance(value, ObjectId) else value
 
 

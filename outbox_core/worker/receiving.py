@@ -20,7 +20,7 @@ from outbox_core.errors import BotOverstayedError
 from outbox_core.events.launching import EventJob, bot_of
 from outbox_core.tasks.attempt import Attempt, time_limits
 from outbox_core.tasks.handler import unreadable
-from outbox_core.tasks.running import ClaimedTask
+from outbox_core.tasks.running import ClaimedTask, handler_of
 from outbox_core.worker.request import CallRequest, EffectRequest, request_class
 from outbox_core.worker.scope import handler_task
 
@@ -66,7 +66,7 @@ class Receiver:
         return None
 
     def _for_task(self, job: Job) -> EffectRequest | Outcome:
-        handler = cast("Handler", self._tasks.get(job.effect.bot_id))  # The job has passed `check_task`.
+        handler = cast("Handler", handler_of(self._outbox.runtime, job))  # The job has passed `check_task`.
         task = handler.task
         feeder = self._feeder
         run = ClaimedTask(self._outbox.tenant, self._outbox.runtime, job)

@@ -261,3 +261,11 @@ def test_a_confirmation_names_the_bot_and_warns_about_an_unknown_one(app, flower
     assert "<dd>mail</dd>" in loaded(client, f"/outbox/action?do=discard&id={letter.letter_id}")
     pages = [loaded(client, f"/outbox/action?do=pause&kind=bot&name={name}") for name in ("typo", "outbox.prune")]
     assert ["Check its spelling" in page for page in pages] == [True, False]
+
+
+@pytest.mark.parametrize("depth", [900, 5_000])
+def test_a_deeply_nested_call_of_an_earlier_release_has_a_page(app, depth):
+    message = '{"kwargs":{},"args":' + "[" * depth + "]" * depth + "}"
+    app.outbox.enqueue(NewTask(tenant_id="acme", task_id="deep", bot_id="echo", message=message))
+    with serving(app) as client:
+        assert "echo" in loaded(client, "/outbox/effect?id=acme|%23task|deep")

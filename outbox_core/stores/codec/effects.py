@@ -15,6 +15,7 @@ from outbox_core.common.ids import TASKS, split_key, task_key
 from outbox_core.common.limits import MAX_RESULT_BYTES
 from outbox_core.common.payload import json_bytes, stored_text
 from outbox_core.effects.chords import stored_members
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import LAUNCH, TASK, Effect, StoredCall, key_of
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
@@ -163,7 +164,7 @@ def task_document(task: NewTask, now: datetime, revocations: Container[object], 
     if task.members:
         document["members"] = [list(member) for member in task.members]
     if any(key in revocations for key in task.revocation_keys()):
-        document["revoked"] = True
+        document |= {"revoked": True, "not_before": now, "queue": broker_queue(task.queue) or None}
     return document
 
 

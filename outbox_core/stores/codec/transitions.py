@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import RESTORED
 from outbox_core.effects.states import RECLAIM, REPLAY, UNBLOCK, Attempts, Edge, Fence, Flag, Guard, NotBefore, State
 from outbox_core.errors import InvariantError
@@ -36,8 +37,14 @@ MALFORMED = {
 _DUE_UNLESS_CLAIMED = {
     "$cond": [{"$eq": ["$state", State.CLAIMED.value]}, "$not_before", {"$min": ["$not_before", NOW]}]
 }
-REVOKE = [{"$set": {"revoked": True, "not_before": _DUE_UNLESS_CLAIMED}}]
-"""The update that revokes a task. It keeps its state, and a waiting one becomes due so that a worker drops it."""
+_PENDING_IF_PAUSED = {"$cond": [{"$eq": ["$state", State.PAUSED.value]}, State.PENDING.value, "$state"]}
+
+
+def revoke_update(queue: str) -> list[dict[str, Any]]:
+    """Return the update that revokes a task of a stored queue. It then waits for neither its time nor its limits."""
+    unlimited = {"$literal": broker_queue(queue) or None}
+    fields = {"revoked": True, "not_before": _DUE_UNLESS_CLAIMED, "state": _PENDING_IF_PAUSED, "queue": unlimited}
+    return [{"$set": fields}]
 
 
 def edge_filter(
@@ -100,6 +107,7 @@ def _given(values: TransitionValues) -> dict[str, Any]:
         fields["result"] = {"$literal": values.result}
     if values.retry is not None:
         fields |= {name: {"$literal": value} for name, value in call_fields(values.retry).items()}
+        fields["queue"] = {"$cond": ["$revoked", "$queue", fields["queue"]]}
     if values.placement is not None:
         fields |= {name: {"$literal": value} for name, value in values.placement.fields().items()}
     return fields
@@ -169,7 +177,7 @@ def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401 - 
             # An effect claimed by an older version may lack due_at. It then waits for its lease to expire.
             return {"$ifNull": ["$due_at", "$not_before"]}
         case NotBefore.DELAY:
-            return deadline
+            return {"$cond": ["$revoked", NOW, deadline]}
         case NotBefore.LEASE:
             # A renewal never shortens a lease.
             return deadline if edge.fence is Fence.MINT else {"$max": ["$not_before", deadline]}

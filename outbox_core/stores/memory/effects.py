@@ -13,6 +13,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects import states
 from outbox_core.effects.chords import without_needless_checks
 from outbox_core.effects.dead_letters import REPAIRED, LetterGroup, kind_of_effect, order_of, repaired_detail
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import Claim, Enqueued, Revoked, Unblocked
 from outbox_core.effects.order import batchable_ids, candidate_limit, in_run_order, select_candidates
 from outbox_core.effects.outcomes import DropReason, TransitionValues
@@ -37,7 +38,7 @@ from outbox_core.stores.codec.effects import (
     run_filter,
     task_document,
 )
-from outbox_core.stores.codec.transitions import REVOKE, edge_filter, edge_update
+from outbox_core.stores.codec.transitions import edge_filter, edge_update, revoke_update
 from outbox_core.stores.effects import CLAIM_ORDER, BaseEffectStore, ids_of
 from outbox_core.stores.memory.audit import MemoryAuditLog
 from outbox_core.stores.memory.database import inside, storable_document
@@ -136,9 +137,10 @@ class MemoryEffectStore(BaseEffectStore):
             for task_id in sorted(set(task_ids)):
                 task = self._own(EFFECTS, task_key(self._tenant, task_id))
                 if task is not None and task["state"] in UNFINISHED:
-                    self._database.put(EFFECTS, updated(task, REVOKE, self._database.clock.now()))
+                    queue = broker_queue(stored_text(task, "queue"))
+                    self._database.put(EFFECTS, updated(task, revoke_update(queue), self._database.clock.now()))
                     claimed = task["state"] == State.CLAIMED
-                    revoked.append(Revoked(self._tenant, task_id, task.get("queue") or "", claimed))
+                    revoked.append(Revoked(self._tenant, task_id, queue, claimed))
         return revoked
 
     # Claiming

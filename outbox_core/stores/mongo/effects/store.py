@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.ids import require_own, split_key, task_key
-from outbox_core.common.payload import json_bytes
+from outbox_core.common.payload import json_bytes, stored_text
 from outbox_core.effects.chords import without_needless_checks
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import Enqueued, Revoked
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
 from outbox_core.stores.codec.chords import CHORDS, chord_updates
 from outbox_core.stores.codec.effects import EFFECTS, effect_document, task_document
-from outbox_core.stores.codec.transitions import REVOKE
+from outbox_core.stores.codec.transitions import revoke_update
 from outbox_core.stores.effects import BY_ID
 from outbox_core.stores.mongo.client import TOLERANT, database_of, estimated_now
 from outbox_core.stores.mongo.effects.claiming import Claiming
@@ -114,12 +116,16 @@ class MongoEffectStore(Claiming, Settling, Ordering, Operations):
         effects = self._effects.with_options(codec_options=TOLERANT)
         with translated():
             found = list(effects.find(query, {"tenant_id": 1, "state": 1, "queue": 1}).hint(BY_ID))
-            if found:
-                effects.update_many(query, REVOKE, hint=BY_ID)
-        return [
-            Revoked(one["tenant_id"], split_key(one["_id"])[-1], one.get("queue") or "", one["state"] == State.CLAIMED)
-            for one in found
-        ]
+        by_queue: dict[str, list[str]] = defaultdict(list)
+        revoked = []
+        for one in found:
+            queue = broker_queue(stored_text(one, "queue"))
+            by_queue[queue].append(one["_id"])
+            revoked.append(Revoked(one["tenant_id"], split_key(one["_id"])[-1], queue, one["state"] == State.CLAIMED))
+        with translated():
+            for queue, ids in by_queue.items():
+                effects.update_many({**query, "_id": {"$in": ids}}, revoke_update(queue), hint=BY_ID)
+        return revoked
 
     def check(self, effect: NewEffect) -> None:
         require_own(self._tenant, effect.tenant_id, "an effect")
