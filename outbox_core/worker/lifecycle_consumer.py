@@ -68,6 +68,8 @@ class LifecycleConsumer:
             self.register()
         store = self._outbox.lifecycle.tenant(self._tenant)
         report = observe_lifecycle(store, self._outbox.runtime, self._observer)
+        # A failover or a restore can lose the registration.
+        self._registered = report.poll is not Poll.UNREGISTERED
         # Back off when idle or waiting for an operator, but not after errors or a busy lease (L15).
         self._idle_polls = self._idle_polls + 1 if report.poll in _NOTHING_TO_DO else 0
         return report

@@ -50,7 +50,16 @@ _CONFLICTS = (errors.SerializationFailure, errors.DeadlockDetected, errors.LockN
 _SERVER_FAULTS = ("08", "25", "26", "28", "40", "53", "55", "57", "58", "72", "F0", "XX")
 """The SQLSTATE classes that describe the connection or the server rather than the data."""
 
+_REPORTED = ("default_transaction_read_only", "in_hot_standby", "DateStyle", "TimeZone", "client_encoding")
+"""Settings whose changes the server reports with its next response."""
+
+# psycopg decodes times by DateStyle and TimeZone.
+_SET_UP = """SELECT current_setting('transaction_read_only'), current_setting('role'), current_setting('search_path');
+SET DateStyle = ISO; SET TimeZone = 'UTC'"""
+_RESTORE = sql.SQL("SELECT set_config('role', {}, true), set_config('search_path', {}, true);")
+
 _RECONNECT_S = 1.0
+_LISTENER_CHECK_S = 5.0
 _log = logging.getLogger("outbox.lifecycle")
 
 
@@ -72,6 +81,30 @@ def translated(error: psycopg.Error, *, user_code: bool = False) -> OutboxError:
     refused = user_code and error.sqlstate and not error.sqlstate.startswith(_SERVER_FAULTS)
     ignored_by_observer = isinstance(error, errors.InFailedSqlTransaction)
     return DefinitiveError(text) if refused or ignored_by_observer else TransientError(text)
+
+
+class OwnConnection(psycopg.Connection[Any]):
+    """A connection that remembers its initial settings, which a failover, an observer or a pooler can change."""
+
+    def set_up(self) -> None:
+        """Apply the session's settings and record them."""
+        ((read_only, role, search_path),) = self.execute(_SET_UP).fetchall()
+        self.opened_writable: bool = read_only == "off"
+        self.restore = _RESTORE.format(role, search_path).as_string(self).replace("%", "%%")
+        self._initial = self._reported()
+
+    @property
+    def fit(self) -> bool:
+        """Whether it was writable and had its initial settings at the last response. This needs no round trip."""
+        return not self.closed and self.opened_writable and self._reported() == self._initial
+
+    @property
+    def refuses_writes(self) -> bool:
+        """Whether the server has reported that it refuses writes."""
+        return "on" in map(self.info.parameter_status, ("default_transaction_read_only", "in_hot_standby"))
+
+    def _reported(self) -> list[bytes | None]:
+        return [self.pgconn.parameter_status(name.encode()) for name in _REPORTED]
 
 
 class Database:
@@ -103,34 +136,48 @@ class Database:
             f"SET LOCAL idle_in_transaction_session_timeout = {limits.longest_consumer_lease // _MS};"
             "SET LOCAL outbox.tenant = %(tenant)s;"
         )
-        self._idle: list[Connection] = []
+        self._idle: list[OwnConnection] = []
 
     def qualified(self, statement: str) -> str:
         """Replace the `OUTBOX.` before table names with the configured schema."""
         return statement.replace(" OUTBOX.", f" {self._quoted_schema}.")
 
-    def connect(self) -> Connection:
-        """Open a connection that the caller closes. Raises UnreachableError."""
+    def connect(self) -> OwnConnection:
+        """Open a connection that the caller closes, preferring a writable host. Raises UnreachableError."""
+        connection = self._open(self._options)
+        if connection.opened_writable or self._options.get("target_session_attrs", "any") not in {"any", "primary"}:
+            return connection
         try:
-            connection = psycopg.connect(autocommit=True, prepare_threshold=None, **self._options)
-            connection.execute("SET DateStyle = ISO; SET TimeZone = 'UTC'")  # psycopg decodes times by these.
+            writable = self._open({**self._options, "target_session_attrs": "read-write"})
+        except UnreachableError:
+            return connection
+        connection.close()
+        return writable
+
+    def _open(self, options: dict[str, Any]) -> OwnConnection:
+        try:
+            connection = OwnConnection.connect(autocommit=True, prepare_threshold=None, **options)
+            connection.set_up()
         except psycopg.Error as error:
             raise UnreachableError(f"{translated(error)}; check OUTBOX_POSTGRES_URL") from error
         return connection
 
     @contextmanager
-    def connection(self) -> Iterator[Connection]:
+    def connection(self) -> Iterator[OwnConnection]:
         """Yield an idle or new connection."""
         connection = self._reusable() or self.connect()
         try:
             yield connection
         finally:
-            if connection.pgconn.transaction_status == TransactionStatus.IDLE and len(self._idle) < _MAX_IDLE:
+            if not connection.fit:
+                connection.close()
+                self.close()  # After a failover, the idle connections lead to the same server.
+            elif connection.pgconn.transaction_status == TransactionStatus.IDLE and len(self._idle) < _MAX_IDLE:
                 self._idle.append(connection)
             else:
                 connection.close()
 
-    def _reusable(self) -> Connection | None:
+    def _reusable(self) -> OwnConnection | None:
         with suppress(IndexError):
             while True:
                 connection = self._idle.pop()
@@ -176,13 +223,14 @@ class Queries:
         if transaction is not None:
             return self._run(transaction.session, statement, values)
         with self.database.connection() as connection:
-            return self._run(connection, statement, values)
+            return self._run(connection, statement, values, connection.restore)
 
-    def _run(self, connection: Connection, statement: str, values: Row) -> list[Row]:
+    def _run(self, connection: Connection, statement: str, values: Row, restore: str = "") -> list[Row]:
         try:
             cursor = psycopg.ClientCursor(connection, row_factory=dict_row)
             cursor.execute(
-                self.database.preamble + self.database.qualified(statement), {**values, "tenant": self.tenant_id}
+                self.database.preamble + restore + self.database.qualified(statement),
+                {**values, "tenant": self.tenant_id},
             )
             while cursor.nextset():
                 pass
@@ -200,14 +248,14 @@ class Queries:
                 with ExitStack() as stack:
                     block = stack.enter_context(connection.transaction())
                     transaction = PostgresTransaction(connection, stack.close)
-                    self("SELECT", transaction)  # An observer's statements need the settings too.
+                    self._run(connection, "SELECT", {}, connection.restore)  # An observer needs the settings too.
                     try:
                         yield transaction
                     except psycopg.Rollback as error:  # The block would suppress it, as if it had committed.
                         raise DefinitiveError("the observer rolled its transaction back") from error
                     block.force_rollback = True
             except psycopg.Error as error:
-                if connection.broken or isinstance(error, _CONFLICTS):
+                if connection.broken or isinstance(error, _CONFLICTS) or _is_demoted(connection, error):
                     raise translated(error) from error
                 raise
 
@@ -219,6 +267,10 @@ class Queries:
             transaction.commit()
 
 
+def _is_demoted(connection: OwnConnection, error: psycopg.Error) -> bool:
+    return isinstance(error, errors.ReadOnlySqlTransaction) and not connection.closed and connection.refuses_writes
+
+
 class Listener:
     """Receives the writers' notifications, which only shorten the wait for the next poll.
 
@@ -227,6 +279,7 @@ class Listener:
 
     def __init__(self, database: Database) -> None:
         self._database = database
+        self._listen = f"LISTEN {quoted(database.schema)}"
         self._lock = threading.Lock()
         self._callbacks: list[Callable[[str | None], object]] = []
         self._running = False
@@ -245,19 +298,29 @@ class Listener:
         while self._is_needed():
             try:
                 with self._database.connect() as connection:
-                    connection.execute(f"LISTEN {quoted(self._database.schema)}")
+                    connection.execute(self._listen)
                     reported = False
                     self._call(None)
-                    while self._callbacks:
-                        received = {one.payload for one in connection.notifies(timeout=_RECONNECT_S, stop_after=1)}
-                        for tenant_id in filter(is_id, received):
-                            self._call(tenant_id)
+                    self._receive(connection)
             except (psycopg.Error, TransientError) as error:
                 if not reported:
                     cause = translated(error) if isinstance(error, psycopg.Error) else error
                     _log.warning("notifications are unavailable, so consumers rely on polling: %s", cause)
                 reported = True
                 time.sleep(_RECONNECT_S)
+
+    def _receive(self, connection: OwnConnection) -> None:
+        """Pass notifications on until nobody needs them, or the server turns out to be read-only."""
+        check_at = time.monotonic() + _LISTENER_CHECK_S
+        while self._callbacks:
+            received = {one.payload for one in connection.notifies(timeout=_RECONNECT_S, stop_after=1)}
+            for tenant_id in filter(is_id, received):
+                self._call(tenant_id)
+            if time.monotonic() >= check_at:
+                connection.execute(self._listen)  # The server reports nothing to an idle connection.
+                if not connection.fit:
+                    return
+                check_at = time.monotonic() + _LISTENER_CHECK_S
 
     def _is_needed(self) -> bool:
         with self._lock:

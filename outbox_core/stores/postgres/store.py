@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import asdict, dataclass
 from datetime import timedelta
-from functools import cache
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import require_id
@@ -15,7 +14,7 @@ from outbox_core.stores.postgres.consumers import POLLABLE, PROGRESS, REPLAYS, P
 from outbox_core.stores.postgres.database import Database, Listener, Queries
 from outbox_core.stores.postgres.schema import migrate, pending, schema_sql
 from outbox_core.stores.postgres.stream import PostgresStream
-from outbox_core.stores.postgres.table import OBSERVED, PostgresWriter, TableNames, TableRows
+from outbox_core.stores.postgres.table import OBSERVED, ObservedTable, PostgresWriter, TableNames, TableRows
 from outbox_core.telemetry.meters import REST
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR, Overview, first_of, latest_ticks, longest_of
 
@@ -72,7 +71,7 @@ class PostgresStore:
         names = TableNames(*table)
         self.database = Database(url, schema, limits)
         self._query = Queries(self.database, ALL_TENANTS)
-        self._table = cache(lambda: names.inspect(self._query))
+        self._table = ObservedTable(names, self._query)
         self.maintenance = PostgresMaintenance(self._query, names)
         self.metrics = PostgresMetrics(self._query)
         self.writer = PostgresWriter(self.database, names, notify=notify)

@@ -20,8 +20,10 @@ from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.errors import (
     AccessDeniedError,
     ConfigurationError,
+    ContentionError,
     DefinitiveError,
     InvalidInputError,
+    OutboxError,
     RowNotFoundError,
     TransientError,
 )
@@ -45,22 +47,36 @@ _INTEGER_BITS = {"int2": 15, "int4": 31, "int8": 63}
 _ID_TYPES = ("text", "varchar", "uuid", *_INTEGER_BITS)
 _TIME_TYPES = ("timestamptz", "timestamp")
 
-# This reads only catalogues, so it cannot fail and abort a caller's transaction.
-_COLUMNS = """
+_IS_CONFIGURED = """c.relname = %(table)s
+    AND (n.nspname = %(table_schema)s OR %(table_schema)s = '' AND pg_table_is_visible(c.oid))"""
+
+# These read only catalogues, so they cannot fail and abort a caller's transaction.
+_COLUMNS = f"""
 SELECT n.nspname, a.attname, coalesce(base.typname, t.typname) AS type, current_user AS role,
     has_schema_privilege(n.oid, 'USAGE') AS usable,
     has_column_privilege(c.oid, a.attnum, 'SELECT') AS "SELECT",
     has_column_privilege(c.oid, a.attnum, 'UPDATE') AS "UPDATE"
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_attribute a ON a.attrelid = c.oid
     JOIN pg_type t ON t.oid = a.atttypid LEFT JOIN pg_type base ON base.oid = t.typbasetype
-WHERE c.relname = %(table)s AND (n.nspname = %(schema)s OR %(schema)s = '' AND pg_table_is_visible(c.oid))"""
+WHERE {_IS_CONFIGURED}"""
+
+# This changes with the role, the table that the name resolves to, its columns and the outbox's tables.
+_FINGERPRINT = f"""concat_ws(' ', current_user, (
+    SELECT array_agg((c.oid, n.nspname, ARRAY(
+        SELECT (attname, atttypid) FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 ORDER BY attnum
+    ))) FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE {_IS_CONFIGURED}
+), (
+    SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.relname = 'observed_table' AND n.nspname = %(schema)s
+))"""
 
 _SET_TENANT = "SELECT set_config('outbox.tenant', %(tenant)s, true)"
 
 # Locking the tenant before the row prevents deadlocks between transactions that delete several rows, and lets the next
-# statement see the previous writer's event.
+# statement see the previous writer's event. If the fingerprint has changed, this does nothing and returns no row.
 _LOCK = f"""{_SET_TENANT}, pg_advisory_xact_lock(hashtextextended(%(key)s, 0)), callers
-FROM (SELECT current_setting('outbox.tenant', true) AS callers OFFSET 0) before"""
+FROM (SELECT current_setting('outbox.tenant', true) AS callers OFFSET 0) before
+WHERE {_FINGERPRINT} = %(fingerprint)s"""
 
 # Event ids must be unique, so each deletion of a row gets a later millisecond. A restore has the time of its deletion,
 # taken from the row if the deletion has no event.
@@ -74,7 +90,8 @@ WITH previous AS (
         greatest(date_trunc('milliseconds', {{time}}), (SELECT deleted_at + interval '1 ms' FROM previous))
     ) AS deleted_at
 ), updated AS (
-    UPDATE {{table}} t SET {{column}} = {{value}} WHERE {{row}} AND t.{{column}} IS {{before}} RETURNING 1
+    UPDATE {{table}} t SET {{column}} = {{value}} WHERE {{row}} AND t.{{column}} IS {{before}}
+        AND NOT EXISTS ({OBSERVED} WHERE name <> %(observed)s) RETURNING 1
 ), change AS (
     SELECT deleted_at FROM stamp WHERE EXISTS (SELECT FROM updated)
 ), {APPEND}, audited AS (
@@ -84,8 +101,8 @@ WITH previous AS (
 )
 SELECT *{{notify}} FROM event"""
 
-_PRIVILEGES = """
-SELECT name, privilege, current_user AS role,
+_PRIVILEGES = f"""
+SELECT name, privilege, current_user AS role, {_FINGERPRINT} AS fingerprint,
     has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, privilege) AS granted
 FROM (VALUES ('sequences', 'SELECT'), ('sequences', 'INSERT'), ('sequences', 'UPDATE'), ('events', 'SELECT'),
     ('events', 'INSERT'), ('audit', 'INSERT'), ('observed_table', 'SELECT')) AS needed(name, privilege)
@@ -122,7 +139,7 @@ class Table:
 
     def require_observed(self, recorded: Sequence[Row]) -> None:
         """Raise ConfigurationError if the rows of OBSERVED name another table."""
-        if recorded and recorded[0]["name"] != self.sql:
+        if recorded and recorded[0]["name"] not in {None, self.sql}:
             raise ConfigurationError(
                 f"the outbox's schema observes {recorded[0]['name']}: set another OUTBOX_POSTGRES_SCHEMA for "
                 f"{self.sql}, or empty its table observed_table after a rename"
@@ -134,7 +151,13 @@ class Table:
         expected = self.tenant.canonical(tenant_id, "tenant") if self.tenant else DEFAULT_TENANT
         if tenant_id != expected:
             raise InvalidInputError(f"tenant: use {expected!r}, not {tenant_id!r}, for the rows of {self.sql}")
-        return f"t.{self.tenant.sql} = %(row_tenant)s" if self.tenant else "true"
+        return f"t.{self.tenant.sql} = %(row_tenant)s::{self.tenant.type}" if self.tenant else "true"
+
+    def row(self, change: RowChange) -> tuple[str, str]:
+        """Return the row's canonical id, and the condition that selects it as `t`. Raises InvalidInputError."""
+        row_id = self.id.canonical(change.row_id, "row id")
+        # Without the casts, a prepared statement would keep its parameter types after a column is altered.
+        return row_id, f"t.{self.id.sql} = %(row_id)s::{self.id.type} AND {self.of_tenant(change.tenant_id)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,12 +169,17 @@ class TableNames:
     tenant: str
     deleted_at: str
 
+    @property
+    def lookup(self) -> Row:
+        """The parameters that find the table in the catalogues."""
+        schema, _, name = self.table.rpartition(".")
+        return {"table_schema": schema, "table": name}
+
     def inspect(self, query: Callable[..., list[Row]], *, writing: bool = False) -> Table:
         """Look the table up. Raises ConfigurationError or AccessDeniedError."""
         if not self.table:
             raise ConfigurationError("set OUTBOX_POSTGRES_TABLE to the table whose deletions are observed")
-        schema, _, name = self.table.rpartition(".")
-        columns = {row["attname"]: row for row in query(_COLUMNS, schema=schema, table=name)}
+        columns = {row["attname"]: row for row in query(_COLUMNS, **self.lookup)}
         if not columns:
             raise ConfigurationError(f"OUTBOX_POSTGRES_TABLE: there is no table {self.table!r} that this role can see")
 
@@ -165,24 +193,40 @@ class TableNames:
             if found["type"] not in types:
                 raise ConfigurationError(f"{setting}: {wanted!r} is {found['type']}, not one of {', '.join(types)}")
             if not found["usable"]:
-                raise AccessDeniedError(f"role {found['role']!r} needs USAGE on schema {schema!r}")
+                raise AccessDeniedError(f"role {found['role']!r} needs USAGE on schema {found['nspname']!r}")
             for privilege in ("SELECT", *privileges):
                 if not found[privilege]:
                     raise AccessDeniedError(f"role {found['role']!r} needs {privilege} on {self.table!r} ({wanted!r})")
             return Column(quoted(wanted), found["type"])
 
         return Table(
-            quoted(next(iter(columns.values()))["nspname"], name),
+            quoted(next(iter(columns.values()))["nspname"], self.lookup["table"]),
             column("id", _ID_TYPES),
             column("tenant", _ID_TYPES) if self.tenant else None,
             column("deleted_at", _TIME_TYPES, *(["UPDATE"] if writing else [])),
         )
 
 
+class ObservedTable:
+    """The table's definition as a process's consumers last saw it."""
+
+    def __init__(self, names: TableNames, query: Queries) -> None:
+        self._names = names
+        self._query = query
+        self.known: Table | None = None
+
+    def inspect(self) -> Table:
+        """Look the table up again. Raises ConfigurationError or AccessDeniedError."""
+        table = self._names.inspect(self._query)
+        table.require_observed(self._query(OBSERVED))
+        self.known = table
+        return table
+
+
 class TableRows:
     """Implements `Entities`."""
 
-    def __init__(self, query: Queries, table: Callable[[], Table]) -> None:
+    def __init__(self, query: Queries, table: ObservedTable) -> None:
         self._query = query
         self._table = table
 
@@ -193,10 +237,10 @@ class TableRows:
         """
         deletions = [event for event in events if event_type(event.event_type).superseded_by_restore]
         try:
-            table = self._table()
+            table = self._table.known or self._table.inspect()
             tenant = self._query.tenant_id
             rows = self._query(
-                f"""SELECT id, EXISTS (
+                f"""SELECT id, ({OBSERVED}) AS name, EXISTS (
                     SELECT FROM {table.sql} t WHERE t.{table.id.sql} = asked.id::{table.id.type}
                     AND {table.of_tenant(tenant)} AND t.{table.deleted_at.sql} IS NULL OFFSET 0
                 ) AS live, (
@@ -207,13 +251,17 @@ class TableRows:
                 ids="\n".join(event.task_id for event in deletions),
                 row_tenant=tenant,
             )
-        except DefinitiveError as error:
-            raise TransientError(str(error)) from error  # A wrong setting must not use up the observer's attempts.
+            table.require_observed(rows)
+        except OutboxError as error:
+            self._table.known = None  # The table may have been altered or replaced.
+            if isinstance(error, DefinitiveError):
+                raise TransientError(str(error)) from error  # A wrong setting must not use up the observer's attempts.
+            raise
         latest = {row["id"]: float("inf") if row["live"] else row["latest"] or 0 for row in rows}
         return {event.sequence for event in deletions if latest[event.task_id] > event.sequence}
 
     def live(self) -> Iterator[Card]:
-        table = self._table()
+        table = self._table.inspect()
         tenant = self._query.tenant_id
         after = None
         while rows := self._query(
@@ -237,22 +285,23 @@ class PostgresWriter:
     def __init__(self, database: Database, names: TableNames, *, notify: bool) -> None:
         self._database = database
         self._names = names
+        self._lookup = {**names.lookup, "schema": database.schema}
         self._notify = f", pg_notify('{database.schema}', %(tenant)s)" if notify else ""
-        self._checked: WeakKeyDictionary[Connection, Table] = WeakKeyDictionary()
+        self._checked: WeakKeyDictionary[Connection, tuple[Table, str]] = WeakKeyDictionary()
 
     def write(self, connection: object, change: RowChange) -> LifecycleEvent | None:
         driver = _driver_connection(connection)
-        table = self._table(driver)
+        table, callers_tenant = self._lock(driver, change)
         tenant = change.tenant_id
         deleting = change.event_type == CARD_DELETED
-        row_id = table.id.canonical(change.row_id, "row id")
-        row = f"t.{table.id.sql} = %(row_id)s AND {table.of_tenant(tenant)}"
+        row_id, row = table.row(change)
         values = {
             **change._asdict(),
             # The application's columns have other types than ours, so they need their own parameters.
             **dict.fromkeys(("tenant", "row_tenant"), tenant),
             **dict.fromkeys(("task_id", "row_id"), row_id),
             "id_prefix": EVENT_TYPES[change.event_type].id_prefix,
+            "observed": table.sql,
             "prior_column": "",
             "prior_status": (PriorStatus.ACTIVE if deleting else PriorStatus.DELETED).value,
         }
@@ -268,14 +317,16 @@ class PostgresWriter:
             before="NULL" if deleting else "NOT NULL",
             notify=self._notify,
         )
-        callers_tenant = _run(driver, _LOCK, tenant=tenant, key=f"{self._database.schema}|{tenant}")[0]["callers"]
         written = _run(driver, statement, **values)
-        found = written or _run(driver, f"SELECT t.{column} IS NULL AS live FROM {table.sql} t WHERE {row}", **values)
+        live = f"SELECT t.{column} IS NULL FROM {table.sql} t WHERE {row} LIMIT 1"
+        observed = self._database.qualified(OBSERVED)
+        found = written or _run(driver, f"SELECT ({live}) AS live, ({observed}) AS name", **values)
         if callers_tenant and callers_tenant != tenant:
             _run(driver, _SET_TENANT, tenant=callers_tenant)
         if written:
             return event_of({**values, **written[0]})
-        if not found:
+        table.require_observed(found)
+        if found[0]["live"] is None:
             raise RowNotFoundError(f"tenant {tenant} has no row {row_id!r} in {self._names.table!r}")
         if found[0]["live"] == deleting:
             raise DefinitiveError(
@@ -283,22 +334,38 @@ class PostgresWriter:
             )
         return None
 
-    def _table(self, connection: Connection) -> Table:
-        """Check the tables and privileges once per connection, without aborting its transaction."""
-        if connection not in self._checked:
-            table = self._names.inspect(partial(_run, connection), writing=True)
-            schema = self._database.schema
-            needed = _run(connection, _PRIVILEGES, schema=schema)
-            if not needed:
-                raise ConfigurationError(f"this database has no tables in schema {schema}: run `outbox schema` first")
-            missing = [f"{one['privilege']} on {schema}.{one['name']}" for one in needed if not one["granted"]]
-            if missing:
-                raise AccessDeniedError(
-                    f"role {needed[0]['role']!r} needs USAGE on schema {schema}, {', '.join(missing)}"
-                )
-            table.require_observed(_run(connection, self._database.qualified(OBSERVED)))
-            self._checked[connection] = table
-        return self._checked[connection]
+    def _lock(self, connection: Connection, change: RowChange) -> tuple[Table, str | None]:
+        """Lock the tenant if the change is valid. Return the table and the caller's own tenant setting."""
+        if checked := self._checked.get(connection):
+            with suppress(InvalidInputError):  # The columns may have been altered to accept the ids.
+                if locked := self._lock_if_unchanged(connection, change, *checked):
+                    return locked
+        checked = self._check(connection)
+        self._checked[connection] = checked
+        if locked := self._lock_if_unchanged(connection, change, *checked):
+            return locked
+        raise ContentionError(f"table {self._names.table!r} was altered during the call; retry the transaction")
+
+    def _lock_if_unchanged(
+        self, connection: Connection, change: RowChange, table: Table, fingerprint: str
+    ) -> tuple[Table, str | None] | None:
+        table.row(change)
+        key = f"{self._database.schema}|{change.tenant_id}"
+        rows = _run(connection, _LOCK, tenant=change.tenant_id, key=key, fingerprint=fingerprint, **self._lookup)
+        return (table, rows[0]["callers"]) if rows else None
+
+    def _check(self, connection: Connection) -> tuple[Table, str]:
+        """Check the tables and privileges without aborting the transaction. Return the table and its fingerprint."""
+        schema = self._database.schema
+        needed = _run(connection, _PRIVILEGES, **self._lookup)  # First, so that a later change alters the fingerprint.
+        table = self._names.inspect(partial(_run, connection), writing=True)
+        if not needed:
+            raise ConfigurationError(f"this database has no tables in schema {schema}: run `outbox schema` first")
+        missing = [f"{one['privilege']} on {schema}.{one['name']}" for one in needed if not one["granted"]]
+        if missing:
+            raise AccessDeniedError(f"role {needed[0]['role']!r} needs USAGE on schema {schema}, {', '.join(missing)}")
+        table.require_observed(_run(connection, self._database.qualified(OBSERVED)))
+        return table, needed[0]["fingerprint"]
 
 
 def _run(connection: Connection, statement: str, /, **values: object) -> list[Row]:

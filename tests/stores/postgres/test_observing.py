@@ -19,9 +19,9 @@ def record(observation):
     observation.transaction.session.execute("INSERT INTO seen (sequence) VALUES (%s)", [observation.event.sequence])
 
 
-def consumer(outbox, function=record, **options):
+def consumer(outbox, function=record, tenant="acme", **options):
     options = {"start": Start.BEGINNING, "transactional": True, **options}
-    return LifecycleConsumer(outbox, "acme", Observer(consumer_id="cache", function=function, **options))
+    return LifecycleConsumer(outbox, tenant, Observer(consumer_id="cache", function=function, **options))
 
 
 def catch_up(one):
