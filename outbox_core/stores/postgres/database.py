@@ -53,10 +53,10 @@ _SERVER_FAULTS = ("08", "25", "26", "28", "40", "53", "55", "57", "58", "72", "F
 _REPORTED = ("default_transaction_read_only", "in_hot_standby", "DateStyle", "TimeZone", "client_encoding")
 """Settings whose changes the server reports with its next response."""
 
+_UNREPORTED = "current_user, current_setting('search_path')"
+
 # psycopg decodes times by DateStyle and TimeZone.
-_SET_UP = """SELECT current_setting('transaction_read_only'), current_setting('role'), current_setting('search_path');
-SET DateStyle = ISO; SET TimeZone = 'UTC'"""
-_RESTORE = sql.SQL("SELECT set_config('role', {}, true), set_config('search_path', {}, true);")
+_SET_UP = f"SELECT current_setting('transaction_read_only'), {_UNREPORTED}; SET DateStyle = ISO; SET TimeZone = 'UTC'"
 
 _RECONNECT_S = 1.0
 _LISTENER_CHECK_S = 5.0
@@ -88,10 +88,17 @@ class OwnConnection(psycopg.Connection[Any]):
 
     def set_up(self) -> None:
         """Apply the session's settings and record them."""
-        ((read_only, role, search_path),) = self.execute(_SET_UP).fetchall()
+        ((read_only, *unreported),) = self.execute(_SET_UP).fetchall()
         self.opened_writable: bool = read_only == "off"
-        self.restore = _RESTORE.format(role, search_path).as_string(self).replace("%", "%%")
         self._initial = self._reported()
+        self._unreported = tuple(unreported)
+
+    def close_if_altered(self) -> None:
+        """Close the connection if its role or search path has changed, or cannot be read."""
+        with suppress(psycopg.Error):
+            if self.execute(f"SELECT {_UNREPORTED}").fetchone() == self._unreported:
+                return
+        self.close()
 
     @property
     def fit(self) -> bool:
@@ -223,14 +230,13 @@ class Queries:
         if transaction is not None:
             return self._run(transaction.session, statement, values)
         with self.database.connection() as connection:
-            return self._run(connection, statement, values, connection.restore)
+            return self._run(connection, statement, values)
 
-    def _run(self, connection: Connection, statement: str, values: Row, restore: str = "") -> list[Row]:
+    def _run(self, connection: Connection, statement: str, values: Row) -> list[Row]:
         try:
             cursor = psycopg.ClientCursor(connection, row_factory=dict_row)
             cursor.execute(
-                self.database.preamble + restore + self.database.qualified(statement),
-                {**values, "tenant": self.tenant_id},
+                self.database.preamble + self.database.qualified(statement), {**values, "tenant": self.tenant_id}
             )
             while cursor.nextset():
                 pass
@@ -241,14 +247,14 @@ class Queries:
             raise translated(error) from error
 
     @contextmanager
-    def begin(self) -> Iterator[PostgresTransaction]:
+    def begin(self, *, user_code: bool = True) -> Iterator[PostgresTransaction]:
         """Open a transaction that is rolled back unless committed. The connection refuses its own `commit()`."""
         with self.database.connection() as connection:
             try:
                 with ExitStack() as stack:
                     block = stack.enter_context(connection.transaction())
                     transaction = PostgresTransaction(connection, stack.close)
-                    self._run(connection, "SELECT", {}, connection.restore)  # An observer needs the settings too.
+                    self("SELECT", transaction)  # An observer's statements need the settings too.
                     try:
                         yield transaction
                     except psycopg.Rollback as error:  # The block would suppress it, as if it had committed.
@@ -258,11 +264,14 @@ class Queries:
                 if connection.broken or isinstance(error, _CONFLICTS) or _is_demoted(connection, error):
                     raise translated(error) from error
                 raise
+            finally:
+                if user_code:
+                    connection.close_if_altered()
 
     @contextmanager
     def atomic(self) -> Iterator[PostgresTransaction]:
         """Open a transaction that commits at the end of the block."""
-        with self.begin() as transaction:
+        with self.begin(user_code=False) as transaction:
             yield transaction
             transaction.commit()
 
