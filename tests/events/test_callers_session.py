@@ -6,11 +6,13 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 from pymongo import MongoClient
 from pymongo.client_session import TransactionOptions
 from pymongo.errors import OperationFailure
+from pymongo.monitoring import CommandListener
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import SecondaryPreferred
 from pymongo.write_concern import WriteConcern
@@ -347,18 +349,25 @@ def test_the_servers_default_write_concern_is_asked_and_noticed_when_it_changes(
 
 
 @pytest.mark.promise("E02")
-def test_a_default_write_concern_that_may_not_be_read_names_the_way_round_it(caller: Caller) -> None:
+@pytest.mark.parametrize("code", [13, 8000], ids=["unauthorized", "atlas"])
+def test_a_transaction_commits_to_a_majority_if_the_default_may_not_be_read(
+    caller: Caller, mongo_server: EmbeddedMongo, code: int
+) -> None:
     caller.harness.local_clock.advance(timedelta(minutes=2))
-    with failing(caller.harness, "getDefaultRWConcern", 1, {"errorCode": 13}), caller.client.start_session() as session:
-        session.start_transaction()
-        with pytest.raises(
-            TransientError, match=r"start the transaction with write_concern=WriteConcern\('majority'\)"
-        ):
-            caller.append(session, "a")
-        session.abort_transaction()
-        session.start_transaction(write_concern=MAJORITY)
-        caller.append(session, "a")
-        session.commit_transaction()
+    listener = mock.Mock(spec=CommandListener)
+    with (
+        failing(caller.harness, "getDefaultRWConcern", 1, {"errorCode": code}),
+        MongoClient(mongo_server.url, event_listeners=[listener]) as client,
+        client.start_session() as session,
+    ):
+        session.with_transaction(lambda inside: caller.append(inside, "a"))
+        session.with_transaction(
+            lambda inside: client[caller.orders.database.name].orders.insert_one({}, session=inside)
+        )
+        with pytest.raises(InvalidInputError, match="would commit with w:1"):
+            session.with_transaction(lambda inside: caller.append(inside, "b"), write_concern=WriteConcern(1))
+    commands = [call.args[0].command for call in listener.started.call_args_list]
+    assert [one.get("writeConcern") for one in commands if "commitTransaction" in one] == [{"w": "majority"}, None]
     assert caller.log() == ["a"]
 
 

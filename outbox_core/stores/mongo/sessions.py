@@ -18,10 +18,13 @@ from weakref import WeakSet
 from pymongo.asynchronous.client_session import AsyncClientSession
 from pymongo.asynchronous.client_session import TransactionOptions as AsyncTransactionOptions  # type: ignore[attr-defined]
 from pymongo.client_session import ClientSession, TransactionOptions  # type: ignore[attr-defined] # exported, unseen by mypy
+from pymongo.errors import OperationFailure
 from pymongo.read_preferences import Primary
+from pymongo.write_concern import WriteConcern
 
-from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError
+from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.same_cluster import REFUSALS, require_same_cluster
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -46,12 +49,13 @@ class CallersSessions:
         self._database = database
         self._clock = clock
         self._known: WeakSet[MongoClient[Any]] = WeakSet()
-        self._default: tuple[float, Mapping[str, Any]] | None = None
+        self._default: tuple[float, Mapping[str, Any] | None] | None = None
 
     def validate(self, session: object) -> ClientSession:
         """Return the session, or raise InvalidInputError if an append in it could be lost or reach another cluster.
 
-        Does not affect the caller's transaction. Raises TransientError if a server does not respond.
+        A transaction without a write concern is set to majority if the server's default may not be read. It is not
+        affected otherwise. Raises TransientError if a server does not respond.
         """
         if isinstance(session, AsyncClientSession):
             raise InvalidInputError(
@@ -78,7 +82,11 @@ class CallersSessions:
         concern: Mapping[str, Any] = options.write_concern.document if options.write_concern is not None else {}
         whose = ""
         if not concern:
-            concern = self._servers_default()
+            default = self._servers_default()
+            if default is None:
+                _set_majority(options)
+                return
+            concern = default
             whose = ", the server's default"
         if concern.get("w") != "majority" or concern.get("j") is False:
             shown = ", ".join(f"{name}:{concern[name]}" for name in ("w", "j") if name in concern) or "w:1"
@@ -87,34 +95,41 @@ class CallersSessions:
                 f"start it with {_MAJORITY}"
             )
 
-    def _servers_default(self) -> Mapping[str, Any]:
+    def _servers_default(self) -> Mapping[str, Any] | None:
         now = self._clock.monotonic()
         if self._default is None or now - self._default[0] > _DEFAULT_KEPT.total_seconds():
-            try:
-                with translated():
-                    found = self._database.client.admin.command("getDefaultRWConcern")
-            except TransientError as error:
-                raise TransientError(
-                    "session: the server's default write concern cannot be read; start the transaction with "
-                    f"{_MAJORITY} ({error})"
-                ) from error
-            # A replica set with arbiters may report no default, which means w:1.
-            self._default = now, found.get("defaultWriteConcern") or {"w": 1}
+            self._default = now, _default_write_concern(self._database.client)
         return self._default[1]
 
     def _require_same_servers(self, client: MongoClient[Any]) -> None:
-        """Reject a client of another replica set: sequence numbers are allocated over the outbox's own connection."""
+        """Reject a client of another cluster, where no worker would find what it writes."""
         if client is self._database.client or unwrapped(client) in self._known:
             return
-        with translated():
-            theirs = _members(client)
-            ours = _members(self._database.client)
-        if theirs[0] != ours[0] or (ours[1] and theirs[1].isdisjoint(ours[1])):
-            raise InvalidInputError(
-                f"session: its client is connected to {_shown(theirs)}, the outbox to {_shown(ours)}; "
-                "a transaction cannot span the two"
-            )
-        self._known.add(unwrapped(client))
+        if require_same_cluster(self._database, client):
+            self._known.add(unwrapped(client))
+
+
+def _default_write_concern(client: MongoClient[Any]) -> Mapping[str, Any] | None:
+    """Return the server's default, or None if the user may not read it, as with readWrite or an Atlas custom role."""
+    with translated():
+        try:
+            found = client.admin.command("getDefaultRWConcern")
+        except OperationFailure as error:
+            if error.code not in REFUSALS:
+                raise
+            return None
+    # A replica set with arbiters may report no default, which means w:1.
+    return found.get("defaultWriteConcern") or {"w": 1}
+
+
+def _set_majority(options: TransactionOptions) -> None:
+    """Make a transaction commit to a majority. Its options are its own, and the driver reads them at commit."""
+    majority = WriteConcern("majority")
+    options._write_concern = majority  # noqa: SLF001 - PyMongo has no public API for this
+    if options.write_concern != majority:
+        raise ConfigurationError(
+            f"session: this version of pymongo cannot change a transaction's write concern; start it with {_MAJORITY}"
+        )
 
 
 def transaction_options(session: ClientSession) -> TransactionOptions:
@@ -130,16 +145,6 @@ def transaction_options(session: ClientSession) -> TransactionOptions:
             "run_in_transaction instead"
         )
     return cast("TransactionOptions", options)
-
-
-def _members(client: MongoClient[Any]) -> tuple[str, frozenset[str]]:
-    """Return the replica set's configured name and members. A mongos reports neither."""
-    hello = client.admin.command("hello")
-    return str(hello.get("setName", "")), frozenset(hello.get("hosts", ()))
-
-
-def _shown(members: tuple[str, frozenset[str]]) -> str:
-    return f"{members[0] or 'a router'} ({', '.join(sorted(members[1]))})"
 
 
 class Blocking:

@@ -1,0 +1,98 @@
+"""Check that a caller's client reaches the outbox's replica set or sharded cluster.
+
+Names cannot prove it: routers report none, two replica sets can have the same ones, and a restored snapshot has the
+ids of its original. Two clients match if they reach one server process, or if one reads what the other just wrote.
+"""
+
+from __future__ import annotations
+
+import logging
+from datetime import timedelta
+from functools import cache
+from typing import TYPE_CHECKING, Any, NamedTuple
+from uuid import uuid4
+
+from pymongo.errors import OperationFailure
+
+from outbox_core.errors import InvalidInputError
+from outbox_core.store import StoredValue
+from outbox_core.stores.codec.results import RESULTS, value_document
+from outbox_core.stores.mongo.client import LOCAL, database_of, estimated_now
+from outbox_core.stores.mongo.errors import UNAUTHORIZED, translated
+
+if TYPE_CHECKING:
+    from pymongo import MongoClient
+    from pymongo.database import Database
+
+ATLAS_ERROR = 8000
+"""The code with which Atlas's shared tiers refuse a command."""
+REFUSALS = frozenset({UNAUTHORIZED, ATLAS_ERROR})
+_MARKER_KEPT = timedelta(hours=1)
+"""When a marker expires if its process dies before deleting it."""
+
+
+class _Server(NamedTuple):
+    """The server that answers a client. A router has no set name and no members."""
+
+    set_name: str
+    members: frozenset[str]
+    process_id: object
+
+    def __str__(self) -> str:
+        return f"{self.set_name} ({', '.join(sorted(self.members))})" if self.set_name else "a sharded cluster"
+
+
+def require_same_cluster(database: Database[dict[str, Any]], client: MongoClient[Any]) -> bool:
+    """Raise InvalidInputError if the client reaches other data than `database`. May raise TransientError.
+
+    Returns False if only the names could be compared, because a user lacks access to the marker.
+    """
+    with translated():
+        theirs = _server(client)
+        ours = _server(database.client)
+        if theirs.set_name != ours.set_name or (ours.members and theirs.members.isdisjoint(ours.members)):
+            raise InvalidInputError(
+                f"session: its client is connected to {theirs}, the outbox to {ours}; a transaction cannot span the two"
+            )
+        if ours.process_id is not None and ours.process_id == theirs.process_id:
+            return True
+        try:
+            shared = _reads_marker(database, client)
+        except OperationFailure as error:
+            if error.code not in REFUSALS:
+                raise
+            _warn_unverified(database.name)
+            return False
+    if not shared:
+        raise InvalidInputError(
+            f"session: its client is connected to {theirs} that is not the outbox's; a transaction cannot span the "
+            "two, so use a client of the cluster in OUTBOX_MONGO_URL"
+        )
+    return True
+
+
+def _server(client: MongoClient[Any]) -> _Server:
+    hello = client.admin.command("hello")
+    process_id = hello.get("topologyVersion", {}).get("processId")
+    return _Server(str(hello.get("setName", "")), frozenset(hello.get("hosts", ())), process_id)
+
+
+def _reads_marker(database: Database[dict[str, Any]], client: MongoClient[Any]) -> bool:
+    """Write a marker with the outbox's client, and look for it with the caller's, outside its transaction."""
+    key = f"outbox-marker-{uuid4().hex}"
+    theirs = database_of(client, database.name).get_collection(RESULTS, read_concern=LOCAL)
+    theirs.find_one({"_id": key})  # A user who may not read is refused before anything is written.
+    database[RESULTS].insert_one(value_document(key, StoredValue("", ""), estimated_now(database), _MARKER_KEPT))
+    found = theirs.find_one({"_id": key})
+    database[RESULTS].delete_one({"_id": key})
+    return found is not None
+
+
+@cache
+def _warn_unverified(db_name: str) -> None:
+    logging.getLogger("outbox.bootstrap").warning(
+        "cannot verify that a session belongs to the outbox's cluster; its user needs find on %s.%s, and the outbox's "
+        "user needs insert and remove there, as in the application role",
+        db_name,
+        RESULTS,
+    )
