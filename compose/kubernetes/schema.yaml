@@ -17,7 +17,7 @@ spec:
       containers:
         - name: schema
           image: effect-outbox
-          command: ["outbox", "schema", "--roles"]
+          command: ["outbox", "schema", "--roles"] # On Atlas, this logs the commands that create the roles.
           envFrom:
             - configMapRef: {name: outbox}
             - secretRef: {name: outbox-admin}

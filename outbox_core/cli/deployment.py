@@ -17,7 +17,14 @@ from outbox_core.effects.model import RESTORED
 from outbox_core.handlers import import_from_here
 from outbox_core.operations.doctor import Doctor
 from outbox_core.operations.restore import declare_restore
-from outbox_core.stores.mongo.admin import ROLES, MongoRestore, ensure_roles, require_router, shard_by_tenant
+from outbox_core.stores.mongo.admin import (
+    ROLES,
+    MongoRestore,
+    atlas_command,
+    ensure_roles,
+    require_router,
+    shard_by_tenant,
+)
 
 
 @click.command(short_help="Create or update collections, tables and indexes.")
@@ -30,9 +37,12 @@ from outbox_core.stores.mongo.admin import ROLES, MongoRestore, ensure_roles, re
 def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bool, as_json: bool) -> None:
     """Create or update collections, tables and indexes by applying pending migrations. Safe to run repeatedly.
 
+    On Atlas, --roles prints the Atlas CLI commands that create the roles.
+
     \b
     JSON: {"applied": [NAME, ...], "pending": [NAME, ...]}, with
-      "sharded": [NAME, ...] and "roles": [NAME, ...] if requested
+      "sharded": [NAME, ...] and "roles": [NAME, ...] if requested,
+      and "atlas_commands": [COMMAND, ...] for --roles on Atlas
     """  # noqa: D301 - click's no-wrap marker
     if sql and (check or as_json):
         raise click.UsageError("--sql cannot be combined with --check or --json")
@@ -51,15 +61,25 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
             extra["sharded"] = shard_by_tenant(mongo_database(outbox))
         if roles:
             extra["roles"] = ensure_roles(mongo_database(outbox))
+            if not extra["roles"]:
+                extra["atlas_commands"] = [atlas_command(outbox.settings.mongo_db, role) for role in ROLES]
     if as_json:
         print_json({"applied": applied, "pending": pending, **extra})
     elif check:
         say("\n".join(f"missing: {name}" for name in pending) or "the schema is up to date")
     else:
         say("\n".join(f"applied: {name}" for name in applied) or "the schema is up to date")
-        for what, names in extra.items():
-            say(f"{what}: {', '.join(names)}")
+        _print_extra(extra)
     ctx.exit(Exit.REFUSED if pending else Exit.OK)
+
+
+def _print_extra(extra: dict[str, list[str]]) -> None:
+    for what in ("sharded", "roles"):
+        if extra.get(what):
+            say(f"{what}: {', '.join(extra[what])}")
+    if "atlas_commands" in extra:
+        say("roles: unchanged, because Atlas manages them; run these commands, with `update` for a role that exists")
+        echo("\n".join(extra["atlas_commands"]))
 
 
 @click.command(short_help="Hold a restored backup's unfinished work for review.")

@@ -13,8 +13,14 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.promise("O11")]
 REFUSED = {
     "monitor": ["insert board_events", "update trigger_effects", "insert pauses", "find orders"],
-    "application": ["update board_events", "delete board_events", "update trigger_cursors", "insert runs"],
-    "worker": ["update board_events", "delete trigger_effects", "update run_audit", "delete run_audit", "drop runs"],
+    "application": [
+        "update board_events",
+        "delete board_events",
+        "update trigger_cursors",
+        "insert runs",
+        "delete run_audit",
+    ],
+    "worker": ["update board_events", "delete trigger_effects", "update run_audit", "drop runs"],
 }
 OPERATIONS = {
     "find": lambda collection: collection.find_one(),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 import time
 from datetime import timedelta
 from itertools import islice
@@ -9,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import pymongo
 from pymongo import MongoClient, UpdateOne
-from pymongo.errors import PyMongoError
+from pymongo.errors import OperationFailure, PyMongoError
 
 from outbox_core.common.ids import is_id, join_key
 from outbox_core.common.limits import MAX_COMMAND_ROWS
@@ -26,6 +28,7 @@ from outbox_core.stores.effects import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT, server_now
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.same_cluster import ATLAS_ERROR
 from outbox_core.stores.mongo.schema import INDEX_BUILD_S, STEPS, ensure_shard_indexes, require_fit
 from outbox_core.telemetry.metrics import sequence_or_zero
 
@@ -46,7 +49,7 @@ _APPLICATION = {
 }
 _WORKER = {
     "changeStream": "trigger_effects board_events lifecycle_outbox",
-    "remove": "board_events lifecycle_outbox",
+    "remove": "board_events lifecycle_outbox run_audit",
     "insert remove": "drain_journal",
     "insert update": "trigger_cursors tenant_slots runs ticks limiters lifecycle_consumer_cursors "
     "counters activity alarms",
@@ -54,6 +57,8 @@ _WORKER = {
 }
 ROLES = {"monitor": (), "application": (_APPLICATION,), "worker": (_APPLICATION, _WORKER)}
 """The writes of each role. All of them read every outbox collection."""
+
+_ATLAS_DOMAINS = (".mongodb.net", ".mongodbgov.net")
 
 SHARD_KEYS = {
     **dict.fromkeys(("board_events", "drain_journal", "trigger_subscriptions", "trigger_effects", "runs"), "tenant_id"),
@@ -95,23 +100,41 @@ def _actions(role: str) -> dict[str, set[str]]:
 
 
 def ensure_roles(database: Database[dict[str, Any]]) -> list[str]:
-    """Create or update the least-privilege roles, and return their names.
+    """Create or update the least-privilege roles, and return their names. Returns none on Atlas, which forbids it."""
+    with translated():
+        database.command("ping")  # Discovers the hosts.
+        if any(host.endswith(_ATLAS_DOMAINS) for host, _ in database.client.nodes):
+            return []
+        try:
+            return [_ensure_role(database, role) for role in ROLES]
+        except OperationFailure as error:
+            if error.code != ATLAS_ERROR:
+                raise
+            return []
 
-    Only roles in `admin` can have a cluster privilege.
-    """
+
+def _ensure_role(database: Database[dict[str, Any]], role: str) -> str:
+    """Only roles in `admin` can have a cluster privilege."""
     admin = database.client.admin
-    names = {role: f"{database.name}-{role}" for role in ROLES}
-    for role, name in names.items():
-        privileges: list[dict[str, Any]] = [
-            {"resource": {"db": database.name, "collection": collection}, "actions": sorted(actions)}
-            for collection, actions in _actions(role).items()
-        ]
-        if ROLES[role]:  # To check a caller's transaction that sets no write concern.
-            privileges.append({"resource": {"cluster": True}, "actions": ["getDefaultRWConcern"]})
-        with translated():
-            verb = "updateRole" if admin.command("rolesInfo", name)["roles"] else "createRole"
-            admin.command(verb, name, privileges=privileges, roles=[], writeConcern={"w": "majority"})
-    return list(names.values())
+    name = f"{database.name}-{role}"
+    privileges: list[dict[str, Any]] = [
+        {"resource": {"db": database.name, "collection": collection}, "actions": sorted(actions)}
+        for collection, actions in _actions(role).items()
+    ]
+    if ROLES[role]:  # To check a caller's transaction that sets no write concern.
+        privileges.append({"resource": {"cluster": True}, "actions": ["getDefaultRWConcern"]})
+    verb = "updateRole" if admin.command("rolesInfo", name)["roles"] else "createRole"
+    admin.command(verb, name, privileges=privileges, roles=[], writeConcern={"w": "majority"})
+    return name
+
+
+def atlas_command(db_name: str, role: str) -> str:
+    """Return the Atlas CLI command that creates a role. Atlas's custom roles cannot have getDefaultRWConcern."""
+    privileges = []
+    for collection, actions in _actions(role).items():
+        resource = f"{db_name}.{collection}" if collection else db_name
+        privileges += [f"{re.sub('(?=[A-Z])', '_', action).upper()}@{resource}" for action in sorted(actions)]
+    return shlex.join(["atlas", "customDbRoles", "create", f"{db_name}-{role}", "--privilege", ",".join(privileges)])
 
 
 def missing_privileges(database: Database[dict[str, Any]], role: str) -> list[str] | None:
