@@ -70,6 +70,8 @@ READ_THE_DRIVERS_ERRORS = {
     "documents.py": "what does not decode becomes a ValueError, document by document",
     "metrics.py": "a duplicate of the upsert that makes a counter or an alarm: another process made it",
     "admin.py": "a member that changes its state refuses anything; it is asked again until a deadline",
+    "sessions.py": "a refusal to show the default write concern: the transaction is set to majority",
+    "same_cluster.py": "a refusal of the marker: a user with access to events alone can still append",
 }
 """Modules of stores/mongo that name an error of pymongo or bson, and what for."""
 
