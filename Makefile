@@ -95,6 +95,6 @@ lock:
 	uv pip compile --universal --generate-hashes --extra embedded --extra otel --extra postgres --extra dev --quiet \
 		--no-emit-index-url --no-emit-find-links --custom-compile-command "make lock" \
 		pyproject.toml --output-file requirements.lock
-	uv pip compile --universal --generate-hashes --extra otel --constraint requirements.lock --quiet \
+	uv pip compile --universal --generate-hashes --extra otel --extra postgres --constraint requirements.lock --quiet \
 		--no-emit-index-url --no-emit-find-links --custom-compile-command "make lock" --no-annotate \
 		pyproject.toml --output-file compose/requirements.lock
