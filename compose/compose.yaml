@@ -11,9 +11,8 @@
 
 x-app: &app
   image: ${APP_IMAGE:-effect-outbox}
-  build:
-    context: ..
-    dockerfile: compose/Dockerfile
+  # Only `schema` builds or pulls the image, because concurrent builds of one tag can collide.
+  pull_policy: never
   restart: unless-stopped
   init: true
   read_only: true
@@ -37,6 +36,9 @@ services:
     image: ${MONGO_IMAGE:-mongo:8.0}
     restart: unless-stopped
     command: ["mongod", "--replSet", "outbox", "--bind_ip_all"]
+    environment:
+      # The image's rseq=0 enables per-CPU allocator caches, with which 8.0 can crash or refuse to start on Linux 6.19+.
+      GLIBC_TUNABLES: ${MONGO_GLIBC_TUNABLES:-glibc.pthread.rseq=1}
     stop_grace_period: 60s
     volumes:
       - mongo:/data/db
@@ -77,6 +79,10 @@ services:
 
   schema:
     <<: *app
+    build:
+      context: ..
+      dockerfile: compose/Dockerfile
+    pull_policy: missing
     restart: "no"
     command: ["outbox", "schema"]
     depends_on:

@@ -1,6 +1,13 @@
 # See docs/how-to/deploy.md for the secrets that these need.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
+namespace: outbox
 resources: [settings.yaml, schema.yaml, worker.yaml, beat.yaml, flower.yaml, metrics.yaml, scaling.yaml]
 images:
   - {name: effect-outbox, newName: shop-outbox, newTag: "1"}
+replacements:
+  - source: {kind: ScaledObject, fieldPath: metadata.namespace}
+    targets:
+      - select: {kind: ScaledObject}
+        fieldPaths: [spec.triggers.0.metadata.query]
+        options: {delimiter: '"', index: 1}

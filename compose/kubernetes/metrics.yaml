@@ -1,4 +1,4 @@
-# Have Prometheus scrape this service.
+# Have Prometheus scrape this service with the labels job="outbox" and namespace. See docs/how-to/deploy.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -32,6 +32,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: outbox-metrics
+  labels: {app: outbox-metrics, job: outbox} # For a ServiceMonitor's selector and jobLabel.
 spec:
   selector: {app: outbox-metrics}
   ports: [{name: http, port: 9464}]

@@ -11,6 +11,7 @@ spec:
     - type: prometheus
       metadata:
         serverAddress: http://prometheus.monitoring:9090
-        query: sum(max by (queue) (outbox_due_effects))
+        # kustomization.yaml replaces the namespace with its own.
+        query: sum(max by (queue) (outbox_due_effects{namespace="outbox"}))
         threshold: "200"
         ignoreNullValues: "false" # A missing metric must not look like an empty backlog.

@@ -1,5 +1,6 @@
 # Alerts for `outbox metrics`. Each has a section in docs/runbook.md.
 # Thresholds assume the defaults in docs/reference/settings.md; adjust them if you change those settings.
+# Scrape with the job name "outbox". Deployments that share a Prometheus need different `namespace` labels.
 groups:
   - name: outbox
     rules:
@@ -25,8 +26,8 @@ groups:
       - alert: OutboxBeatDead
         # DRAIN_TICK and SWEEP_TICK are a few seconds. A tick that has never run has no series.
         expr: >-
-          max by (tick) (outbox_tick_overdue_seconds{tick=~"drain|sweep"}) > 60
-          or (outbox_up == 1 unless on() outbox_tick_overdue_seconds{tick="drain"})
+          max by (namespace, tick) (outbox_tick_overdue_seconds{tick=~"drain|sweep"}) > 60
+          or (outbox_up == 1 unless on(namespace) outbox_tick_overdue_seconds{tick="drain"})
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -53,8 +54,8 @@ groups:
 
       - alert: OutboxDeadLetters
         expr: >-
-          sum by (kind) (outbox_dead_letters{kind!="event"}) > 0
-          and sum by (kind) (delta(outbox_dead_letters{kind!="event"}[15m])) > 0
+          sum by (namespace, kind) (outbox_dead_letters{kind!="event"}) > 0
+          and sum by (namespace, kind) (delta(outbox_dead_letters{kind!="event"}[15m])) > 0
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -307,3 +307,22 @@ tests:
           - exp_labels: {alarm: 'unreadable_schedule', severity: 'warning'}
             exp_annotations: {summary: 'A stored schedule is invalid and appends no events.', runbook: docs/runbook.md#outboxunreadableschedule}
       - {eval_time: 20m, alertname: OutboxUnreadableSchedule, exp_alerts: []}
+  # One deployment must not hide the faults of another.
+  - interval: 1m
+    input_series:
+      - {series: 'outbox_up{namespace="live"}', values: '1x60'}
+      - {series: 'outbox_up{namespace="staging"}', values: '1x60'}
+      - {series: 'outbox_tick_overdue_seconds{namespace="staging",tick="drain"}', values: '0x60'}
+      - {series: 'outbox_dead_letters{namespace="live",kind="launch"}', values: '0+1x60'}
+      - {series: 'outbox_dead_letters{namespace="staging",kind="launch"}', values: '600-10x60'}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: OutboxBeatDead
+        exp_alerts:
+          - exp_labels: {namespace: 'live', severity: 'critical'}
+            exp_annotations: {summary: 'Ticks are not running; retries and recovery are delayed.', runbook: docs/runbook.md#outboxbeatdead}
+      - eval_time: 20m
+        alertname: OutboxDeadLetters
+        exp_alerts:
+          - exp_labels: {namespace: 'live', kind: 'launch', severity: 'warning'}
+            exp_annotations: {summary: 'Dead letters of kind launch are increasing.', runbook: docs/runbook.md#outboxdeadletters}

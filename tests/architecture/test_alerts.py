@@ -143,3 +143,30 @@ def test_each_rule_that_never_or_always_fires_is_noticed(promtool: str, tmp_path
     changed, times = re.subn(pattern, rf"\g<1>{broken}\n", RULES.read_text("utf-8"))
     assert times == len(ALERTS)
     assert judged(promtool, tmp_path, changed) == set(ALERTS)
+
+
+def test_the_documented_scrape_gives_the_labels_that_alerts_and_scaling_select():
+    guide = (ROOT / "docs/how-to/deploy.md").read_text("utf-8")
+    (text,) = re.findall(r"```yaml\n(scrape_configs:.*?)```", guide, re.DOTALL)
+    (scrape,) = YAML(typ="safe").load(text)["scrape_configs"]
+    (in_compose,) = read(FOLDER / "prometheus.yml")["scrape_configs"]
+    manifests = ROOT / "compose/kubernetes"
+    _, service = YAML(typ="safe").load_all(manifests / "metrics.yaml")
+    (job,) = set(re.findall(r'job="(\w+)"', RULES.read_text("utf-8")))
+    assert job == scrape["job_name"] == in_compose["job_name"] == service["metadata"]["labels"]["job"]
+    namespace = read(manifests / "kustomization.yaml")["namespace"]
+    target = f"{service['metadata']['name']}.{namespace}:{service['spec']['ports'][0]['port']}"
+    assert scrape["static_configs"] == [{"targets": [target], "labels": {"namespace": namespace}}]
+    query = read(manifests / "scaling.yaml")["spec"]["triggers"][0]["metadata"]["query"]
+    assert query.split('"')[:2] == ["sum(max by (queue) (outbox_due_effects{namespace=", namespace]
+
+
+def test_alerts_and_panels_keep_deployments_apart():
+    for rule in alerts():
+        for labels in re.findall(r"\b(?:by|on) ?\((.*?)\)", rule["expr"]):
+            assert "namespace" in labels, rule["alert"]
+    dashboard = json.loads(DASHBOARD.read_text("utf-8"))
+    assert "namespace" in {variable["name"] for variable in dashboard["templating"]["list"]}
+    for panel in dashboard["panels"]:
+        for target in panel.get("targets", ()):
+            assert target["expr"].count('{namespace=~"$namespace"}') == target["expr"].count("outbox_")

@@ -126,7 +126,7 @@ def test_the_files_that_compose_brings_into_its_services_exist(services: dict[st
 def test_the_image_installs_the_locked_versions_and_no_server() -> None:
     image = dict(PIN.findall((ROOT / "compose" / "requirements.lock").read_text()))
     whole = dict(PIN.findall((ROOT / "requirements.lock").read_text()))
-    assert {"celery", "pymongo", "flower"} <= set(image)
+    assert {"celery", "pymongo", "flower", "opentelemetry-sdk", "psycopg", "psycopg-binary"} <= set(image)
     assert {name: whole.get(name) for name in image} == image
     assert not {name for name in image if "fiftyone" in name or "valkey" in name or name in {"pytest", "py-rattler"}}
     dockerfile = (ROOT / "compose" / "Dockerfile").read_text()
@@ -140,3 +140,19 @@ def test_the_image_gets_each_file_that_its_build_copies() -> None:
         if line.startswith("COPY ") and "--from" not in line:
             copied.update(line.split()[1:-1])
     assert copied == allowed
+
+
+def test_one_service_provides_the_image(services):
+    assert [name for name, service in services.items() if "build" in service] == ["schema"]
+    policies = {name: s.get("pull_policy") for name, s in services.items() if s["image"] == services["schema"]["image"]}
+    assert policies.pop("schema") == "missing"
+    assert set(policies.values()) == {"never"}
+
+
+def test_mongodb_runs_without_per_cpu_caches_by_default(services):
+    assert services["mongo"]["environment"]["GLIBC_TUNABLES"] == "${MONGO_GLIBC_TUNABLES:-glibc.pthread.rseq=1}"
+
+
+def test_the_example_lists_every_variable_of_the_compose_file():
+    example = set(re.findall(r"^#? ?(\w+)=", COMPOSE.with_name("env.example").read_text(), re.MULTILINE))
+    assert set(re.findall(r"\$\{(\w+)", COMPOSE.read_text())) <= example
