@@ -153,6 +153,12 @@ def runnable(program: Path, folder: Path) -> Path:
     return program
 
 
+def mongod_environment() -> dict[str, str]:
+    """Override rseq=0, with which MongoDB 8.0 can crash or refuse to start on Linux 6.19 and newer."""
+    tunables = filter(None, (os.environ.get("GLIBC_TUNABLES"), "glibc.pthread.rseq=1"))
+    return {**os.environ, "GLIBC_TUNABLES": ":".join(tunables)}
+
+
 def check_mongod(program: Path) -> None:
     """Run `mongod --version` to detect a missing library before starting a server.
 
@@ -162,6 +168,7 @@ def check_mongod(program: Path) -> None:
     try:
         result = subprocess.run(
             [program, "--version"],
+            env=mongod_environment(),
             capture_output=True,
             check=False,
             text=True,

@@ -16,7 +16,15 @@ from datetime import timedelta
 from types import MappingProxyType
 from typing import TYPE_CHECKING, ClassVar, Self
 
-from outbox_core.dev.programs import DEFAULT_MONGODB, check_mongod, find_mongod, find_postgres, find_redis, runnable
+from outbox_core.dev.programs import (
+    DEFAULT_MONGODB,
+    check_mongod,
+    find_mongod,
+    find_postgres,
+    find_redis,
+    mongod_environment,
+    runnable,
+)
 from outbox_core.dev.supervisor import EmbeddedServerError, Process, Supervisor, lock_file
 from outbox_core.errors import OutboxError
 from outbox_core.stores.mongo.admin import await_primary
@@ -112,6 +120,9 @@ class EmbeddedServer(ABC):
         """Whether the server is running."""
         return self._process is not None and self._process.poll() is None
 
+    def _environment(self) -> Mapping[str, str]:
+        return os.environ
+
     def start(self) -> None:
         """Start the server, unless it is running, and wait until it is ready.
 
@@ -166,6 +177,7 @@ class EmbeddedServer(ABC):
             self._process = self._supervisor.spawn(
                 self.name,
                 [*argv, *self._port_arguments(self._port)],
+                env=self._environment(),
                 log=self.log,
                 stop_grace=STOP_GRACE,
                 pass_fds=(lock_fd,),
@@ -267,6 +279,9 @@ class EmbeddedMongo(EmbeddedServer):
     def url(self) -> str:
         """The connection string, with the replica set's name."""
         return f"mongodb://{HOST}:{self.port}/?replicaSet={self.replica_set}"
+
+    def _environment(self) -> Mapping[str, str]:
+        return mongod_environment()
 
     def _prepare(self) -> list[str]:
         data = self.folder / "data"

@@ -99,3 +99,12 @@ def test_a_folder_reopens_with_its_data_on_the_series_that_created_it(series, tm
     with EmbeddedMongo(tmp_path) as mongo, MongoClient(mongo.url) as client:
         assert client.server_info()["version"].startswith(series)
         assert list(client.shop.orders.find()) == [{"_id": "kept"}]
+
+
+@pytest.mark.long
+def test_mongod_runs_without_per_cpu_caches_whatever_the_environment_asks_for(tmp_path, monkeypatch):
+    """With them, MongoDB 8.0 refuses to start on Linux 6.19 and newer."""
+    monkeypatch.setenv("GLIBC_TUNABLES", "glibc.pthread.rseq=0")
+    with EmbeddedMongo(tmp_path) as server, MongoClient(server.url) as client:
+        status = client.admin.command("serverStatus", tcmalloc=1)
+    assert not status.get("tcmalloc", {}).get("usingPerCPUCaches")
