@@ -22,7 +22,7 @@ from pydantic import BeforeValidator, Field, InstanceOf, SecretStr, ValidationEr
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 
 from outbox_core.common.ids import is_id
-from outbox_core.common.limits import Limits
+from outbox_core.common.limits import DONE_TTL, Limits
 from outbox_core.common.limits import parse_duration as parse_duration  # noqa: PLC0414 - public since release 0.1.0
 from outbox_core.common.redaction import safe_repr
 from outbox_core.errors import ConfigurationError
@@ -67,6 +67,13 @@ def _retention(value: object) -> object:
     duration = parse_duration(value) if isinstance(value, str) and not value.strip()[-1:].isdigit() else value
     if not isinstance(duration, timedelta) or duration <= timedelta(0):
         raise ValueError("must be off, or a duration above 0 with a unit; use for example 90d")
+    return duration
+
+
+def _audit_retention(value: object) -> object:
+    duration = _retention(value)
+    if isinstance(duration, timedelta) and duration < DONE_TTL:
+        raise ValueError("must be at least 7d, because `outbox audit` reads newer records; use for example 365d")
     return duration
 
 
@@ -267,6 +274,7 @@ class Settings(BaseSettings):
     log_format: Annotated[str, _one_of("plain", "console", "json")] = "plain"
     traces: Annotated[str, _one_of("off", "app", "env")] = "off"
     event_retention: Annotated[timedelta | None, BeforeValidator(_retention)] = None
+    audit_retention: Annotated[timedelta | None, BeforeValidator(_audit_retention)] = None
     health_file: str = ""
     limits: InstanceOf[Limits] = Field(default_factory=_limits_from_environment)
 
