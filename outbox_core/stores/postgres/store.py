@@ -137,6 +137,21 @@ class PostgresMaintenance:
         """Return a page of the tenants that have consumers."""
         return self._tenants("consumers", "true", after, limit)
 
+    def audit_tenants(self, after: str, limit: int) -> list[str]:
+        """Unlike DISTINCT, the recursion reads one index key per tenant."""
+        statement = """WITH RECURSIVE found AS (
+            SELECT min(tenant_id) AS id FROM OUTBOX.audit WHERE tenant_id > %(after)s
+            UNION ALL SELECT (SELECT min(tenant_id) FROM OUTBOX.audit WHERE tenant_id > id) FROM found WHERE id > ''
+        ) SELECT id FROM found WHERE id > '' LIMIT %(limit)s"""
+        return [row["id"] for row in self._query(statement, after=after, limit=limit)]
+
+    def prune_audit(self, tenant_id: str, older_than: timedelta, limit: int) -> int:
+        """`at` has no index, so only the first records by id are examined."""
+        statement = """DELETE FROM OUTBOX.audit WHERE tenant_id = %(id)s AND at < now() - %(age)s AND audit_id = ANY(
+            ARRAY(SELECT audit_id FROM OUTBOX.audit WHERE tenant_id = %(id)s ORDER BY audit_id LIMIT %(limit)s)
+        ) RETURNING 1"""
+        return len(self._query(statement, id=tenant_id, age=older_than, limit=limit))
+
     def _tenants(self, table: str, condition: str, after: str, limit: int) -> list[str]:
         statement = f"""SELECT DISTINCT tenant_id FROM OUTBOX.{table} WHERE {condition} AND tenant_id > %(after)s
             ORDER BY tenant_id LIMIT %(limit)s"""
