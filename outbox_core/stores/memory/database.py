@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Hashable
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from itertools import count
 from threading import Lock, RLock
 from typing import TYPE_CHECKING, Any
 
@@ -96,6 +97,7 @@ class MemoryDatabase:
     def __init__(self, clock: MemoryClock) -> None:
         self.clock = clock
         self.lock = RLock()
+        self.serial = count()
         self._tables: defaultdict[str, Table] = defaultdict(dict)
         self._holders: dict[tuple[str, Hashable], MemoryTransaction] = {}
 

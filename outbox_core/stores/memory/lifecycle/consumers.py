@@ -249,7 +249,7 @@ class MemoryConsumers(BaseConsumers[Document]):
     # Audit records.
 
     def _audit(self, transaction: Transaction, record: ConsumerAudit) -> bool:
-        unique = join_key(record.consumer_id, str(len(self._database.documents("run_audit"))))
+        unique = join_key(record.consumer_id, str(next(self._database.serial)))
         what = record.key.removeprefix(join_key(record.code, "")) or unique
         detail = {"consumer_id": record.consumer_id, **record.detail}
         opened = _opened(transaction)
