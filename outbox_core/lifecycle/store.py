@@ -336,6 +336,12 @@ class LifecycleMaintenance(Protocol):
     def lifecycle_tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants that have a lifecycle stream."""
 
+    def audit_tenants(self, after: str, limit: int) -> Sequence[str]:
+        """Return tenants that have audit records, including ALL_TENANTS."""
+
+    def prune_audit(self, tenant_id: str, older_than: timedelta, limit: int) -> int:
+        """Delete up to `limit` of a tenant's old audit records, oldest first, and return how many."""
+
     def ensure_schema(self) -> Sequence[str]:
         """Bring collections, validators and indexes up to date; return the names of the steps applied now.
 

@@ -1,4 +1,4 @@
-"""Dispatch consumer polls, wake idle consumers and prune lifecycle streams."""
+"""Dispatch consumer polls, wake idle consumers and prune lifecycle streams and audit records."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from outbox_core.effects.retention import Pass, prune_tenants
 from outbox_core.lifecycle.consumers import floor_of
 
 if TYPE_CHECKING:
+    from datetime import timedelta
+
     from outbox_core.lifecycle.store import LifecycleDatabase, LifecycleStore
     from outbox_core.runtime import Runtime
 
@@ -69,6 +71,16 @@ def prune_streams(store: LifecycleDatabase, runtime: Runtime, start: Pass) -> Pr
 
     prune_tenants(runtime, start, store.maintenance.lifecycle_tenants, prune)
     return total
+
+
+def prune_audit(store: LifecycleDatabase, runtime: Runtime, start: Pass, keep: timedelta) -> None:
+    """Continue a pass over one database's audit records."""
+    limit = runtime.limits.prune_batch
+
+    def prune(tenant_id: str) -> bool:
+        return store.maintenance.prune_audit(tenant_id, keep, limit) == limit
+
+    prune_tenants(runtime, start, store.maintenance.audit_tenants, prune)
 
 
 def _prune(store: LifecycleStore, runtime: Runtime, limit: int) -> Pruned:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.common.ids import is_id, require_id
 from outbox_core.effects.hints import NoHints
+from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.retention import MAX_QUEUED, Pass, prune_tenants
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.handlers import observers
@@ -82,27 +83,33 @@ class WorkerMethods(Wiring):
             dispatch_polls(self.lifecycle, self._dispatch_runtime)
 
     def prune(self) -> None:
-        """Start deleting old lifecycle events (L13), and old events if OUTBOX_EVENT_RETENTION is set (O15)."""
+        """Start deleting old lifecycle events (L13), and old events and audit records if configured (O15)."""
         from outbox_core.lifecycle.ticks import prune_lifecycle
 
         with self._task_scope("pruning"):
             for what, database in self._streams.items():
-                if prune_lifecycle(database, self._dispatch_runtime, what) and database is self._process.store:
+                if not prune_lifecycle(database, self._dispatch_runtime, what):
+                    continue
+                if database is self._process.store:
                     self.prune_more("events", "", [])
+                self.prune_more(f"{what}.audit", "", [])
 
     def prune_more(self, what: object, after: object, queued: object) -> None:
         """Continue pruning where another process stopped."""
-        from outbox_core.lifecycle.ticks import prune_streams
+        from outbox_core.lifecycle.ticks import prune_audit, prune_streams
 
-        if not (isinstance(queued, list) and all(map(is_id, queued)) and (after in (None, "") or is_id(after))):
+        if not (isinstance(queued, list) and all(map(_is_owner, queued)) and (after in (None, "") or _is_owner(after))):
             _logger.warning("a message for prune_more was refused: it does not list tenants")
             return
         start = Pass(str(what), None if after is None else str(after), queued[:MAX_QUEUED])
         with self._task_scope("pruning"):
+            audited = {f"{name}.audit": one for name, one in self._streams.items()}
             if database := self._streams.get(start.what):
                 prune_streams(database, self._dispatch_runtime, start)
             elif start.what == "events" and (retention := self._process.retention):
                 prune_tenants(self._dispatch_runtime, start, retention.tenants, retention.prune)
+            elif (keep := self._settings.audit_retention) and (database := audited.get(start.what)):
+                prune_audit(database, self._dispatch_runtime, start, keep)
 
     @property
     def _streams(self) -> dict[str, LifecycleDatabase]:
@@ -176,3 +183,8 @@ class WorkerMethods(Wiring):
     def _dispatch_runtime(self) -> Runtime:
         runtime = self.runtime
         return runtime if isinstance(self._offers, NoHints) else replace(runtime, hints=self._offers)
+
+
+def _is_owner(value: object) -> bool:
+    """A pause of all tenants is audited under ALL_TENANTS, which is not an id."""
+    return is_id(value) or value == ALL_TENANTS

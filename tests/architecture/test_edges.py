@@ -185,6 +185,8 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "due_consumers",  # Names of tenants and consumers alone.
         "lifecycle_tenants",  # Tenants' names alone.
         "dead_tenants",  # As above.
+        "audit_tenants",  # As above.
+        "prune_audit",  # Returns a count. A pause of all tenants is audited under no tenant.
         "ensure_schema",  # The schema belongs to no tenant.
         "pending_schema",  # As above.
     }

@@ -144,6 +144,16 @@ class MemoryMaintenance:
     def lifecycle_tenants(self, after: str, limit: int) -> Sequence[str]:
         return _page((str(counter["_id"]) for counter in self._all("lifecycle_sequences")), after, limit)
 
+    def audit_tenants(self, after: str, limit: int) -> Sequence[str]:
+        return _page({record["tenant_id"] for record in self._all("run_audit")}, after, limit)
+
+    def prune_audit(self, tenant_id: str, older_than: timedelta, limit: int) -> int:
+        cutoff = self.now() - older_than
+        with self._database.lock:
+            old = [record for record in self._database.of_tenant("run_audit", tenant_id) if record["at"] < cutoff]
+            old.sort(key=lambda record: record["at"])
+            return sum(self._database.delete("run_audit", record["_id"]) for record in old[:limit])
+
     def ensure_schema(self) -> Sequence[str]:
         """Return no steps: the in-memory store has no schema."""
         return ()

@@ -10,11 +10,13 @@ from pymongo import UpdateOne
 from pymongo.errors import DuplicateKeyError
 
 from outbox_core.common.ids import is_id
+from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.lifecycle import LETTERS, SEQUENCES
 from outbox_core.stores.codec.transitions import LAST_DATE, NOW
-from outbox_core.stores.effects import STATE_INDEX
+from outbox_core.stores.effects import BY_ID, STATE_INDEX
+from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT, server_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.lifecycle.due import due_consumers
@@ -170,6 +172,20 @@ class MongoMaintenance:
         with translated():
             found = self._database[SEQUENCES].find({"_id": {"$gt": after}}, {"_id": 1}).sort("_id", 1).limit(limit)
             return [counter["_id"] for counter in found.batch_size(limit + 1)]
+
+    def audit_tenants(self, after: str, limit: int) -> Sequence[str]:
+        pipeline: list[dict[str, Any]] = [{"$match": {"tenant_id": {"$gt": after}}}, {"$group": {"_id": "$tenant_id"}}]
+        with translated():
+            found = [one["_id"] for one in self._tolerant(AUDIT).aggregate(pipeline, hint="by_time")]
+        return sorted(tenant for tenant in found if is_id(tenant) or tenant == ALL_TENANTS)[:limit]
+
+    def prune_audit(self, tenant_id: str, older_than: timedelta, limit: int) -> int:
+        audit = self._tolerant(AUDIT)
+        old = {"tenant_id": tenant_id, "at": {"$lt": self.now() - older_than}}
+        with translated():
+            found = audit.find(old, ["_id"]).sort("at").hint("by_time").limit(limit).batch_size(limit)
+            ids = [record["_id"] for record in found]
+            return audit.delete_many({"_id": {"$in": ids}, **old}, hint=BY_ID).deleted_count if ids else 0
 
     def ensure_schema(self) -> Sequence[str]:
         return apply_steps(self._database)

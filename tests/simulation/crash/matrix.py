@@ -102,6 +102,7 @@ READS = frozenset(
         "audit.rows",
         "maintenance.tenants",
         "maintenance.dead_tenants",
+        "maintenance.audit_tenants",
         "maintenance.lifecycle_tenants",
         "maintenance.now",
         "maintenance.undrained_tenants",
