@@ -24,6 +24,10 @@ class UnreachableError(TransientError):
     """No database server could be reached."""
 
 
+class NoDefaultServerError(UnreachableError):
+    """OUTBOX_MONGO_URL is not set, and nothing listens at the default address."""
+
+
 class AccessDeniedError(TransientError):
     """The store refused the credentials or a privilege. Stored work waits until an operator corrects them."""
 

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import logging
+import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from threading import Condition, get_ident
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from outbox_core.boards.projectors import Projector
 from outbox_core.common.limits import Limits
+from outbox_core.common.process import PerProcess
 from outbox_core.common.system import SystemEntropy
 from outbox_core.common.user_code import is_async, require_synchronous
 from outbox_core.effects.hints import unblock
@@ -80,6 +81,7 @@ class LocalOutbox(Outbox):
         # Local mode ignores the environment.
         settings = Settings.model_construct(limits=limits or Limits())
         super().__init__(settings, hints=self._turns, offers=self._turns, stopping=lambda: False, tasks=tasks)
+        self._resources = PerProcess(self._open, survives_patch=True)  # The data exists nowhere else.
 
     def settle_all(self) -> None:
         """Drain every tenant and run every effect that is due now, without waiting for retries.
@@ -150,9 +152,12 @@ class LocalOutbox(Outbox):
         self.flush_meters()
         return super().overview(top)
 
-    def _reset_after_fork(self) -> None:
-        super()._reset_after_fork()
-        self._turns.reset()
+
+class _TurnState:
+    def __init__(self) -> None:
+        self.free = threading.Condition()
+        self.owner_thread: int | None = None
+        self.queue: deque[Callable[[], object]] = deque()
 
 
 class Turns:
@@ -164,13 +169,7 @@ class Turns:
     def __init__(self, outbox: Outbox, *, at_once: bool) -> None:
         self._outbox = outbox
         self._at_once = at_once
-        self.reset()
-
-    def reset(self) -> None:
-        """Clear the owner and the queue."""
-        self._free = Condition()
-        self._owner_thread: int | None = None
-        self._queue: deque[Callable[[], object]] = deque()
+        self._state = PerProcess(_TurnState)
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:
         """Drain the tenant."""
@@ -204,12 +203,13 @@ class Turns:
     @contextmanager
     def taken(self) -> Iterator[bool]:
         """Wait for ownership of the queue and hold it during the block. Yields False if this thread already owns it."""
-        with self._free:
-            if self._owner_thread == get_ident():
+        state = self._state.get()
+        with state.free:
+            if state.owner_thread == threading.get_ident():
                 acquired = False
             else:
-                self._free.wait_for(lambda: self._owner_thread is None)
-                self._owner_thread = get_ident()
+                state.free.wait_for(lambda: state.owner_thread is None)
+                state.owner_thread = threading.get_ident()
                 acquired = True
         try:
             yield acquired
@@ -223,24 +223,26 @@ class Turns:
 
     def run_queued(self) -> bool:
         """Run work until the queue is empty, or return False on an endless loop. The caller must own the queue."""
+        state = self._state.get()
         for _ in range(_MAX_TURNS):
-            with self._free:
-                if not self._queue:
+            with state.free:
+                if not state.queue:
                     return True
-                work = self._queue.popleft()
+                work = state.queue.popleft()
             with suppress(OutboxError):
                 # Errors are already logged, and settle_all retries.
                 work()
         _log.error("stopped after %d consecutive turns; check for a bot that triggers itself", _MAX_TURNS)
-        self._queue.clear()
+        state.queue.clear()
         return False
 
     def _submit(self, work: Callable[[], object]) -> bool:
-        with self._free:
-            self._queue.append(work)
-            if self._owner_thread is not None:
+        state = self._state.get()
+        with state.free:
+            state.queue.append(work)
+            if state.owner_thread is not None:
                 return True
-            self._owner_thread = get_ident()
+            state.owner_thread = threading.get_ident()
         self._release_when_done()
         return True
 
@@ -254,15 +256,17 @@ class Turns:
             raise
 
     def _release_if_idle(self) -> bool:
-        with self._free:
-            if not self._queue:
+        state = self._state.get()
+        with state.free:
+            if not state.queue:
                 self._release()
-            return not self._queue
+            return not state.queue
 
     def _release(self) -> None:
-        with self._free:
-            self._owner_thread = None
-            self._free.notify_all()
+        state = self._state.get()
+        with state.free:
+            state.owner_thread = None
+            state.free.notify_all()
 
 
 def choose_bots(given: BotsGiven | None) -> Registry[Bot]:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Self
 
 from outbox_core._compat.methods import FormerMethods
 from outbox_core.common.ids import Id, as_id
+from outbox_core.common.process import renewed
 from outbox_core.effects.hints import NoHints
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.events.api import EventMethods
@@ -35,8 +36,8 @@ if TYPE_CHECKING:
 class Outbox(TaskMethods, EventMethods, OperatorMethods, PauseMethods, FormerMethods, WorkerMethods):
     """An outbox on one database.
 
-    Thread-safe and fork-safe: each process connects on first use. Any method that uses the store may raise
-    TransientError, and can then be retried.
+    Thread-safe and fork-safe: each process connects on first use, and again after a monkey patch. Any method that uses
+    the store may raise TransientError, and can then be retried.
     """
 
     @classmethod
@@ -92,19 +93,19 @@ class Outbox(TaskMethods, EventMethods, OperatorMethods, PauseMethods, FormerMet
         """Return the API for a tenant's boards and cards. Raises InvalidInputError for an invalid id."""
         from outbox_core.boards.api import Boards
 
-        return Boards(self.tenant(tenant), self.runtime)
+        return Boards(renewed(lambda: self.tenant(tenant)), renewed(lambda: self.runtime))
 
     def consumers(self, tenant: Id) -> Consumers:
         """Return the API for a tenant's consumers. Raises InvalidInputError for an invalid id."""
         from outbox_core.lifecycle.api import Consumers
 
-        return Consumers(self.lifecycle.tenant(as_id(tenant)))
+        return Consumers(renewed(lambda: self.lifecycle.tenant(as_id(tenant))))
 
     def rows(self, tenant: Id = DEFAULT_TENANT) -> Rows:
         """Return the API that deletes and restores a tenant's rows in the table OUTBOX_POSTGRES_TABLE."""
         from outbox_core.lifecycle.api import Rows
 
-        return Rows(self.postgres.writer, tenant, self.runtime.writer)
+        return Rows(renewed(lambda: self.postgres.writer), tenant)
 
     def ingest_github(self, tenant: Id, headers: Mapping[str, str], raw: bytes) -> Ingested | Ignored:
         """Ingest a GitHub webhook delivery from its headers and unmodified body.

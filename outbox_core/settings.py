@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
 PREFIX = "OUTBOX_"
+DEFAULT_MONGO_URL = "mongodb://127.0.0.1:27017/"
 
 _COUNT = re.compile(r"\d{1,12}", re.ASCII)
 _MODULE = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*")
@@ -249,7 +250,9 @@ class Settings(BaseSettings):
         env_prefix=PREFIX, frozen=True, extra="forbid", validate_default=False, hide_input_in_errors=True
     )
 
-    mongo_url: Annotated[SecretStr, BeforeValidator(_mongo_url)] = SecretStr("mongodb://127.0.0.1:27017/")
+    mongo_url: Annotated[SecretStr, BeforeValidator(_mongo_url)] = Field(
+        default_factory=lambda: SecretStr(DEFAULT_MONGO_URL)
+    )
     mongo_db: Annotated[str, BeforeValidator(_database)] = "outbox"
     broker_url: Annotated[SecretStr, BeforeValidator(_broker_url)] = SecretStr("redis://127.0.0.1:6379/0")
     postgres_url: Annotated[SecretStr | None, BeforeValidator(_postgres_url)] = None
@@ -271,9 +274,14 @@ class Settings(BaseSettings):
     limits: InstanceOf[Limits] = Field(default_factory=_limits_from_environment)
 
     @property
+    def has_mongo_url(self) -> bool:
+        """False if `mongo_url` is only the default."""
+        return "mongo_url" in self.model_fields_set
+
+    @property
     def uses_mongo(self) -> bool:
         """False if PostgreSQL is the only configured database."""
-        return self.postgres_url is None or "mongo_url" in self.model_fields_set
+        return self.postgres_url is None or self.has_mongo_url
 
 
 def load_settings() -> Settings:

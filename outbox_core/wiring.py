@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import socket
-import threading
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.base import OutboxBase
+from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import register_secrets
-from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntropy, call_after_fork, writer_id
+from outbox_core.common.system import SignalInterrupt, SystemClock, SystemEntropy, writer_id
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import observers, projectors, registry
@@ -39,7 +39,7 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class ProcessResources:
-    """The resources that cannot be shared across a fork, such as the connection and the worker name."""
+    """The resources that do not survive a fork or a monkey patch, such as the connection and the worker name."""
 
     store: Store | None
     runtime: Runtime
@@ -83,10 +83,7 @@ class Wiring(OutboxBase):
         self.tasks: Tasks = tasks or {}
         self._substitute: Wiring | None = None
         self._schema_ready: set[type] = set()
-        self._inherited: list[ProcessResources] = []
-        self._opened: ProcessResources | None = None
-        self._lock = threading.Lock()
-        call_after_fork(self._reset_after_fork)
+        self._resources = PerProcess(self._open)
 
     @property
     def settings(self) -> Settings:
@@ -140,9 +137,7 @@ class Wiring(OutboxBase):
 
     def close(self) -> None:
         """Close this process's connection. The next use reconnects."""
-        with self._lock:
-            resources, self._opened = self._opened, None
-        if resources is not None:
+        if (resources := self._resources.swap(None)) is not None:
             resources.close()
 
     def listen(self, listener: Callable[[LifecycleEvent], object]) -> Callable[[], None]:
@@ -161,7 +156,7 @@ class Wiring(OutboxBase):
 
     def flush_meters(self) -> None:
         """Write this process's buffered metrics, if it has connected."""
-        if (resources := self._opened) is not None:
+        if (resources := self._resources.peek()) is not None:
             resources.meters.flush()
 
     def flush_spans(self) -> None:
@@ -206,11 +201,7 @@ class Wiring(OutboxBase):
     def _process(self) -> ProcessResources:
         if self._substitute is not None:
             return self._substitute._process  # noqa: SLF001 - the same class
-        resources = self._opened
-        if resources is None:
-            with self._lock:
-                resources = self._opened = self._opened or self._open()
-        return resources
+        return self._resources.get()
 
     def _open(self) -> ProcessResources:
         from outbox_core.stores.mongo.client import connect, may_interrupt
@@ -226,7 +217,8 @@ class Wiring(OutboxBase):
         store = retention = finder = None
         disconnect: Callable[[], None] = lambda: None  # noqa: E731 - replaced below
         if postgres is None or settings.uses_mongo:
-            database = connect(settings.mongo_url.get_secret_value(), settings.mongo_db, settings.limits)
+            url = settings.mongo_url.get_secret_value()
+            database = connect(url, settings.mongo_db, settings.limits, is_default=not settings.has_mongo_url)
             store = MongoStore(database, settings.limits, clock, entropy)
             disconnect = database.client.close
             meters = StoredMeters(store.metrics, clock)
@@ -254,14 +246,6 @@ class Wiring(OutboxBase):
             tasks=self.tasks,
         )
         return ProcessResources(store, runtime, meters, disconnect, postgres, retention, finder)
-
-    def _reset_after_fork(self) -> None:
-        """Replace the lock, which another thread may have held, and stop using the parent's connection."""
-        self._lock = threading.Lock()
-        if self._opened is not None:
-            # Keep a reference, because closing it would write to the parent's sockets.
-            self._inherited.append(self._opened)
-            self._opened = None
 
 
 def _postgres(settings: Settings) -> PostgresStore | None:

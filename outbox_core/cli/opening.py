@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 import click
 
 from outbox_core.common.terminal import say
-from outbox_core.errors import ConfigurationError, UnreachableError
+from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import import_from_here, load_bots, registry
 from outbox_core.outbox import Outbox
 from outbox_core.settings import PREFIX, load_settings
@@ -37,15 +37,6 @@ def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Ou
         if needs_schema and (outbox.lifecycle if lifecycle else outbox.databases[0]).maintenance.pending_schema():
             raise ConfigurationError("the database schema is not up to date: run `outbox schema` first")
         yield outbox
-    except UnreachableError as error:
-        if "OUTBOX_POSTGRES_URL" in str(error):
-            raise
-        advice = (
-            "check OUTBOX_MONGO_URL"
-            if os.environ.get("OUTBOX_MONGO_URL")
-            else "OUTBOX_MONGO_URL is not set, so the default was used: set it to your replica set's URL"
-        )
-        raise UnreachableError(f"{error}; {advice}") from error
     finally:
         outbox.close()
 

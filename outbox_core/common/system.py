@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import os
 import random
 import secrets
 import signal
 import threading
 import time
-import weakref
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias, TypeVar
 
-from outbox_core.errors import AccessDeniedError, BotOverstayedError, TransientError
+from outbox_core.common.process import PerProcess
+from outbox_core.errors import AccessDeniedError, BotOverstayedError, NoDefaultServerError, TransientError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,7 +34,7 @@ _DEFER_S = 0.002
 _MIN_DELAY_S = 1e-6
 
 
-_writer = secrets.token_hex(16)
+_writer = PerProcess(partial(secrets.token_hex, 16))
 
 
 _T = TypeVar("_T")
@@ -85,27 +84,7 @@ class Interrupt:
 
 def writer_id() -> str:
     """Return the random id that identifies this process as an event's writer. It changes after a fork."""
-    return _writer
-
-
-def _reset_writer_id() -> None:
-    global _writer  # noqa: PLW0603 - a forked child needs its own id
-    _writer = secrets.token_hex(16)
-
-
-os.register_at_fork(after_in_child=_reset_writer_id)
-
-
-def call_after_fork(method: Callable[[], object]) -> None:
-    """Call a bound method in each forked child, without keeping its instance alive."""
-    reference = weakref.WeakMethod(method)
-
-    def call() -> None:
-        alive = reference()
-        if alive is not None:
-            alive()
-
-    os.register_at_fork(after_in_child=call)
+    return _writer.get()
 
 
 class SystemClock:
@@ -207,15 +186,15 @@ _OWN_CODE = frozenset({_AlarmBlock.__enter__.__code__, _AlarmBlock.__exit__.__co
 def retry_transient(clock: Clock, deadline: float, call: Callable[[], _T], *, retry_denied: bool = False) -> _T:
     """Retry `call` on TransientError with exponential backoff, and raise the last error at `deadline`.
 
-    `deadline` is in monotonic time, and `call` must be safe to repeat. AccessDeniedError is raised immediately unless
-    `retry_denied` is set, which is for writes whose loss would repeat finished work.
+    `deadline` is in monotonic time, and `call` must be safe to repeat. AccessDeniedError and NoDefaultServerError are
+    raised immediately unless `retry_denied` is set, which is for writes whose loss would repeat finished work.
     """
     backoff = _INITIAL_BACKOFF_S
     while True:
         try:
             return call()
         except TransientError as error:
-            denied = isinstance(error, AccessDeniedError) and not retry_denied
+            denied = isinstance(error, AccessDeniedError | NoDefaultServerError) and not retry_denied
             if clock.monotonic() + backoff >= deadline or denied:
                 raise
         clock.sleep(backoff)

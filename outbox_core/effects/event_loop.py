@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.process import PerProcess
 from outbox_core.errors import BotOverstayedError, InvalidInputError
 
 if TYPE_CHECKING:
@@ -22,7 +22,6 @@ time_limits: ContextVar[tuple[timedelta | None, SoftLimit | None]] = ContextVar(
 """The hard and soft limits that `run_coroutine` enforces."""
 
 _THREAD = "outbox-asyncio"
-_loops: dict[int, asyncio.AbstractEventLoop] = {}
 
 
 def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
@@ -35,7 +34,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, object]) -> object:
         raise InvalidInputError("an async bot or task cannot run another eagerly; await its function instead")
     hard, soft = time_limits.get()
     ended: Future[object] = Future()
-    handle = asyncio.run_coroutine_threadsafe(_capture(coroutine, ended), _loop())
+    handle = asyncio.run_coroutine_threadsafe(_capture(coroutine, ended), _loop.get())
     try:
         if soft is not None and not wait([ended], soft[0].total_seconds()).done:
             raise soft[1]
@@ -61,12 +60,14 @@ async def _capture(coroutine: Coroutine[Any, Any, object], ended: Future[object]
         ended.set_exception(error)
 
 
-def _loop() -> asyncio.AbstractEventLoop:
-    pid = os.getpid()
-    if pid not in _loops:
-        loop = asyncio.new_event_loop()
-        if _loops.setdefault(pid, loop) is loop:
-            threading.Thread(target=loop.run_forever, name=_THREAD, daemon=True).start()
-        else:
-            loop.close()
-    return _loops[pid]
+def _start_loop() -> asyncio.AbstractEventLoop:
+    loop = asyncio.new_event_loop()
+    try:
+        threading.Thread(target=loop.run_forever, name=_THREAD, daemon=True).start()
+    except RuntimeError:
+        loop.close()
+        raise
+    return loop
+
+
+_loop = PerProcess(_start_loop)

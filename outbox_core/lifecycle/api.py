@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import Id, as_id, require_id
+from outbox_core.common.system import writer_id
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.consumers import (
     Consumer,
@@ -155,10 +156,9 @@ class Rows:
     roll it back.
     """
 
-    def __init__(self, writer: RowWriter, tenant: Id, process_id: str) -> None:
+    def __init__(self, writer: RowWriter, tenant: Id) -> None:
         self._writer = writer
         self._tenant_id = require_id(as_id(tenant), "tenant")
-        self._process_id = process_id
 
     def delete(self, row_id: Id, *, connection: object, by: str = "", why: str = "") -> LifecycleEvent | None:
         """Set the row's `deleted_at` and return the event, or None if the row is already deleted."""
@@ -170,5 +170,5 @@ class Rows:
 
     def _write(self, event_type: str, row_id: Id, connection: object, by: str, why: str) -> LifecycleEvent | None:
         forbid_in_observer(f"write {event_type}")
-        change = RowChange(self._tenant_id, as_id(row_id), event_type, *audit_fields(by, why), self._process_id)
+        change = RowChange(self._tenant_id, as_id(row_id), event_type, *audit_fields(by, why), writer_id())
         return self._writer.write(connection, change)

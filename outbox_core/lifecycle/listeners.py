@@ -6,6 +6,7 @@ import logging
 import threading
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.process import PerProcess, new_lock
 from outbox_core.common.user_code import require_callbacks, require_finished, require_synchronous, reraise_shutdown
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.runtime import LifecycleListeners
@@ -75,19 +76,20 @@ class BoundedCall:
         self._what = what
         self._function = function
         self._bound_s = bound.total_seconds()
-        self._busy = threading.Lock()
+        self._busy = PerProcess(new_lock)
 
     def call(self, argument: object) -> bool:
         """Return whether the call finished in time, even if it raised."""
-        if not self._busy.acquire(blocking=False):
+        busy = self._busy.get()
+        if not busy.acquire(blocking=False):
             _log.warning("%s still hangs; this call is dropped", self._what)
             return False
-        thread = threading.Thread(target=self._run, args=(argument,), name="outbox-outlet", daemon=True)
+        thread = threading.Thread(target=self._run, args=(argument, busy), name="outbox-outlet", daemon=True)
         try:
             thread.start()
         except RuntimeError as error:
             # The thread limit was reached or the process is exiting. Callbacks are best effort.
-            self._busy.release()
+            busy.release()
             _log.warning("%s could not be called: %s", self._what, error)
             return False
         thread.join(self._bound_s)
@@ -95,10 +97,10 @@ class BoundedCall:
             _log.warning("%s took longer than %g s; continuing without waiting", self._what, self._bound_s)
         return not thread.is_alive()
 
-    def _run(self, argument: object) -> None:
+    def _run(self, argument: object, busy: threading.Lock) -> None:
         try:
             require_finished(self._function(argument), self._what)
         except BaseException as error:  # noqa: BLE001 - callbacks are user code
             _log.warning("%s failed: %s", self._what, type(error).__name__)
         finally:
-            self._busy.release()
+            busy.release()

@@ -8,9 +8,10 @@ from __future__ import annotations
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from datetime import timedelta
-from threading import Lock
 from types import MappingProxyType
 from typing import TYPE_CHECKING
+
+from outbox_core.common.process import PerProcess, new_lock
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -53,11 +54,11 @@ class LogThrottle:
     def __init__(self, period: timedelta = timedelta(hours=1)) -> None:
         self._period_s = period.total_seconds()
         self._logged_at: dict[str, float] = {}
-        self._lock = Lock()
+        self._lock = PerProcess(new_lock)
 
     def is_time(self, what: str, now_s: float) -> bool:
         """Return whether `what` is due to be logged at `now_s`, and if so record it as logged."""
-        with self._lock:
+        with self._lock.get():
             logged_at = self._logged_at.get(what)
             if logged_at is not None and now_s < logged_at + self._period_s:
                 return False

@@ -5,12 +5,12 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+import queue
 import threading
 import time
 from contextlib import contextmanager
 from functools import partial
 from importlib import metadata
-from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from opentelemetry import context as contexts
@@ -18,6 +18,7 @@ from opentelemetry import trace
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from outbox_core.common.process import PerProcess
 from outbox_core.effects.outcomes import bounded
 from outbox_core.errors import ConfigurationError, RetryLater
 from outbox_core.telemetry.context import LogThrottle, Spans
@@ -250,40 +251,30 @@ class _OwnProvider:
     """This process's own provider, created on first use: its threads and sockets do not survive a fork."""
 
     def __init__(self) -> None:
-        self.start_over()
-
-    def start_over(self) -> None:
-        """Reset after a fork, including the lock, which another thread may have held."""
-        self._lock = threading.Lock()
-        self._provider: TracerProvider | None = None
-        self._flusher: _Flusher | None = None
+        self._provider = PerProcess(self._create)
 
     def get(self) -> TracerProvider:
         """Return the application's provider if it has set one, else this process's own."""
         current = trace.get_tracer_provider()
         if not isinstance(current, trace.ProxyTracerProvider) and not hasattr(current, _OURS):
             return current
-        if self._provider is None:
-            with self._lock:
-                if self._provider is None:
-                    self._provider = self._create()
-        return self._provider
+        return self._provider.get()[0]
 
-    def _create(self) -> TracerProvider:
+    def _create(self) -> tuple[TracerProvider, _Flusher | None]:
         """Create the provider from the environment, or a no-op provider if that fails, since retrying cannot help."""
         try:
             provider = _provider_from_environment()
-            self._flusher = _Flusher(partial(_flush, provider))
+            return provider, _Flusher(partial(_flush, provider))
         except Exception as error:  # noqa: BLE001 - exporters may raise anything on invalid settings
             detail = bounded(f"{type(error).__name__}: {error}")
             _log.warning("tracing is disabled in this process; check the OTEL_* variables and the exporter: %s", detail)
-            return trace.NoOpTracerProvider()
-        return provider
+            return trace.NoOpTracerProvider(), None
 
     def flush(self) -> None:
         """Flush the provider, if this process has created one."""
-        if self._flusher is not None:
-            self._flusher.flush()
+        _, flusher = self._provider.peek() or (None, None)
+        if flusher is not None:
+            flusher.flush()
 
 
 class _Flusher:
@@ -291,7 +282,8 @@ class _Flusher:
 
     def __init__(self, flush: Callable[[], object]) -> None:
         self._flush = flush
-        self._requests: SimpleQueue[threading.Event] = SimpleQueue()
+        # Looked up now, because the unpatched class would block every greenlet.
+        self._requests: queue.SimpleQueue[threading.Event] = queue.SimpleQueue()
         threading.Thread(target=self._serve, name="outbox-traces", daemon=True).start()
 
     def flush(self) -> None:
@@ -316,7 +308,6 @@ def _flush(own: SdkProvider) -> None:
 
 
 _own = _OwnProvider()
-os.register_at_fork(after_in_child=_own.start_over)
 atexit.register(flush_spans)
 
 

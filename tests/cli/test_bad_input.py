@@ -231,9 +231,9 @@ def test_a_wrong_setting_is_refused_by_its_name(
 def test_no_server_at_all_is_said_within_the_operation_time_out(
     monkeypatch: pytest.MonkeyPatch, words: list[str]
 ) -> None:
-    def connect_until_refused(*args):
+    def connect_until_refused(*args, **options):
         """The driver connects in a thread, and can name the cause only after that thread's first attempt."""
-        database = connect(*args)
+        database = connect(*args, **options)
 
         def attempted():
             with suppress(PyMongoError):
@@ -256,9 +256,7 @@ def test_the_variable_of_an_address_that_was_never_given_is_named(monkeypatch: p
     monkeypatch.setenv("OUTBOX_OP_TIMEOUT", "300ms")
     # Nobody may count on the default's port being free here.
     address = f"mongodb://127.0.0.1:{free_port()}/"
-    monkeypatch.setattr(
-        "outbox_core.stores.mongo.client.connect", lambda _, name, limits: connect(address, name, limits)
-    )
+    monkeypatch.setattr("outbox_core.settings.DEFAULT_MONGO_URL", address)
     refused(["stats", "--tenant", "t"], 3, "OUTBOX_MONGO_URL is not set")
 
 

@@ -44,8 +44,10 @@ class Door:
         )
         self.runtime = harness.runtime({"bot": self._bot})
         self.outbox = Outbox(settings, hints=NoHints(), offers=harness.hints, stopping=lambda: False)
-        self.outbox._opened = ProcessResources(
-            harness.store, self.runtime, StoredMeters(harness.store.metrics, harness.clock), lambda: None
+        self.outbox._resources.swap(
+            ProcessResources(
+                harness.store, self.runtime, StoredMeters(harness.store.metrics, harness.clock), lambda: None
+            )
         )
         for store in (harness.acme, harness.other):
             add_subscription(store, subscription("all", tenant=store.tenant_id))

@@ -101,7 +101,7 @@ def in_process() -> Iterator[InProcess]:
 
     door = Door(TwinHarness())
     here = InProcess(door)
-    opened, outbox._opened = outbox._opened, door.outbox._opened
+    opened = outbox._resources.swap(door.outbox._resources.peek())
 
     def note(*arguments: object, **_options: object) -> None:
         here.published.append(str(arguments)[:200])
@@ -110,7 +110,7 @@ def in_process() -> Iterator[InProcess]:
         with patch.object(here.app.amqp, "send_task_message", note), patch("celery.canvas.Signature.apply_async", note):
             yield here
     finally:
-        outbox._opened = opened
+        outbox._resources.swap(opened)
 
 
 @inputs(30)

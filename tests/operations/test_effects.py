@@ -19,7 +19,7 @@ OPERATOR = {"by": "me", "why": "test"}
 @pytest.fixture
 def outbox(harness):
     outbox = Outbox.from_settings()
-    outbox._opened = ProcessResources(harness.store, harness.runtime(), None, None)
+    outbox._resources.swap(ProcessResources(harness.store, harness.runtime(), None, None))
     return outbox
 
 

@@ -162,7 +162,7 @@ def test_settle_all_waits_for_another_thread_that_is_at_work(monkeypatch: pytest
         assert ends.wait(60)
 
     outbox = local(act)
-    free = outbox._turns._free
+    free = outbox._turns._state.get().free
     wait_for = free.wait_for
 
     def waiting(condition: Callable[[], bool]) -> bool:

@@ -155,7 +155,7 @@ def test_a_forked_child_has_a_connection_and_a_worker_name_of_its_own_and_leaves
     outbox.append("acme", type="before")
     parents = outbox.runtime.worker
     reader, writer = os.pipe()
-    with outbox._lock:
+    with outbox._resources._slot().lock:
         child = os.fork()
         if child == 0:
             told = b"n"

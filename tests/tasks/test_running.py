@@ -144,7 +144,7 @@ def test_a_run_continues_the_trace_of_its_call(app, echo, work):
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     process = app.outbox._process
-    app.outbox._opened = replace(process, runtime=replace(process.runtime, spans=OtelSpans(lambda: provider)))
+    app.outbox._resources.swap(replace(process, runtime=replace(process.runtime, spans=OtelSpans(lambda: provider))))
     (echo.s() | echo.s()).delay()
     work()
     spans = exporter.get_finished_spans()

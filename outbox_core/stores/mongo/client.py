@@ -6,6 +6,7 @@ Every option that correctness depends on is set explicitly.
 from __future__ import annotations
 
 import logging
+import socket
 import sys
 from datetime import UTC, datetime, timedelta
 from functools import cache
@@ -16,12 +17,12 @@ from bson.codec_options import CodecOptions, DatetimeConversion
 from pymongo import MongoClient
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import Primary
-from pymongo.uri_parser import split_options
+from pymongo.uri_parser import parse_uri, split_options
 from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.system import SystemClock
 from outbox_core.errors import ConfigurationError
-from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.errors import NothingListensError, translated
 
 if TYPE_CHECKING:
     from types import FrameType
@@ -54,18 +55,61 @@ _WAITING = "pymongo.network_layer"
 """Safe to interrupt: any exception during network I/O makes the driver close the connection."""
 
 
-def connect(url: str, db_name: str, limits: Limits) -> Database[dict[str, Any]]:
+_DEFAULT_WAIT_S = 1.0
+_PROBE_INTERVAL_S = 0.1
+_answered: set[tuple[str, int]] = set()
+"""The default address, once it has accepted a connection from this process or its parent."""
+
+
+class _Client(MongoClient[dict[str, Any]]):
+    """Extends two private methods, because the driver has no public hooks. Without them, it behaves as the driver."""
+
+    default_address: tuple[str, int] | None = None
+    _inherited: tuple[object, ...] = ()
+
+    def _get_topology(self) -> Any:  # noqa: ANN401 - a private class of the driver
+        """Called before each server selection."""
+        if self.default_address is not None and self.default_address not in _answered:
+            _require_listener(self.default_address)
+        return super()._get_topology()
+
+    def _after_fork(self) -> None:
+        """Keep the parent's topology alive: gevent's monkey patch fails on the dead weak proxies to it."""
+        self._inherited = (*self._inherited, self._topology)
+        super()._after_fork()
+
+
+def _require_listener(address: tuple[str, int]) -> None:
+    """Raise NothingListensError if connections are refused for a second. Leave other faults to the driver."""
+    deadline = _clock.monotonic() + _DEFAULT_WAIT_S
+    while True:
+        try:
+            socket.create_connection(address, _DEFAULT_WAIT_S).close()
+        except ConnectionRefusedError:
+            if _clock.monotonic() >= deadline:
+                raise NothingListensError(f"{address[0]}:{address[1]}") from None
+            _clock.sleep(_PROBE_INTERVAL_S)
+        except OSError:
+            return
+        else:
+            _answered.add(address)
+            return
+
+
+def connect(url: str, db_name: str, limits: Limits, *, is_default: bool = False) -> Database[dict[str, Any]]:
     """Return the database handle without sending a command.
 
     Every operation, including driver retries, ends within OP_TIMEOUT; the server's time limit is shorter. Regardless of
     the URL, writes are journaled on a majority, reads use the majority read concern, and both go to the primary. Raises
     ConfigurationError for an invalid URL.
+
+    `is_default` means that nobody chose the URL. Until a server has answered there, operations then fail quickly.
     """
     timeout_ms = int(limits.op_timeout.total_seconds() * 1000)
     try:
         with translated():
             _require_known_options(url)
-            client: MongoClient[dict[str, Any]] = MongoClient(
+            client = _Client(
                 url,
                 appname="outbox",
                 connect=False,  # Most pool processes never send a command.
@@ -79,6 +123,8 @@ def connect(url: str, db_name: str, limits: Limits) -> Database[dict[str, Any]]:
             )
     except (ValueError, OSError, ConfigurationError) as error:  # An invalid port, option or TLS file.
         raise ConfigurationError(f"OUTBOX_MONGO_URL: {' '.join(str(error).split())}") from None
+    if is_default:
+        client.default_address = parse_uri(url)["nodelist"][0]
     _warn_if_ignored(client.get_default_database(db_name).name, db_name)
     return database_of(client, db_name)
 

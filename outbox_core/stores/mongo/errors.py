@@ -25,6 +25,7 @@ from outbox_core.errors import (
     AccessDeniedError,
     ConfigurationError,
     ContentionError,
+    NoDefaultServerError,
     OutboxError,
     TransientError,
     UnreachableError,
@@ -45,6 +46,7 @@ _PERMANENT_REJECTIONS = frozenset(
     }
 )
 _TRANSACTION_LABEL = "TransientTransactionError"
+_DESCRIBED_SERVER = re.compile(r"<ServerDescription \('([^']+)', (\d+)\)")
 
 DRIVER_ERRORS = (PyMongoError, BSONError, OverflowError)
 """Exceptions that a driver call can raise. OverflowError means an integer over 64 bits."""
@@ -55,6 +57,10 @@ class RunAgainError(ContentionError, PyMongoError):
 
     def __init__(self, text: str) -> None:
         PyMongoError.__init__(self, text, [_TRANSACTION_LABEL])
+
+
+class NothingListensError(ServerSelectionTimeoutError):
+    """The default address refuses connections. As a driver error, it passes through the driver's own handling."""
 
 
 def is_contention(error: BaseException) -> bool:
@@ -77,12 +83,24 @@ def as_outbox_error(error: BaseException) -> OutboxError:
     if isinstance(error, InvalidURI | DriverConfigurationError):
         return ConfigurationError(f"MongoDB: {_brief(error)}")
     if isinstance(error, ServerSelectionTimeoutError):
-        # Drop the timeouts and topology description that the driver appends.
-        reason = _brief(error).split(" (configured timeouts", 1)[0].split(", Timeout:", 1)[0]
-        return UnreachableError(f"MongoDB cannot be reached: {reason}")
+        return _unreachable(error)
     if isinstance(error, OperationFailure):
         return server_error(error.code, _brief(error), type(error).__name__)
     return TransientError(text)
+
+
+def _unreachable(error: ServerSelectionTimeoutError) -> UnreachableError:
+    if isinstance(error, NothingListensError):
+        return NoDefaultServerError(
+            f"MongoDB cannot be reached: OUTBOX_MONGO_URL is not set, and nothing listens at the default, {error}; "
+            "set it to your replica set's URL"
+        )
+    # Drop the timeouts and topology description that the driver appends, but keep the addresses.
+    reason = _brief(error).split(" (configured timeouts", 1)[0].split(", Timeout:", 1)[0]
+    addresses = [f"{host}:{port}" for host, port in _DESCRIBED_SERVER.findall(str(error))]
+    if any(address not in reason for address in addresses):
+        reason += f" (tried {', '.join(addresses)})"
+    return UnreachableError(f"MongoDB cannot be reached: {reason}; check OUTBOX_MONGO_URL")
 
 
 def server_error(code: int | None, message: str, kind: str) -> OutboxError:
