@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import os
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import timedelta
-from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 from weakref import WeakSet
 
@@ -20,6 +18,7 @@ from pymongo.asynchronous.client_session import TransactionOptions as AsyncTrans
 from pymongo.client_session import ClientSession, TransactionOptions  # type: ignore[attr-defined] # exported, unseen by mypy
 from pymongo.read_preferences import Primary
 
+from outbox_core.common.process import PerProcess
 from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError
 from outbox_core.stores.mongo.errors import translated
 
@@ -182,7 +181,7 @@ async def in_thread(function: Callable[[object], _T], session: object) -> _T:
     """
     loop = asyncio.get_running_loop()
     usable = Blocking(session, loop) if isinstance(session, AsyncClientSession) else session
-    future = loop.run_in_executor(_executor(os.getpid()), copy_context().run, function, usable)
+    future = loop.run_in_executor(_executor.get(), copy_context().run, function, usable)
     cancelled = None
     while not future.done():
         try:
@@ -194,7 +193,5 @@ async def in_thread(function: Callable[[object], _T], session: object) -> _T:
     return future.result()
 
 
-@cache
-def _executor(_pid: int) -> ThreadPoolExecutor:
-    """Return the process's threads. The driver needs the loop's default executor, so waiting there could deadlock."""
-    return ThreadPoolExecutor(_THREADS, "outbox-async")
+_executor = PerProcess(lambda: ThreadPoolExecutor(_THREADS, "outbox-async"))
+"""The process's threads. The driver needs the loop's default executor, so waiting there could deadlock."""
