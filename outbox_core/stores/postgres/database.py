@@ -23,6 +23,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
 from outbox_core.common.ids import is_id
+from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import redact
 from outbox_core.errors import (
     AccessDeniedError,
@@ -103,7 +104,11 @@ class Database:
             f"SET LOCAL idle_in_transaction_session_timeout = {limits.longest_consumer_lease // _MS};"
             "SET LOCAL outbox.tenant = %(tenant)s;"
         )
-        self._idle: list[Connection] = []
+        self._pool: PerProcess[list[Connection]] = PerProcess(list)
+
+    @property
+    def _idle(self) -> list[Connection]:
+        return self._pool.get()
 
     def qualified(self, statement: str) -> str:
         """Replace the `OUTBOX.` before table names with the configured schema."""
