@@ -15,6 +15,7 @@ from outbox_core.handlers import registry
 from outbox_core.settings import load_settings
 from outbox_core.telemetry.logs import apply_format, configure_structlog
 from outbox_core.worker.beat import ticks
+from outbox_core.worker.broker import RETRY_SETTINGS
 from outbox_core.worker.install import DutyQueues, install
 from tasks import transport
 from tasks.broker import IsolatedSettings, broker_settings
@@ -97,8 +98,7 @@ app = WorkerApp(
 object.__setattr__(app.conf, "__class__", IsolatedSettings)  # Celery has no option for the class of its settings.
 app.conf.update(
     **broker_settings(settings),
-    broker_channel_error_retry=True,  # Otherwise a read-only broker crashes the worker.
-    broker_connection_max_retries=None,
+    **RETRY_SETTINGS,
     broker_connection_retry_on_startup=True,
     task_publish_retry_policy={"max_retries": 1, "interval_start": 0, "interval_step": 0.2, "interval_max": 0.2},
     accept_content=["json"],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from functools import partial
+from typing import Any
 
 import click
 
@@ -14,10 +15,13 @@ from outbox_core.common.redaction import redact
 from outbox_core.common.terminal import Exit, say
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.model import RESTORED
+from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import import_from_here
-from outbox_core.operations.doctor import Doctor
+from outbox_core.operations.doctor import CheckResult, Doctor
 from outbox_core.operations.restore import declare_restore
 from outbox_core.stores.mongo.admin import ROLES, MongoRestore, ensure_roles, require_router, shard_by_tenant
+
+_OWN_APP = "if you use install(app), run `celery -A APP outbox doctor` instead"
 
 
 @click.command(short_help="Create or update collections, tables and indexes.")
@@ -91,7 +95,7 @@ def restored(*, why: str, by: str, as_json: bool) -> None:
 @json_option
 @click.pass_context
 def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
-    """Check connections, replica set, privileges, schema, beat, queues, bots and alarms. Changes no stored data.
+    """Check connections, replica set, privileges, schema, ticks, broker, bots and alarms. Changes no stored data.
 
     Run it with a worker's settings and code. For your own app, use `celery -A APP outbox doctor`. Exits with 1 if any
     check is an error.
@@ -99,14 +103,15 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     \b
     JSON: {"ok": BOOL, "checks": [{"check", "status", "text", "fix"}]}
     """  # noqa: D301 - click's no-wrap marker
-    from outbox_core.dev.celery_programs import READY_MADE, import_app  # noqa: PLC0415 - only doctor needs Celery
-
     import_from_here()
-    app = celery_app() or import_app(READY_MADE)
+    app = celery_app() or _default_app(ctx)
     app.loader.import_default_modules()
-    checks = Doctor(app.outbox, role, partial(app.outbox_installation.without_workers, own=True))
+    installation = app.outbox_installation
+    checks = Doctor(app.outbox, role, partial(installation.without_workers, own=True), installation.missing_settings)
     with closing(app.outbox):
         results = {name: result._replace(text=redact(result.text)) for name, result in checks.results()}
+    if not celery_app() and installation.dedicated_queues:
+        results = {name: _for_either_app(name, result) for name, result in results.items()}
     healthy = all(result.status != "error" for result in results.values())
     if as_json:
         print_json({"ok": healthy, "checks": [{"check": name, **result._asdict()} for name, result in results.items()]})
@@ -115,6 +120,24 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
             echo(f"{result.status:8} {name}: {result.text}")
             if result.fix:
                 echo(f"{'':8} fix: {result.fix}")
-    if not healthy and not celery_app():
-        say("if you use install(app), check that app instead: celery -A APP outbox doctor")
     ctx.exit(Exit.OK if healthy else Exit.REFUSED)
+
+
+def _default_app(ctx: click.Context) -> Any:  # noqa: ANN401 - Celery has no type annotations
+    """Return the app named `tasks`, unless `celery -A` named one that has no outbox. Raises ConfigurationError."""
+    from outbox_core.dev.celery_programs import READY_MADE, import_app  # noqa: PLC0415 - only doctor needs Celery
+
+    if ctx.find_root().params.get("app"):
+        raise ConfigurationError("the app given with -A has no outbox; call install(app) where the app is created")
+    try:
+        return import_app(READY_MADE)
+    except ConfigurationError as error:
+        problem = str(error).removeprefix("--app ")
+        raise ConfigurationError(f"the default app {problem}; {_OWN_APP}") from error
+
+
+def _for_either_app(name: str, result: CheckResult) -> CheckResult:
+    """Qualify a fix that holds only for the ready-made app, whose broker, queues and tasks were checked."""
+    if name in {"bots", "ticks", "queues"} and result.fix:
+        return result._replace(fix=f"{_OWN_APP}; for the ready-made app, {result.fix}")
+    return result

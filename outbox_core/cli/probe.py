@@ -18,15 +18,15 @@ from outbox_core.errors import ConfigurationError, DefinitiveError
 def probe(check: str, max_age: int) -> None:
     """Exit with 0 if the process that writes OUTBOX_HEALTH_FILE is healthy, and otherwise with 1.
 
-    "ready" means that it is consuming or sending ticks. "live" also passes during a broker outage, which a restart
-    would not fix.
+    "ready" means that it is consuming, sending ticks or a standby beat. "live" also passes during a broker outage,
+    which a restart would not fix.
     """
     path = os.environ.get("OUTBOX_HEALTH_FILE")
     if not path:
         raise ConfigurationError("set OUTBOX_HEALTH_FILE to the same path for the probe and for its worker or beat")
     try:
         health = json.loads(Path(path).read_text("utf-8"))
-        age = time.time() - health[check]
+        age = abs(time.time() - health[check])  # The time is in the future if the clock has jumped back.
         problem = health["problem"]
     except (OSError, ValueError, LookupError, TypeError):
         raise DefinitiveError(f"not {check}: no running worker or beat has written {path}") from None

@@ -42,14 +42,20 @@ class Doctor:
     """Checks an outbox for a database role.
 
     `without_workers` takes the named queues in use, and returns the queues that no worker consumes, or None if unknown.
+    `missing_settings` returns the Celery settings that the workers need to outlast a fault of their broker.
     """
 
     def __init__(
-        self, outbox: OperatorMethods, role: str, without_workers: Callable[[Sequence[str]], list[str] | None]
+        self,
+        outbox: OperatorMethods,
+        role: str,
+        without_workers: Callable[[Sequence[str]], list[str] | None],
+        missing_settings: Callable[[], list[str]] = list,
     ) -> None:
         self._outbox = outbox
         self._role = role
         self._without_workers = without_workers
+        self._missing_settings = missing_settings
 
     def results(self) -> Iterator[tuple[str, CheckResult]]:
         """Run the checks. A database that fails or has an outdated schema is not read any further."""
@@ -73,6 +79,9 @@ class Doctor:
         else:
             named_queues = self._in_use.queues if mongo else ()
         yield "queues", self._queues(named_queues)
+        if missing := self._missing_settings():
+            text = "workers can exit or hang when Redis fails"
+            yield "broker settings", CheckResult("warning", text, f"set {', '.join(missing)}")
 
     @property
     def _urls(self) -> str:
@@ -128,10 +137,19 @@ class Doctor:
             for name in ("drain", "sweep")
             if overdue.get(name, _LATE) >= _LATE
         ]
-        fix = "start a worker"
-        return _finding(late, "the outbox's beat tasks:", fix) or CheckResult(
-            "ok", "the outbox's beat tasks run on time"
-        )
+        if not late:
+            return CheckResult("ok", "the periodic drain and sweep run on time")
+        return CheckResult("error", ", ".join(late), self._ticks_fix())
+
+    def _ticks_fix(self) -> str:
+        """Workers run overdue ticks without beat, once they have connected to the broker."""
+        try:
+            missing = self._without_workers(())
+        except OutboxError:
+            return "restore the broker; a new worker runs no ticks until it has connected"
+        if missing == []:
+            return "workers are running; check their logs, and that they use this database"
+        return "start a worker"
 
     def _alarms(self) -> CheckResult:
         active = [f"{condition.alarm} ({condition.subject})" for condition in self._overview.conditions]
@@ -142,7 +160,7 @@ class Doctor:
         try:
             missing = self._without_workers(named)
         except OutboxError as error:
-            return CheckResult("error", str(error), "start the broker, or correct its URL")
+            return CheckResult("error", str(error), "start the broker, let it accept writes, or correct its URL")
         if missing is None:
             return CheckResult("warning", "workers cannot be asked", "set worker_enable_remote_control")
         fix = f"start a worker with --queues={','.join(missing)}"

@@ -1,4 +1,4 @@
-"""Translate a broker URL into connection settings, and read queue lengths."""
+"""Choose and check the settings of a connection to the broker, and read queue lengths."""
 
 from __future__ import annotations
 
@@ -9,6 +9,12 @@ from urllib.parse import parse_qsl, urlencode, urlsplit
 from outbox_core.errors import ConfigurationError
 
 _TIMEOUTS = {"socket_timeout": 5, "socket_connect_timeout": 5}  # Otherwise a publish to a hung broker never returns.
+_SOCKET_OPTIONS = {**_TIMEOUTS, "socket_keepalive": True}
+RETRY_SETTINGS = {
+    "broker_channel_error_retry": True,  # Otherwise a worker exits when Redis is read-only or full.
+    "broker_connection_retry": True,
+    "broker_connection_max_retries": None,
+}
 _SENTINEL_OPTIONS = ("master_name", "sentinel_username", "sentinel_password")
 _CERT_REQS = ("required", "optional", "none")
 
@@ -16,8 +22,7 @@ _CERT_REQS = ("required", "optional", "none")
 def connection_settings(url: str) -> dict[str, Any]:
     """Return Celery's settings for a broker URL. Raises ConfigurationError for an invalid option."""
     options: dict[str, Any] = {
-        **_TIMEOUTS,
-        "socket_keepalive": True,
+        **_SOCKET_OPTIONS,
         "visibility_timeout": 120,
         "unacked_restore_interval": 5,
         "unacked_restore_throttle": 1,
@@ -30,6 +35,31 @@ def connection_settings(url: str) -> dict[str, Any]:
         conf["broker_use_ssl"] = {"ssl_cert_reqs": ssl.CERT_REQUIRED, "ssl_check_hostname": True}
         url = ";".join(map(_with_tls_defaults, url.split(";")))
     return {**conf, "broker_url": url}
+
+
+def is_redis(connection: Any) -> bool:
+    """Return whether a connection is to Redis, directly or through Sentinel. This does not connect."""
+    return bool(connection.get_transport_cls().driver_type == "redis")
+
+
+def missing_settings(app: Any) -> list[str]:
+    """Return the settings, as assignments, that an app's workers lack to outlast a fault of a Redis broker."""
+    if not is_redis(app.connection_for_read()):
+        return []
+    missing = [f"{name}={value}" for name, value in RETRY_SETTINGS.items() if _differs(app.conf[name], value)]
+    options = app.conf.broker_transport_options
+    missing += _missing_options("broker_transport_options", options, _SOCKET_OPTIONS)
+    if (sentinel := options.get("sentinel_kwargs")) is not None:  # Otherwise the options above apply to Sentinel too.
+        missing += _missing_options("broker_transport_options['sentinel_kwargs']", sentinel, _TIMEOUTS)
+    return missing
+
+
+def _differs(given: object, wanted: object) -> bool:
+    return given is not None if wanted is None else not given
+
+
+def _missing_options(setting: str, given: dict[str, Any], wanted: dict[str, Any]) -> list[str]:
+    return [f"{setting}[{name!r}]={value}" for name, value in wanted.items() if not given.get(name)]
 
 
 def waiting_in(producer: Any, queue: str) -> int:
@@ -53,9 +83,12 @@ def bounded_connection(app: Any) -> Any:
 
 def consumed_queues(app: Any) -> set[str] | None:
     """Ask an app's workers which queues they consume. Returns None without remote control. Broker errors propagate."""
-    if app is None or not app.conf.worker_enable_remote_control:
+    if app is None:
         return None
     with bounded_connection(app) as connection:
+        if not app.conf.worker_enable_remote_control:
+            connection.connect()
+            return None
         replies = app.control.inspect(timeout=2, connection=connection).active_queues() or {}
     return {queue["name"] for queues in replies.values() for queue in queues}
 

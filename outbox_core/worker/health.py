@@ -13,7 +13,7 @@ from celery import signals
 
 from outbox_core.errors import ConfigurationError, OutboxError
 from outbox_core.outbox import Outbox
-from outbox_core.worker.broker import bounded_connection, waiting_in
+from outbox_core.worker.broker import bounded_connection, is_redis, waiting_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,6 +33,7 @@ class HealthFile:
         self._health: dict[str, object] = {"live": 0, "ready": 0, "problem": "it is starting"}
         self._loop_ran = True
         self._received = False
+        self._latest_tick_at: float | None = None
         self._store_checked = False
         try:
             self._write()
@@ -42,7 +43,14 @@ class HealthFile:
     def watch_worker(self, consumer: Any) -> None:
         """Start reporting on a worker."""
         signals.task_received.connect(self._note_received, weak=False)
-        self._start(lambda connection: self._worker_problem(consumer, connection))
+
+        def problem_of(connection: Any) -> str:
+            problem = self._worker_problem(consumer, connection)
+            if problem and is_redis(connection):
+                self._check_writes(connection)
+            return problem
+
+        self._start(problem_of)
 
     def watch_beat(self, scheduler: Any) -> None:
         """Start reporting on beat."""
@@ -50,10 +58,24 @@ class HealthFile:
 
         def noted(*args: Any, **options: Any) -> Any:
             self._note_loop()
+            self._latest_tick_at = max(self._latest_tick_at or 0, time.time())
             return min(tick(*args, **options) or 0, _INTERVAL_S)
 
         scheduler.tick = noted
-        self._start(lambda _: "" if self._take_loop_ran() else "its scheduler has stopped")
+        self._start(lambda _: self._beat_problem())
+
+    def _beat_problem(self) -> str:
+        if self._latest_tick_at is None:  # A standby does not tick until it has the lock.
+            return ""
+        if not self._take_loop_ran():
+            return "its scheduler has stopped"
+        behind = self._latest_tick_at - time.time()
+        return f"its clock has jumped back, so it sends nothing for {behind:.0f} s" if behind > _INTERVAL_S else ""
+
+    def _check_writes(self, connection: Any) -> None:
+        """Declare a queue as the worker does. It raises if Redis is read-only or full, which no restart would fix."""
+        for queue in list(self._app.amqp.queues.consume_from.values())[:1]:
+            queue(connection.default_channel).declare()
 
     def _note_loop(self) -> None:
         self._loop_ran = True

@@ -28,6 +28,7 @@ from outbox_core.tasks.revoking import extend_control
 from outbox_core.tasks.selection import durable_names, parse_patterns, patterns_of, select_tasks, unused_patterns
 from outbox_core.tasks.sending import extend_sending
 from outbox_core.worker.beat import register_tasks, tick_queue, ticks
+from outbox_core.worker.broker import consumed_queues, missing_settings
 from outbox_core.worker.scope import task_scope
 
 if TYPE_CHECKING:
@@ -120,6 +121,8 @@ class Installation:
         self.connect(signals.worker_init, self._on_worker_init)
         self.connect(signals.worker_process_init, self._on_process_init)
         self.connect(signals.beat_init, self._watch_beat)
+        # It must run first, because a standby RedBeat waits for its lock in a receiver of this signal.
+        signals.beat_init.receivers.insert(0, signals.beat_init.receivers.pop())
         self.connect(signals.beat_init, self._schedule_ticks)
         self.connect(signals.worker_ready, self._on_ready)
         self.connect(signals.worker_process_shutdown, self._flush)
@@ -168,8 +171,6 @@ class Installation:
 
         Returns None without remote control. Raises UnreachableError.
         """
-        from outbox_core.worker.broker import consumed_queues
-
         try:
             consumed = consumed_queues(self.app)
         except Exception as error:  # Each transport has its own errors.
@@ -182,6 +183,13 @@ class Installation:
         if self.lacks_default_queue and consumed:
             needed.discard(self.app.conf.task_default_queue)
         return sorted(needed - consumed)
+
+    def missing_settings(self) -> list[str]:
+        """Return the settings that the app's workers lack to outlast a fault of Redis. An invalid URL has none."""
+        try:
+            return missing_settings(self.app)
+        except (ImportError, KeyError, ValueError):
+            return []
 
     def load_handlers(self) -> None:
         """Import and check the bots and observers, in a worker and in each of its pool processes."""
@@ -261,6 +269,8 @@ class Installation:
             _logger.info("durable tasks: %s", ", ".join(durable_names(self.app)) or "none")
             for pattern in unused_patterns(self.app):
                 _logger.warning("durable=%r matches none of this worker's tasks", pattern)
+            if missing := self.missing_settings():
+                _logger.warning("this worker can exit or hang when Redis fails; set %s", ", ".join(missing))
 
     def _schedule_ticks(self, beat: Any) -> None:
         """Add to the running scheduler, because the application may assign `beat_schedule` after `install`."""

@@ -7,6 +7,7 @@ import time
 import pytest
 
 from outbox_core.dev import EmbeddedMongo
+from tests.acceptance.shifted_clock import set_shift
 from tests.deploy.site import HOSTED
 from tests.tasks.deployment import deployment, free_ports
 from tests.waiting import wait_until
@@ -109,3 +110,57 @@ def test_probes_and_doctor_on_rabbitmq(site, mongo_server, tmp_path_factory):
         doctor = ("celery", "-A", "tasks", "outbox", "doctor", "--json")
         checks = site.run(*doctor, cwd=shop.folder, **{**shop.environment, "PATH": site.env["PATH"]})["checks"]
     assert [one["check"] for one in checks if one["status"] == "error"] == []
+
+
+STANDBY = """
+import pathlib, time
+from celery import signals
+
+@signals.beat_init.connect
+def wait_for_the_lock(**_):
+    while not (pathlib.Path(__file__).parent / "lock").exists():
+        time.sleep(0.1)
+
+from tests.deploy.application import app
+"""
+
+
+def test_a_standby_beat_passes_and_a_beat_whose_clock_jumps_back_fails(site):
+    (site.folder / "standby.py").write_text(STANDBY)
+    clock = site.folder / "clock"
+    set_shift(clock, 0)
+    shifted = ("python", "-m", "tests.acceptance.shifted_clock", clock)
+    options = ("-A", "standby", "beat", "-lINFO", "-s", site.folder / "schedule")
+    site.outbox.ensure_schema()
+    beat = site.start(*shifted, "celery", *options, PYTHONPATH=str(site.folder), **health(site, "beat"))
+    expect(site, "beat", "ready")
+    time.sleep(15)  # Longer than the probe's maximum age.
+    expect(site, "beat", "ready")
+    assert "Sending due task" not in beat.log.read_text()
+    (site.folder / "lock").touch()
+    wait_until(lambda: "Sending due task" in beat.log.read_text(), 30, "a tick")
+    set_shift(clock, -3600)
+    expect(site, "beat", "live", "its clock has jumped back")
+    set_shift(clock, 0)
+    expect(site, "beat", "ready")
+
+
+def test_doctor_names_the_cause_of_overdue_ticks_and_the_app_that_its_advice_is_for(site, redis_server):
+    def fixes(*command, **env):
+        return {one["check"]: one["fix"] for one in site.run(*command, "doctor", "--json", code=1, **env)["checks"]}
+
+    own = ("celery", "-A", HOSTED, "outbox")
+    site.outbox.ensure_schema()
+    site.worker(app=HOSTED, OUTBOX_MONGO_DB="another")
+    assert "that they use this database" in fixes(*own)["ticks"]
+    assert fixes("outbox")["queues"].startswith("if you use install(app), run `celery -A APP outbox doctor` instead")
+    redis_server.kill()
+    assert fixes(*own)["ticks"].startswith("restore the broker")
+
+
+@pytest.mark.parametrize("command", [("outbox",), ("celery", "-A", "tasks", "outbox")])
+def test_doctor_refuses_an_app_without_an_outbox(site, command):
+    (site.folder / "tasks.py").write_text("from celery import Celery\napp = Celery()\n")
+    error = site.run(*command, "doctor", code=2, cwd=site.folder).stderr
+    assert "has no outbox" in error
+    assert "--app" not in error

@@ -1,11 +1,15 @@
 """Which broker URL is used, and how its options reach Celery."""
 
 import pytest
+import redis
+from celery import Celery
 
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import load_settings
+from outbox_core.worker.broker import RETRY_SETTINGS, connection_settings, consumed_queues, missing_settings
 from tasks.app import app
 from tasks.broker import broker_settings
+from tests.acceptance.stack import refusing_port
 
 
 def test_celery_variables_are_only_a_fallback(monkeypatch):
@@ -29,3 +33,42 @@ def test_an_invalid_tls_option_is_refused(monkeypatch):
     monkeypatch.setenv("OUTBOX_BROKER_URL", "rediss://a/0?ssl_cert_reqs=off")
     with pytest.raises(ConfigurationError, match="use one of required, optional, none"):
         broker_settings(load_settings())
+
+
+def app_with(url, **settings):
+    own = Celery(broker=url, set_as_current=False)
+    own.conf.update(settings)
+    return own
+
+
+@pytest.mark.parametrize("url", ["redis://a", "rediss://a", "sentinel://a;sentinel://b", "redis+socket:///a.sock"])
+def test_a_redis_broker_lacks_five_settings_by_default_and_none_in_the_ready_made_app(url):
+    assert missing_settings(app_with(url)) == [
+        "broker_channel_error_retry=True",
+        "broker_connection_max_retries=None",
+        "broker_transport_options['socket_timeout']=5",
+        "broker_transport_options['socket_connect_timeout']=5",
+        "broker_transport_options['socket_keepalive']=True",
+    ]
+    assert missing_settings(app_with(url, **RETRY_SETTINGS, **connection_settings(url))) == []
+    assert missing_settings(app) == []
+
+
+@pytest.mark.parametrize("url", ["amqp://a", "memory://", None])
+def test_other_brokers_lack_no_settings(url):
+    assert missing_settings(app_with(url)) == []
+
+
+def test_disabled_retries_and_sentinel_options_without_timeouts_are_named():
+    own = app_with("sentinel://a", **RETRY_SETTINGS, **connection_settings("sentinel://a"))
+    own.conf.broker_connection_retry = False
+    own.conf.broker_transport_options["sentinel_kwargs"] = {"password": "pw", "socket_connect_timeout": 1}
+    assert missing_settings(own) == [
+        "broker_connection_retry=True",
+        "broker_transport_options['sentinel_kwargs']['socket_timeout']=5",
+    ]
+
+
+def test_a_broker_that_is_down_is_reported_without_remote_control():
+    with refusing_port() as port, pytest.raises(redis.ConnectionError):
+        consumed_queues(app_with(f"redis://127.0.0.1:{port}", worker_enable_remote_control=False))

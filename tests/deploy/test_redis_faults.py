@@ -1,0 +1,155 @@
+"""A worker of an application with the manual's settings for Redis outlasts its faults."""
+
+import os
+import re
+import socket
+import threading
+from contextlib import closing, suppress
+
+import pytest
+import redis
+from celery import Celery
+
+from outbox_core.dev import EmbeddedMongo
+from tests.acceptance.stack import ROOT, refusing_port
+from tests.deploy.test_health import expect, health
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300), pytest.mark.promise("C03")]
+
+WARNING = "can exit or hang when Redis fails"
+APPLICATION = """
+import os
+from pathlib import Path
+from celery import Celery
+from outbox_core import install
+from tests.deploy.site import add_tally
+
+app = Celery("site", broker=os.environ["OUTBOX_BROKER_URL"])
+install(app)
+add_tally(app)
+
+@app.task(name="touch")
+def touch(name):
+    Path(name).touch()
+"""
+
+
+class Relay:
+    """Forwards connections to a port. After `silence`, the existing ones stay open and carry nothing."""
+
+    def __init__(self, port):
+        self._port = port
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._sockets = []
+        self._silent = set()
+        self.url = f"redis://127.0.0.1:{self._listener.getsockname()[1]}/0"
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def _accept(self):
+        with suppress(OSError):
+            while True:
+                pair = (self._listener.accept()[0], socket.create_connection(("127.0.0.1", self._port)))
+                self._sockets += pair
+                for ends in (pair, pair[::-1]):
+                    threading.Thread(target=self._copy, args=ends, daemon=True).start()
+
+    def _copy(self, source, target):
+        with suppress(OSError):
+            while (data := source.recv(65536)) and source not in self._silent:
+                target.sendall(data)
+            if source not in self._silent:
+                target.shutdown(socket.SHUT_RDWR)
+
+    def silence(self):
+        self._silent.update(self._sockets)
+
+    def close(self):
+        for one in (self._listener, *self._sockets):
+            with suppress(OSError):
+                one.shutdown(socket.SHUT_RDWR)
+            one.close()
+
+
+def documented_settings():
+    section = (ROOT / "docs/how-to/migrate.md").read_text().partition("### Settings for Redis")[2]
+    return re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
+
+
+def start(site, settings, **env):
+    """The application's module is called `tasks`, so it hides the ready-made app."""
+    (site.folder / "tasks.py").write_text(APPLICATION + settings)
+    site.env["PYTHONPATH"] = os.pathsep.join([str(site.folder), str(ROOT)])
+    return site.worker(cwd=site.folder, **env)
+
+
+def assert_works(site, worker, sender, name):
+    """An ordinary task shows that the worker consumes. It is sent again, because Celery can lose one in a fault."""
+    effect_id = site.tally.delay().id
+
+    def ran():
+        assert worker.poll() is None, worker.log.read_text()
+        if not sender.connection_for_write().default_channel.client.llen("celery"):
+            sender.send_task("touch", [name])
+        return (site.folder / name).exists()
+
+    wait_until(ran, 90, f"an ordinary task after {name}")
+    wait_until(lambda: site.counted()[effect_id] == 1, 30, f"a durable task after {name}")
+
+
+@pytest.fixture
+def site(site):
+    site.use(site.enter(EmbeddedMongo(site.folder / "mongo")).url)
+    return site
+
+
+@pytest.fixture
+def sender(redis_server):
+    with Celery(broker=redis_server.url, set_as_current=False) as app:
+        yield app
+
+
+@pytest.fixture
+def client(redis_server):
+    with redis.Redis.from_url(redis_server.url) as client:
+        yield client
+
+
+def test_with_celerys_defaults_the_worker_warns_once_and_the_doctor_names_the_same_settings(site):
+    worker = start(site, "app.conf.broker_transport_options = {'socket_timeout': 9, 'socket_keepalive': True}")
+    fix = (
+        "set broker_channel_error_retry=True, broker_connection_max_retries=None, "
+        "broker_transport_options['socket_connect_timeout']=5"
+    )
+    checks = site.run("celery", "-A", "tasks", "outbox", "doctor", "--json", code=None, cwd=site.folder)["checks"]
+    assert (checks[-1]["check"], checks[-1]["status"], checks[-1]["fix"]) == ("broker settings", "warning", fix)
+    assert re.findall(f"{WARNING}; (.*)", worker.log.read_text()) == [fix]
+
+
+@pytest.mark.parametrize("fault", ["read-only", "full"])
+def test_the_worker_outlasts_a_redis_that_refuses_writes_and_stays_live(site, sender, client, fault):
+    worker = start(site, documented_settings(), **health(site, "worker"))
+    sender.send_task("touch", ["later"], countdown=3000)  # The worker holds it unacknowledged.
+    assert_works(site, worker, sender, "the start")
+    with refusing_port() as port:
+        if fault == "full":
+            client.config_set("maxmemory", 1)
+            client.client_kill_filter(_type="normal", skipme=True)  # An idle worker may not write otherwise.
+        else:
+            client.replicaof("127.0.0.1", port)
+        expect(site, "worker", "ready", "the broker")
+        expect(site, "worker", "live")
+        client.config_set("maxmemory", 0)
+        client.replicaof("NO", "ONE")
+    assert_works(site, worker, sender, fault)
+    expect(site, "worker", "ready")
+    assert WARNING not in worker.log.read_text()
+
+
+def test_the_worker_replaces_connections_that_fall_silent(site, sender, client):
+    relay = site.enter(closing(Relay(client.get_connection_kwargs()["port"])))
+    worker = start(site, documented_settings(), OUTBOX_BROKER_URL=relay.url)
+    sender.send_task("touch", ["later"], countdown=3000)
+    assert_works(site, worker, sender, "the start")
+    relay.silence()
+    assert_works(site, worker, sender, "the silence")
