@@ -42,6 +42,12 @@ def is_redis(connection: Any) -> bool:
     return bool(connection.get_transport_cls().driver_type == "redis")
 
 
+def check_writable(connection: Any) -> None:
+    """Raise the broker's error if it is a Redis that is read-only or full. Stores nothing, as the key never exists."""
+    if is_redis(connection):
+        connection.default_channel.client.set("_kombu.binding.outbox-probe", "", xx=True)
+
+
 def missing_settings(app: Any) -> list[str]:
     """Return the settings, as assignments, that an app's workers lack to outlast a fault of a Redis broker."""
     if not is_redis(app.connection_for_read()):

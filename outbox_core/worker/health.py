@@ -13,7 +13,7 @@ from celery import signals
 
 from outbox_core.errors import ConfigurationError, OutboxError
 from outbox_core.outbox import Outbox
-from outbox_core.worker.broker import bounded_connection, is_redis, waiting_in
+from outbox_core.worker.broker import bounded_connection, check_writable, waiting_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -43,14 +43,7 @@ class HealthFile:
     def watch_worker(self, consumer: Any) -> None:
         """Start reporting on a worker."""
         signals.task_received.connect(self._note_received, weak=False)
-
-        def problem_of(connection: Any) -> str:
-            problem = self._worker_problem(consumer, connection)
-            if problem and is_redis(connection):
-                self._check_writes(connection)
-            return problem
-
-        self._start(problem_of)
+        self._start(lambda connection: self._worker_problem(consumer, connection))
 
     def watch_beat(self, scheduler: Any) -> None:
         """Start reporting on beat."""
@@ -71,11 +64,6 @@ class HealthFile:
             return "its scheduler has stopped"
         behind = self._latest_tick_at - time.time()
         return f"its clock has jumped back, so it sends nothing for {behind:.0f} s" if behind > _INTERVAL_S else ""
-
-    def _check_writes(self, connection: Any) -> None:
-        """Declare a queue as the worker does. It raises if Redis is read-only or full, which no restart would fix."""
-        for queue in list(self._app.amqp.queues.consume_from.values())[:1]:
-            queue(connection.default_channel).declare()
 
     def _note_loop(self) -> None:
         self._loop_ran = True
@@ -112,6 +100,7 @@ class HealthFile:
             try:
                 with bounded_connection(self._app) as connection:
                     connection.connect()
+                    check_writable(connection)
                     fault = problem_of(connection)
             except Exception as error:  # noqa: BLE001 - each transport has its own errors
                 outage = f"the broker cannot be reached: {type(error).__name__}"

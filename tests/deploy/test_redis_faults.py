@@ -129,6 +129,7 @@ def test_with_celerys_defaults_the_worker_warns_once_and_the_doctor_names_the_sa
 @pytest.mark.parametrize("fault", ["read-only", "full"])
 def test_the_worker_outlasts_a_redis_that_refuses_writes_and_stays_live(site, sender, client, fault):
     worker = start(site, documented_settings(), **health(site, "worker"))
+    site.beat(cwd=site.folder, **health(site, "beat"))
     sender.send_task("touch", ["later"], countdown=3000)  # The worker holds it unacknowledged.
     assert_works(site, worker, sender, "the start")
     with refusing_port() as port:
@@ -137,13 +138,24 @@ def test_the_worker_outlasts_a_redis_that_refuses_writes_and_stays_live(site, se
             client.client_kill_filter(_type="normal", skipme=True)  # An idle worker may not write otherwise.
         else:
             client.replicaof("127.0.0.1", port)
-        expect(site, "worker", "ready", "the broker")
-        expect(site, "worker", "live")
+        for name in ("worker", "beat"):
+            expect(site, name, "ready", "the broker")
+            expect(site, name, "live")
         client.config_set("maxmemory", 0)
         client.replicaof("NO", "ONE")
     assert_works(site, worker, sender, fault)
     expect(site, "worker", "ready")
     assert WARNING not in worker.log.read_text()
+
+
+def test_the_worker_outlasts_a_restart_of_redis_while_it_holds_a_message(site, sender, redis_server):
+    worker = start(site, documented_settings())
+    sender.send_task("touch", ["later"], countdown=3000)
+    assert_works(site, worker, sender, "the start")
+    redis_server.kill()
+    wait_until(lambda: "Cannot connect" in worker.log.read_text(), 30, "an attempt to reconnect")
+    redis_server.start()
+    assert_works(site, worker, sender, "the restart")
 
 
 def test_the_worker_replaces_connections_that_fall_silent(site, sender, client):
