@@ -13,7 +13,7 @@ from celery import signals
 
 from outbox_core.errors import ConfigurationError, OutboxError
 from outbox_core.outbox import Outbox
-from outbox_core.worker.broker import bounded_connection, waiting_in
+from outbox_core.worker.broker import bounded_connection, check_writable, waiting_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,6 +33,7 @@ class HealthFile:
         self._health: dict[str, object] = {"live": 0, "ready": 0, "problem": "it is starting"}
         self._loop_ran = True
         self._received = False
+        self._latest_tick_at: float | None = None
         self._store_checked = False
         try:
             self._write()
@@ -50,10 +51,19 @@ class HealthFile:
 
         def noted(*args: Any, **options: Any) -> Any:
             self._note_loop()
+            self._latest_tick_at = max(self._latest_tick_at or 0, time.time())
             return min(tick(*args, **options) or 0, _INTERVAL_S)
 
         scheduler.tick = noted
-        self._start(lambda _: "" if self._take_loop_ran() else "its scheduler has stopped")
+        self._start(lambda _: self._beat_problem())
+
+    def _beat_problem(self) -> str:
+        if self._latest_tick_at is None:  # A standby does not tick until it has the lock.
+            return ""
+        if not self._take_loop_ran():
+            return "its scheduler has stopped"
+        behind = self._latest_tick_at - time.time()
+        return f"its clock has jumped back, so it sends nothing for {behind:.0f} s" if behind > _INTERVAL_S else ""
 
     def _note_loop(self) -> None:
         self._loop_ran = True
@@ -90,6 +100,7 @@ class HealthFile:
             try:
                 with bounded_connection(self._app) as connection:
                     connection.connect()
+                    check_writable(connection)
                     fault = problem_of(connection)
             except Exception as error:  # noqa: BLE001 - each transport has its own errors
                 outage = f"the broker cannot be reached: {type(error).__name__}"
