@@ -239,6 +239,8 @@ class Installation:
                 _logger.info("schema step applied: %s", step)
         except ConfigurationError:
             raise
+        except UnreachableError as error:
+            _logger.warning("the schema could not be ensured (%s); run `outbox schema` once the database is up", error)
         except OutboxError as error:
             _logger.warning(
                 "the schema could not be ensured (%s); run `outbox schema` as a user with the required privileges",
