@@ -136,6 +136,10 @@ class EventConflictError(OutboxError):
         super().__init__(f"{len(self.duplicates)} event ids exist, {len(self.taken)} sequence numbers are taken")
 
 
+class StepTimeoutError(OutboxError):
+    """No signal arrived before the timeout of `self.step.wait_for`."""
+
+
 class InvariantError(OutboxError):
     """An internal invariant was violated."""
 

@@ -147,11 +147,15 @@ class LetterGroup:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OperatorRequest:
-    """Who requested an action and why, for the audit log. `operation` identifies one command across its retries."""
+    """Who requested an action and why, for the audit log. `operation` identifies one command across its retries.
+
+    A replay `from_start` forgets a task's steps.
+    """
 
     by: str
     why: str
     operation: str
+    from_start: bool = False
 
 
 def operator_request(by: object, why: object, operation: str) -> OperatorRequest:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.chords import ChordWrite, Member
     from outbox_core.effects.flow import OrderingKey, Placement
     from outbox_core.effects.states import Edge
+    from outbox_core.effects.steps import Workflow
 
 
 BOARD = "board"
@@ -353,6 +354,7 @@ class StoredCall:
     retries: int
     revoked: bool
     members: tuple[Member, ...] = ()
+    workflow: Workflow | None = None
 
 
 @dataclass(frozen=True, slots=True)

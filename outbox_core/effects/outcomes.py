@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.flow import Placement, RetryPolicy
     from outbox_core.effects.model import Effect, NewTask
     from outbox_core.effects.states import Edge
+    from outbox_core.effects.steps import Wait
 
 DELIVERED = "delivered"
 PROMOTED = "promoted"
@@ -138,13 +139,34 @@ class Retried:
 
 
 @dataclass(frozen=True, slots=True)
+class Suspended:
+    """A task sleeps, or waits for a signal or a call. Uses no attempt."""
+
+    wait: Wait
+    result: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class Rerouted:
     """The effect was stored without its bot's queue, limit or ordering key. Uses no attempt."""
 
     placement: Placement
 
 
-Outcome = Rerouted | Delivered | Dropped | Failed | Crashed | Retried | Postponed | Refused | Hung | PassedOver | Paused
+Outcome = (
+    Rerouted
+    | Delivered
+    | Dropped
+    | Failed
+    | Crashed
+    | Retried
+    | Postponed
+    | Refused
+    | Hung
+    | PassedOver
+    | Paused
+    | Suspended
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -162,7 +184,9 @@ class TransitionValues:
     by: str = ""
     why: str = ""
     operation: str = ""
+    from_start: bool = False
     stopped_workers: tuple[str, ...] = ()
+    wait: Wait | None = None
     retry: NewTask | None = None
     placement: Placement | None = None
 
@@ -179,6 +203,7 @@ class Settlement:
     result: str = ""
     delay: timedelta = timedelta(0)
     run: RunRecord | None = None
+    wait: Wait | None = None
     retry: NewTask | None = None
     placement: Placement | None = None
 
@@ -191,6 +216,7 @@ class Settlement:
             error_class=self.error_class,
             traceback=self.traceback,
             result=self.result,
+            wait=self.wait,
             retry=self.retry,
             placement=self.placement,
         )
@@ -223,6 +249,8 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
             return Settlement(edge=states.DEAD_LETTER_HUNG, error=error, error_class="NeverCameBack")
         case Paused():
             return Settlement(edge=states.PAUSE)
+        case Suspended(wait, result):
+            return Settlement(edge=states.SUSPEND, wait=wait, delay=wait.until - now, result=result)
         case Rerouted(placement):
             return Settlement(edge=states.BLOCK if placement.key else states.REROUTE, placement=placement)
         case PassedOver(error):

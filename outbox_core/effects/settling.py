@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.hints import hint_queue, hint_tasks, hint_unblock, unblock
 from outbox_core.effects.outcomes import DropReason, Failed, settlement
-from outbox_core.effects.states import RETRY, RETRY_LATER, RETRY_TASK, State
+from outbox_core.effects.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
 from outbox_core.errors import ClaimLostError, ContentionError, InvalidInputError, TransientError
 from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.meters import Count
@@ -176,9 +176,11 @@ class OutcomeWriter:
                 with_keys[effect.tenant_id].append(effect.effect_id)
             if settled.placement and not settled.placement.key:
                 hint_queue(runtime, effect.tenant_id, settled.placement.queue)
-            elif settled.edge in (RETRY, RETRY_LATER, RETRY_TASK):
+            elif settled.edge in (RETRY, RETRY_LATER, RETRY_TASK, SUSPEND):
                 queue = settled.retry.queue if settled.retry else effect.queue
                 hint_queue(runtime, effect.tenant_id, queue, max(0.0, settled.delay.total_seconds()))
+            if settled.edge is SUSPEND:  # A signal may have arrived during the run.
+                hint_queue(runtime, effect.tenant_id, effect.queue)
             if one.follow_ons:
                 hint_tasks(runtime, one.follow_ons, one.job.now())
             if effect.ordering_key and settled.outcome == DropReason.REPLACED:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
         Unblocked,
     )
     from outbox_core.effects.outcomes import Settlement
+    from outbox_core.effects.steps import Recipient, Signal, Step
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +131,28 @@ class EffectStore(EffectWriter, Protocol):
 
     def chord(self, chord_id: str) -> Chord | None:
         """Read a chord with all its parts from a majority, or return None if it has expired."""
+
+    def record_step(
+        self,
+        claim: Claim,
+        position: int,
+        step: Step | None,
+        transaction: Transaction | None = None,
+        lease_ends: datetime | None = None,
+    ) -> None:
+        """Write or remove a step of the claim's only task, and reset its attempts. Raises ClaimLostError."""
+
+    def recipient(self, task_id: str, transaction: Transaction | None = None) -> Recipient | None:
+        """Read a task with its steps and signals, or return None."""
+
+    def deliver(self, recipient: Recipient, position: int, item: Step | Signal) -> bool:
+        """Store a signal or an ended call, and make the task due if it waits for that.
+
+        Returns False, with nothing written, if the task is done or has received something since it was read.
+        """
+
+    def count_unfinished(self, id_prefix: str) -> int:
+        """Count the unfinished tasks whose ids begin with a prefix."""
 
     def check(self, effect: NewEffect) -> None:
         """Raise UnstorableRowError if the effect cannot be encoded or is too large. No I/O."""

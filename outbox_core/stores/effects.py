@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -29,6 +29,7 @@ from outbox_core.store import FINISHED_AT
 from outbox_core.stores.codec.chords import CHORDS, chord_key, decode_chord
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_created
 from outbox_core.stores.codec.transitions import DUE, FIRST_DATE, LAST_DATE, MALFORMED, NOW
+from outbox_core.stores.steps import StepWrites
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
@@ -83,14 +84,20 @@ class AuditedChange:
     def transition_values(self) -> TransitionValues:
         """Return the values to write to each effect."""
         request = self.request
-        return TransitionValues(outcome=self.outcome, by=request.by, why=request.why, operation=request.operation)
+        return TransitionValues(
+            outcome=self.outcome,
+            by=request.by,
+            why=request.why,
+            operation=request.operation,
+            from_start=request.from_start,
+        )
 
     def detail(self, effect: Mapping[str, Any]) -> dict[str, str | int]:
         """Return the detail of an effect's audit record."""
         return {**settled_detail(effect), **self.extra_detail, "operation": self.request.operation}
 
 
-class BaseEffectStore(ABC):
+class BaseEffectStore(StepWrites):
     """The methods of `EffectStore` that need only a read by filter and a transition by id."""
 
     def __init__(

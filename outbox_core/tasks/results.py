@@ -208,6 +208,8 @@ class OutboxBackend(KeyValueStoreBackend):
         if row.get("revoked"):
             return _meta(states.REVOKED, TaskRevokedError(DropReason.REVOKED.value))
         stored = self._decoded(row.get("result"))
+        if row.get("waits_for"):
+            return _meta(states.STARTED) if stored["status"] in {states.PENDING, states.RETRY} else stored
         return stored if stored["status"] == states.RETRY else _meta(states.PENDING)
 
     def _left_by_run(self, row: Row) -> Meta:

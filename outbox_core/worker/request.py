@@ -25,7 +25,7 @@ from celery.worker.request import Request
 from outbox_core.common.redaction import redact, redact_value
 from outbox_core.effects.job import Result
 from outbox_core.effects.outcomes import Crashed, Dropped, DropReason
-from outbox_core.effects.states import DONE, DROP, State
+from outbox_core.effects.states import DONE, DROP, SUSPEND, State
 from outbox_core.tasks.serialization import EMBEDDED, without_object_ids
 from outbox_core.worker.pool_process import Reply, confirm_sigterm, run_call, run_job
 
@@ -256,6 +256,8 @@ class EffectRequest(OutboxRequest):
     def _report(self, reply: Reply) -> None:
         """Report the end of a run. It is not `on_success`, because Celery's worker never calls an override of that."""
         settlement = self._settlement
+        if settlement is not None and settlement.edge is SUSPEND:  # For a monitor, the task is still in progress.
+            return
         failure = _unpickled(reply.failure)
         if failure is None and settlement is not None and settlement.edge is DONE:
             self._report_success(reply, settlement)

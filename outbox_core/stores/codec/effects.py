@@ -20,6 +20,7 @@ from outbox_core.effects.model import LAUNCH, TASK, Effect, StoredCall, key_of
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
 from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text, document_id
+from outbox_core.stores.codec.steps import decode_workflow
 
 if TYPE_CHECKING:
     from collections.abc import Container, Mapping
@@ -73,8 +74,9 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     if key_of(kind, owner, fields["event_id"], fields["sub_id"]) not in {effect_id, None}:
         raise ValueError("the key does not match the effect's kind, tenant, event and subscription")
     call = (fields.pop("message"), fields.pop("retries"), fields.pop("revoked"))
-    members = fields.pop("members")
-    fields["call"] = StoredCall(*call, stored_members(members) if members else ()) if kind == TASK else None
+    listed = fields.pop("members")
+    members = stored_members(listed) if listed else ()
+    fields["call"] = StoredCall(*call, members, decode_workflow(document)) if kind == TASK else None
     fields["owner"] = owner
     fields["kind"] = kind
     fields["attributes"] = fields["attributes"].to_domain()

@@ -11,7 +11,19 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import RESTORED
-from outbox_core.effects.states import RECLAIM, REPLAY, UNBLOCK, Attempts, Edge, Fence, Flag, Guard, NotBefore, State
+from outbox_core.effects.states import (
+    RECLAIM,
+    RENEW,
+    REPLAY,
+    UNBLOCK,
+    Attempts,
+    Edge,
+    Fence,
+    Flag,
+    Guard,
+    NotBefore,
+    State,
+)
 from outbox_core.errors import InvariantError
 from outbox_core.stores.codec.effects import call_fields
 
@@ -19,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from outbox_core.effects.outcomes import TransitionValues
+    from outbox_core.effects.steps import Wait
 
 NOW = "$$NOW"
 FIRST_DATE = datetime(1, 1, 1, tzinfo=UTC)
@@ -78,6 +91,7 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
             "claimed_at": NOW,
             # A malformed count may hide an earlier claim, and a first claim skips the check for a finished run.
             "claims": _plus_one("claims", unreadable=1),
+            "waits_for": "$$REMOVE",
         }
     if edge.attempts is not Attempts.KEEP:
         fields["attempts"] = _plus_one("attempts") if edge.attempts is Attempts.SPEND else 0
@@ -85,6 +99,8 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
     if not_before is not None:
         fields["not_before"] = not_before
     fields |= _flags(edge) | _ordering(edge)
+    if edge is RENEW:  # One that changes nothing is no write, so it does not abort the transaction of a step.
+        fields["updated_at"] = {"$cond": [{"$gt": [not_before, "$not_before"]}, NOW, "$updated_at"]}
     if edge is RECLAIM:
         fields |= _reclaim(values)
     fields |= _given(values)
@@ -105,6 +121,10 @@ def _given(values: TransitionValues) -> dict[str, Any]:
         fields["traceback"] = {"$literal": values.traceback} if values.traceback else "$$REMOVE"
     if values.result:
         fields["result"] = {"$literal": values.result}
+    if values.from_start:
+        fields["steps"] = "$$REMOVE"
+    if values.wait is not None:
+        fields["waits_for"] = {"$literal": values.wait.target}
     if values.retry is not None:
         fields |= {name: {"$literal": value} for name, value in call_fields(values.retry).items()}
         fields["queue"] = {"$cond": ["$revoked", "$queue", fields["queue"]]}
@@ -163,7 +183,7 @@ def _history(edge: Edge, values: TransitionValues) -> dict[str, Any]:
     return {"$slice": [{"$concatArrays": [previous, [entry]]}, -MAX_HISTORY]}
 
 
-def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401 - an aggregation expression
+def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401, PLR0911 - an aggregation expression
     deadline = {"$add": [NOW, int(values.duration.total_seconds() * 1000)]}
     match edge.not_before:
         case NotBefore.KEEP:
@@ -178,9 +198,18 @@ def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401 - 
             return {"$ifNull": ["$due_at", "$not_before"]}
         case NotBefore.DELAY:
             return {"$cond": ["$revoked", NOW, deadline]}
+        case NotBefore.WAIT:
+            return _end_of_wait(values.wait)
         case NotBefore.LEASE:
             # A renewal never shortens a lease.
             return deadline if edge.fence is Fence.MINT else {"$max": ["$not_before", deadline]}
+
+
+def _end_of_wait(wait: Wait | None) -> dict[str, Any]:
+    """The task is due at once if it was revoked, or has received something, during the run that began the wait."""
+    if wait is None:
+        raise InvariantError("a suspension without a wait")
+    return {"$cond": [{"$or": ["$revoked", {"$gt": ["$received", wait.received]}]}, NOW, wait.until]}
 
 
 def _plus_one(field: str, unreadable: int = 0) -> dict[str, Any]:

@@ -433,6 +433,30 @@ class MemoryEffectStore(BaseEffectStore):
                     moved += 1
         return moved
 
+    def _read(
+        self, query: Mapping[str, Any], fields: Sequence[str], transaction: Transaction | None = None
+    ) -> Sequence[Mapping[str, Any]]:
+        if transaction is None:
+            return self._find(EFFECTS, query, fields)
+        with self._database.lock:
+            found = [self._own(EFFECTS, key, inside(transaction)) for key in query["_id"]["$in"]]
+            return deepcopy([one for one in found if one and matches(one, query, self._database.clock.now())])
+
+    def _update(
+        self,
+        query: Mapping[str, Any],
+        update: Mapping[str, Any] | Sequence[Mapping[str, Any]],
+        transaction: Transaction | None = None,
+    ) -> bool:
+        opened = inside(transaction)
+        with self._database.lock:
+            now = self._database.clock.now()
+            effect = self._own(EFFECTS, query["_id"]["$in"][0], opened)
+            if effect is None or not matches(effect, query, now):
+                return False
+            self._database.put(EFFECTS, storable_document(updated(effect, update, now)), opened)
+        return True
+
     def _read_limiter(self, key: str) -> Limiter:
         return MemoryLimiters(self._database).read(key)
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import operator
 from bisect import bisect_left, bisect_right
+from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Mapping, Sequence
+    from collections.abc import Callable, Hashable, Sequence
 
     from outbox_core.stores.memory.database import Document
 
@@ -88,12 +89,22 @@ def _satisfies(value: Any, condition: Mapping[str, Any]) -> bool:  # noqa: ANN40
     return True
 
 
-def updated(document: Document, pipeline: Sequence[Mapping[str, Any]], now: datetime) -> Document:
-    """Return a copy of a document after a pipeline of `$set` stages."""
-    for stage in pipeline:
+def updated(document: Document, update: Mapping[str, Any] | Sequence[Mapping[str, Any]], now: datetime) -> Document:
+    """Return a copy of a document after a pipeline of `$set` stages, or after the operators `$set` and `$unset`."""
+    if isinstance(update, Mapping):
+        return _changed(document, {**update.get("$set", {}), **dict.fromkeys(update.get("$unset", ()), _MISSING)})
+    for stage in update:
         changes = {name: _evaluate(expression, document, now) for name, expression in stage["$set"].items()}
-        document = _without_missing(document | changes)
+        document = _changed(document, changes)
     return document
+
+
+def _changed(document: Document, changes: Mapping[str, Any]) -> Document:
+    document = dict(document)
+    for path, value in changes.items():
+        name, _, inner = path.partition(".")
+        document[name] = _changed(document.get(name, {}), {inner: value}) if inner else value
+    return _without_missing(document)
 
 
 def _evaluate(expression: object, document: Document, now: datetime) -> Any:  # noqa: ANN401, PLR0911 - one per form
@@ -158,6 +169,7 @@ _OPERATORS: dict[str, Callable[..., object]] = {
     "$lte": lambda left, right: _order(left) <= _order(right),
     "$max": lambda *values: max(values, key=_order),
     "$min": lambda *values: min((value for value in values if not _is_null(value)), key=_order),
+    "$or": lambda *values: any(map(_is_true, values)),
     "$not": lambda value: not _is_true(value),
     "$slice": lambda values, count: values[count:] if count < 0 else values[:count],
 }

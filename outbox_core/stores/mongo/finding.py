@@ -7,10 +7,11 @@ from datetime import datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import is_id
+from outbox_core.common.ids import is_id, split_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.model import TASK
 from outbox_core.effects.states import State
+from outbox_core.stores.codec.steps import WOKEN
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE, NOW
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.errors import translated
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 _PENDING = State.PENDING.value
 _SAMPLE = 100
 _STREAM_BATCH = 500
+_WOKEN = f"updateDescription.updatedFields.{WOKEN}"
 _STREAM_FIELDS = ("tenant_id", "queue", "state", "not_before", "created_at")
 
 
@@ -110,14 +112,16 @@ class WorkFinder:
             return list(self._effects.find(query, fields).hint("queued").limit(limit).batch_size(limit + 1))
 
     def watch(self, watched: Watched) -> Generator[Sequence[Inserted]]:
-        """Yield the inserts committed from now on, in batches. The first batch is empty, and others may be.
+        """Yield the inserts, and the tasks that signals wake, from now on. The first batch is empty, and others may be.
 
         Raises an OutboxError if the deployment or the user's privileges do not allow it.
         """
-        pipeline: list[dict[str, Any]] = [
-            {"$match": {"operationType": "insert"}},
-            {"$project": {name: f"$fullDocument.{name}" for name in _STREAM_FIELDS}},
-        ]
+        wanted: dict[str, Any] = {"operationType": "insert"}
+        fields = {name: f"$fullDocument.{name}" for name in _STREAM_FIELDS}
+        if watched is Watched.EFFECTS:
+            wanted = {"$or": [wanted, {"operationType": "update", _WOKEN: {"$exists": True}}]}
+            fields |= {WOKEN: f"${_WOKEN}", "key": "$documentKey._id"}
+        pipeline = [{"$match": wanted}, {"$project": fields}]
         collection = self._database[watched.value]
         with (
             translated(),
@@ -130,13 +134,15 @@ class WorkFinder:
                     changes.append(change)
                     if not stream._cursor._has_next():  # noqa: SLF001 - another call would wait for the next batch
                         break
-                yield [_inserted(change) for change in changes if is_id(change.get("tenant_id"))]
+                yield [one for one in map(_inserted, changes) if is_id(one.tenant_id)]
 
 
 def _inserted(change: Mapping[str, Any]) -> Inserted:
+    if WOKEN in change:
+        return Inserted(split_key(stored_text(change, "key"))[0], stored_text(change, WOKEN).partition("|")[2])
     delayed = isinstance(change.get("not_before"), datetime) and isinstance(change.get("created_at"), datetime)
     return Inserted(
-        tenant_id=change["tenant_id"],
+        tenant_id=stored_text(change, "tenant_id"),
         queue=stored_text(change, "queue"),
         delay_s=(change["not_before"] - change["created_at"]).total_seconds() if delayed else 0.0,
         blocked=change.get("state") == State.BLOCKED,

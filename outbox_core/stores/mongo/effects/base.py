@@ -10,6 +10,7 @@ from outbox_core.stores.effects import BY_ID, BaseEffectStore
 from outbox_core.stores.mongo.client import LOCAL
 from outbox_core.stores.mongo.documents import decode_leniently, raw
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
+    from outbox_core.common.transactions import Transaction
     from outbox_core.effects.outcomes import TransitionValues
     from outbox_core.effects.states import Edge
 
@@ -64,3 +66,21 @@ class EffectCollections(BaseEffectStore):
         query = edge_filter(edge, self._tenants, ids, claim_id)
         with translated():
             return self._effects.update_many(query, edge_update(edge, values), hint=BY_ID).matched_count
+
+    def _read(
+        self, query: Mapping[str, Any], fields: Sequence[str], transaction: Transaction | None = None
+    ) -> Sequence[Mapping[str, Any]]:
+        effects = self._effects if transaction is None else transaction.database[EFFECTS]
+        with translated():
+            return list(effects.find(query, fields, hint=BY_ID, session=session_of(transaction)))
+
+    def _update(
+        self,
+        query: Mapping[str, Any],
+        update: Mapping[str, Any] | Sequence[Mapping[str, Any]],
+        transaction: Transaction | None = None,
+    ) -> bool:
+        with translated():
+            return (
+                self._effects.update_one(query, update, hint=BY_ID, session=session_of(transaction)).matched_count > 0
+            )

@@ -1,0 +1,150 @@
+"""The steps of a durable task, and the signals that it has received.
+
+Both are stored in the task's effect. So one fenced write records a step, a claim reads all of them, they last as long
+as the task, and no signal can arrive unnoticed between a wait and the suspension.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime  # noqa: TC003 - the store validates these classes at run time
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+MAX_STEPS = 2_000
+MAX_STEP_BYTES = 4 * 1024 * 1024
+MAX_SIGNALS = 1_000
+MAX_SIGNAL_BYTES = 2 * 1024 * 1024
+"""The limits of one task. With its call and its result, they fit in a document of 16 MiB."""
+
+_MAX_NAME_CHARS = 200
+
+
+class StepKind(StrEnum):
+    """The method of `self.step` that made a step."""
+
+    RUN = "run"
+    TRANSACTION = "transaction"
+    SLEEP = "sleep"
+    WAIT_FOR = "wait_for"
+    CALL = "call"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Step:
+    """One step. `number` counts the uses of its name in a run, from 1.
+
+    It ends with an encoded `value`, the position of the `signal` that it took, or an encoded `error`. An error is kept
+    for later runs once the task has `caught` it. `until` ends a sleep or a wait. An unfinished call has a `call_id`,
+    and the ids of its `children`.
+    """
+
+    name: str
+    kind: StepKind
+    at: datetime
+    number: int = 1
+    value: str = ""
+    signal: int | None = None
+    error: str = ""
+    caught: bool = False
+    until: datetime | None = None
+    call_id: str = ""
+    children: tuple[str, ...] = ()
+
+    @property
+    def label(self) -> str:
+        """The name, with its number if it is repeated."""
+        return self.name if self.number == 1 else f"{self.name} #{self.number}"
+
+    @property
+    def has_result(self) -> bool:
+        """Whether it has ended with a value or an error. A sleep has neither."""
+        return bool(self.value or self.error) or self.signal is not None
+
+    @property
+    def size(self) -> int:
+        """The characters that count toward MAX_STEP_BYTES."""
+        return len(self.value) + len(self.error) + sum(map(len, self.children))
+
+
+@dataclass(frozen=True)
+class Signal:
+    """A signal. `value` is JSON."""
+
+    signal_id: str
+    name: str
+    value: str
+
+
+@dataclass(frozen=True)
+class Workflow:
+    """A task's steps and signals, by position. `received` counts its signals and the results of its calls."""
+
+    steps: dict[int, Step] = field(default_factory=dict)
+    signals: dict[int, Signal] = field(default_factory=dict)
+    received: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Recipient:
+    """A task as the sender of a signal or of a call's result sees it."""
+
+    tenant_id: str
+    task_id: str
+    state: str
+    queue: str
+    workflow: Workflow
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """What a suspended task waits for, and until when. It resumes at once if it has `received` more than it had."""
+
+    target: str
+    until: datetime
+    received: int
+
+
+def wait_target(kind: StepKind, name: str) -> str:
+    """Return the stored form of what a task waits for."""
+    return f"{kind}:{name}"
+
+
+def require_name(name: object, what: str) -> str:
+    """Return the name of a step or signal, or raise InvalidInputError."""
+    if not isinstance(name, str) or not 0 < len(name) <= _MAX_NAME_CHARS or not name.isprintable():
+        raise InvalidInputError(f"{what} must be one line of 1 to {_MAX_NAME_CHARS} characters; got {name!r:.80}")
+    return name
+
+
+def require_room(step: Step, used: int) -> None:
+    """Raise InvalidInputError unless a step fits beside others of this total size."""
+    if used + step.size > MAX_STEP_BYTES:
+        raise InvalidInputError(
+            f"step {step.label!r}: the results of a task's steps are limited to {MAX_STEP_BYTES} bytes; return ids"
+        )
+
+
+def unfinished_children(steps: Iterable[Step]) -> list[str]:
+    """Return the ids of the tasks that these steps wait for."""
+    return [task_id for step in steps for task_id in step.children]
+
+
+def stored_children(effect: Mapping[str, Any]) -> list[str]:
+    """Return `unfinished_children` for a stored effect, skipping damaged entries."""
+    steps = effect.get("steps")
+    entries = steps.values() if isinstance(steps, Mapping) else ()
+    lists = [entry.get("children") for entry in entries if isinstance(entry, Mapping)]
+    return [task_id for ids in lists if isinstance(ids, list) for task_id in ids if isinstance(task_id, str)]
+
+
+def plain_message(*args: object) -> str:
+    """Return the message for one of the outbox's own tasks. It is JSON, because operators' tools also store these."""
+    return json.dumps({"args": args, "kwargs": {}})
