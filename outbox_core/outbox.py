@@ -16,6 +16,7 @@ from outbox_core.operations.api import OperatorMethods, PauseMethods
 from outbox_core.runtime import RunScope, no_scope
 from outbox_core.settings import Settings, load_settings
 from outbox_core.tasks.api import TaskMethods
+from outbox_core.tasks.signalling import SignalMethods
 from outbox_core.worker.api import WorkerMethods
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from outbox_core.sources.ingest import Ingested
 
 
-class Outbox(TaskMethods, EventMethods, OperatorMethods, PauseMethods, FormerMethods, WorkerMethods):
+class Outbox(TaskMethods, SignalMethods, EventMethods, OperatorMethods, PauseMethods, FormerMethods, WorkerMethods):
     """An outbox on one database.
 
     Thread-safe and fork-safe: each process connects on first use, and again after a monkey patch. Any method that uses

@@ -7,13 +7,13 @@ counter is shared, so members never conflict with each other.
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import NewTask
+from outbox_core.effects.steps import plain_message
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -109,7 +109,7 @@ def check_call(entropy: Entropy, tenant_id: str, queue: str, write: ChordWrite) 
         tenant_id=tenant_id,
         task_id=entropy.token(),
         bot_id=CHECK,
-        message=json.dumps({"args": [write.chord_id], "kwargs": {}}),
+        message=plain_message(write.chord_id),
         queue=broker_queue(queue),
         chord_write=write,
     )
@@ -139,10 +139,3 @@ def stored_members(value: object) -> tuple[Member, ...]:
     entries = value if isinstance(value, list) else []
     pairs = [entry for entry in entries if isinstance(entry, list) and list(map(type, entry)) == [str, str]]
     return tuple(Member(*pair) for pair in pairs)
-
-
-def failed_parts_of(entropy: Entropy, effect: Mapping[str, Any], reason: str) -> list[NewTask]:
-    """Return `failed_parts` for a stored effect that an operator ends."""
-    queue = effect.get("queue")
-    members = stored_members(effect.get("members"))
-    return failed_parts(entropy, effect["tenant_id"], queue if isinstance(queue, str) else "", members, reason)

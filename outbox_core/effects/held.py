@@ -7,13 +7,12 @@ import threading
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
-from outbox_core.effects.chords import Part, failed_parts
+from outbox_core.effects.ending import calls_after_outcome
 from outbox_core.effects.flow import DEFAULT_RETRIES
 from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.outcomes import DropReason, PassedOver, settlement
+from outbox_core.effects.outcomes import PassedOver, settlement
 from outbox_core.effects.running import report_unknown
 from outbox_core.effects.settling import Finished, OutcomeWriter, by_claim
-from outbox_core.effects.states import State
 from outbox_core.telemetry.meters import Count
 
 if TYPE_CHECKING:
@@ -21,7 +20,6 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.effects.job import Job, Result, Stores
-    from outbox_core.effects.model import Effect, NewTask
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
@@ -137,20 +135,8 @@ class HeldJobs:
                 report_unknown(runtime, job.effect, result.outcome, now)
         retries = job.retries or DEFAULT_RETRIES
         settled = settlement(job.effect, result.outcome, now, runtime.limits, runtime.entropy.jitter(), retries)
-        follow_ons = [*result.follow_ons, *self._unreported_parts(job.effect, settled, result.follow_ons)]
+        follow_ons = [*result.follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, result.follow_ons)]
         return Finished(job, settled, follow_ons, committed=result.committed)
-
-    def _unreported_parts(self, effect: Effect, settled: Settlement, follow_ons: Sequence[NewTask]) -> list[NewTask]:
-        """Fail the chords' members that depend on a task that was revoked, expired or could not be run."""
-        if effect.call is None or not effect.call.members:
-            return []
-        if settled.edge.target is not State.FAILED and settled.outcome not in {DropReason.REVOKED, DropReason.EXPIRED}:
-            return []
-        parts = [task.chord_write for task in follow_ons if isinstance(task.chord_write, Part)]
-        reported = {(part.chord_id, part.task_id) for part in parts}
-        members = [member for member in effect.call.members if member not in reported]
-        reason = settled.outcome or settled.error
-        return failed_parts(self._runtime.entropy, effect.tenant_id, effect.queue, members, reason)
 
     def _forget(self, job: Job) -> bool:
         with self._lock:

@@ -7,16 +7,11 @@ as the task, and no signal can arrive unnoticed between a wait and the suspensio
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime  # noqa: TC003 - the store validates these classes at run time
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
 
 from outbox_core.errors import InvalidInputError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 MAX_STEPS = 2_000
 MAX_STEP_BYTES = 4 * 1024 * 1024
@@ -130,19 +125,6 @@ def require_room(step: Step, used: int) -> None:
         raise InvalidInputError(
             f"step {step.label!r}: the results of a task's steps are limited to {MAX_STEP_BYTES} bytes; return ids"
         )
-
-
-def unfinished_children(steps: Iterable[Step]) -> list[str]:
-    """Return the ids of the tasks that these steps wait for."""
-    return [task_id for step in steps for task_id in step.children]
-
-
-def stored_children(effect: Mapping[str, Any]) -> list[str]:
-    """Return `unfinished_children` for a stored effect, skipping damaged entries."""
-    steps = effect.get("steps")
-    entries = steps.values() if isinstance(steps, Mapping) else ()
-    lists = [entry.get("children") for entry in entries if isinstance(entry, Mapping)]
-    return [task_id for ids in lists if isinstance(ids, list) for task_id in ids if isinstance(task_id, str)]
 
 
 def plain_message(*args: object) -> str:

@@ -234,11 +234,16 @@ def run_once(
 def claim_transaction(store: TenantStore, runtime: Runtime, job: Job, limit: timedelta) -> Iterator[OutboxTransaction]:
     """Open the transaction of a transactional bot or task. Raises ClaimLostError."""
     # A renewal would abort the transaction, so extend the lease for the whole run first.
-    effect_id = job.effect.effect_id
-    if store.effects.renew(job.claim, [effect_id], limit + TRANSACTIONAL_MARGIN) != 1:
-        raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
+    extend_lease(store, job, limit + TRANSACTIONAL_MARGIN)
     with open_transaction(store, runtime) as transaction:
         yield transaction
+
+
+def extend_lease(store: TenantStore, job: Job, lease: timedelta) -> None:
+    """Make a job's lease last at least this long from now. Raises ClaimLostError."""
+    effect_id = job.effect.effect_id
+    if store.effects.renew(job.claim, [effect_id], lease) != 1:
+        raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
 
 
 def commit_outcome(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 from outbox_core.common.ids import Id, as_id, is_event_id, is_text, split_key, task_key
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
-from outbox_core.effects.chords import failed_parts_of
+from outbox_core.effects.ending import calls_after_operator
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import CANCELLED
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
@@ -144,7 +144,7 @@ class OperatorMethods(Wiring):
         request = _operator_request(self.runtime, by, why)
         effect = store.effects.get(effect_id)
         change = store.effects.cancel if cancel else store.effects.run_now
-        parts = failed_parts_of(self.runtime.entropy, effect, CANCELLED) if cancel else []
+        parts = calls_after_operator(self.runtime.entropy, effect, CANCELLED) if cancel else []
 
         def write(opened: OutboxTransaction) -> bool:
             changed = change(opened.transaction, effect_id, request)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from outbox_core.common.ids import TASKS, dead_event_key, join_key
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.chords import failed_parts_of
 from outbox_core.effects.dead_letters import LetterKind, SettleReport, Settling
+from outbox_core.effects.ending import calls_after_operator
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import DISCARDED
 from outbox_core.effects.states import State
@@ -114,7 +114,7 @@ class PageSettler:
             settled = settle(transaction, [letter.key for letter in letters], self._request, upto=upto)
             parts = []
             for effect_id in settled & tasks.keys():
-                parts += failed_parts_of(self._runtime.entropy, tasks[effect_id], DISCARDED)
+                parts += calls_after_operator(self._runtime.entropy, tasks[effect_id], DISCARDED)
             if parts:
                 effects.enqueue(parts, transaction)
             transaction.commit()

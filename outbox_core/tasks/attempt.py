@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
@@ -18,15 +18,24 @@ from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, Time
 
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.outcomes import Delivered, Dropped, DropReason, Failed, Hung, Postponed, Retried
+from outbox_core.effects.outcomes import Delivered, Dropped, DropReason, Failed, Hung, Postponed, Retried, Suspended
 from outbox_core.effects.running import assigned, current_transaction, failure_from_exception
-from outbox_core.errors import BotOverstayedError, ClaimLostError, InvalidInputError, RetryLater, UnclearCommitError
+from outbox_core.errors import (
+    BotOverstayedError,
+    ClaimLostError,
+    ConfigurationError,
+    InvalidInputError,
+    RetryLater,
+    UnclearCommitError,
+)
 from outbox_core.tasks.backend import extend_backend
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import collected
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.signatures import chord_mark
+from outbox_core.tasks.step_log import Suspension
+from outbox_core.tasks.stored_steps import StoredStepLog
 from outbox_core.tasks.task import around_body, current_attempt, outbox_of
 
 if TYPE_CHECKING:
@@ -63,12 +72,21 @@ class Attempt:
         self._chord_results: tuple[ChordResults, list[Any]] | None = None
         self.traced: Any = None
         self.stored_result = ""
+        self._steps: StoredStepLog | None = None
 
     @property
     def is_ending(self) -> bool:
         """Whether the body has ended, or will never start, so that what is stored now belongs to the outcome."""
         before_start_raised = not self._body_started and sys.exception() is not None
         return self._body_ended or before_start_raised
+
+    def steps(self) -> StoredStepLog:
+        """Return the run's steps. Raises ConfigurationError outside the task's body."""
+        if not self._body_started or self._body_ended:
+            raise ConfigurationError(f"task {self.task.name}: only its body can have steps, not its handlers")
+        if self._steps is None:
+            self._steps = StoredStepLog(self.task, self.run)
+        return self._steps
 
     def load_results(self, chord_id: str) -> list[Any]:
         """Return the results of the chord whose body this task is, and remember them for a retry."""
@@ -168,7 +186,11 @@ class Attempt:
         self._settled = True
         if self._lost is not None:
             raise self._lost
-        if self._retry is not None and not committed and not isinstance(outcome, Retried | Postponed | Hung):
+        if (
+            self._retry is not None
+            and not committed
+            and not isinstance(outcome, Retried | Postponed | Suspended | Hung)
+        ):
             # As in Celery, a retry that was sent runs even if the task then failed, or a handler sent it.
             outcome = Retried(self._retry, outcome if isinstance(outcome, Failed) else Failed(""))
         return self._with_result(outcome)
@@ -178,7 +200,7 @@ class Attempt:
             return outcome
         if isinstance(outcome, Retried):
             return replace(outcome, cause=replace(outcome.cause, result=self.stored_result))
-        if isinstance(outcome, Delivered | Dropped | Failed):
+        if isinstance(outcome, Delivered | Dropped | Failed | Suspended):
             return replace(outcome, result=self.stored_result)
         return outcome
 
@@ -215,6 +237,8 @@ class Attempt:
             self._body_ended = True
         if isinstance(self._outcome, Postponed):
             raise Ignore(self._outcome.error)
+        if isinstance(self._outcome, Suspended):
+            raise Ignore(f"waiting for {self._outcome.wait.target}")
         if self._replacing:
             raise Ignore("Replaced by new task")
         self.task.request.errbacks = None  # The tracer would call them if it could not encode the result.
@@ -253,7 +277,8 @@ class Attempt:
             soft_limit = (soft, SoftTimeLimitExceeded)
         try:
             with self.run.limited(hard, soft_limit):  # Follow-on tasks continue its trace.
-                self._result = body()
+                if stopped := self._run_body(body):
+                    return stopped
                 if inspect.iscoroutine(self._result):
                     self._result.close()
                     raise InvalidInputError("the task returned a coroutine; use functools.wraps in its decorator")
@@ -268,6 +293,25 @@ class Attempt:
         except BotOverstayedError as error:
             raise TimeLimitExceeded(error.limit.total_seconds()) from error
         return self._success()
+
+    def _run_body(self, body: Callable[[], Any]) -> Outcome | None:
+        """Return the outcome if a step has ended the run, whatever the body then returned or raised."""
+        try:
+            self._result = body()
+        except BaseException as error:
+            reraise_shutdown(error)
+            if self._steps is None:
+                raise
+            if self._steps.stopped is None:
+                with suppress(Suspension):  # The claim was lost, so the outcome will be refused too.
+                    self._steps.forget_failures()
+                raise
+            if isinstance(error, Exception):
+                _logger.exception("task %s raised while it was being suspended", self.task.name)
+        if self._steps is None:
+            return None
+        self._lost = self._steps.lost
+        return self._steps.stopped
 
     def _success(self) -> Outcome:
         return Dropped(DropReason.REPLACED) if self._replacing else Delivered()

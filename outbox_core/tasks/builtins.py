@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from contextlib import suppress
 from datetime import timedelta
 from hashlib import sha256
@@ -17,16 +18,21 @@ from kombu.exceptions import OperationalError
 
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
 from outbox_core.effects.chords import CHECK, END, ChordEnded, ChordState, check_call, task_ids
+from outbox_core.effects.ending import REVOKE_CHILDREN
 from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.effects.model import FAIL_CANVAS
 from outbox_core.effects.outcomes import CANCELLED, DropReason
+from outbox_core.effects.steps import Signal
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import PUBLISH
 from outbox_core.tasks.results import STORE_RESULT
 from outbox_core.tasks.running import UNKNOWN
 from outbox_core.tasks.serialization import decode_message
+from outbox_core.tasks.signalling import DELIVER, deliver_signal
 from outbox_core.tasks.signatures import chord_mark
+from outbox_core.tasks.step_calls import RESUME, end_call
+from outbox_core.tasks.steps import extend_tasks
 from outbox_core.tasks.task import DurableTask, current_attempt
 
 if TYPE_CHECKING:
@@ -38,6 +44,7 @@ MAP = "outbox.map"
 STARMAP = "outbox.starmap"
 ACCUMULATE = "outbox.accumulate"
 
+_logger = logging.getLogger("outbox.run")
 _NEVER_RAN = {DropReason.REVOKED, DropReason.EXPIRED, CANCELLED}
 
 
@@ -62,6 +69,7 @@ class _OwnTask(DurableTask):
 
 def register_builtins(app: Any) -> None:
     """Register the tasks without finalizing the app."""
+    extend_tasks()
     shared = {"base": _OwnTask, "bind": True, "shared": False}
     quiet = {**shared, "ignore_result": True, "send_events": False, "max_retries": None, "retry_backoff": True}
     app.task(name=CHECK, serializer="json", autoretry_for=(TransientError,), **quiet)(_check_chord)
@@ -69,6 +77,8 @@ def register_builtins(app: Any) -> None:
     app.task(name=PUBLISH, autoretry_for=(OperationalError, OSError), retry_backoff_max=30, **quiet)(_publish)
     app.task(name=FAIL_CANVAS, serializer="json", **quiet)(_fail_canvas)
     app.task(name=STORE_RESULT, serializer="json", autoretry_for=(TransientError,), **quiet)(_store_result)
+    app.task(name=DELIVER, serializer="json", autoretry_for=(TransientError,), **quiet)(_deliver)
+    app.task(name=REVOKE_CHILDREN, serializer="json", autoretry_for=(TransientError,), **quiet)(_revoke_children)
     app.task(name=UNKNOWN, serializer="json", **shared)(_unknown)
     app.task(name=MAP, **shared)(_map)
     app.task(name=STARMAP, **shared)(_starmap)
@@ -100,7 +110,11 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
         return  # A replay has repaired it meanwhile.
     body = signature(_decoded(self.app, chord.body), app=self.app)
     keep = RUN_TTL
-    if failed is not None:
+    if body.task == RESUME:
+        keep = DONE_TTL
+        outcome = _results(self.app, chord, chord.shape) if failed is None else _cause(self.app, failed)
+        end_call(self.app, run, body, outcome)
+    elif failed is not None:
         _fail_body(self, body, _dependency_error(self.app, failed))
     else:
         by_reference = sum(len(part.value) for part in chord.parts.values()) > run.limits.max_event_bytes // 2
@@ -141,13 +155,7 @@ def _error_links(body: Any) -> list[Any]:
 
 
 def _dependency_error(app: Any, part: Part) -> ChordError:
-    cause: BaseException
-    if part.value:
-        cause = app.backend.exception_to_python(_decoded(app, part.value))
-    elif part.reason in _NEVER_RAN:
-        cause = TaskRevokedError(part.reason)
-    else:
-        cause = DefinitiveError(part.reason)
+    cause = _cause(app, part)
     error = ChordError(f"Dependency {part.task_id} raised {cause!r}")
     error.__cause__ = cause
     return error
@@ -168,6 +176,17 @@ def _fail_canvas(self: _OwnTask, task_id: str, bot_id: str, last_error: str) -> 
     store = not request.ignore_result or task.store_errors_even_if_ignored
     with self.attempt.following():
         task.backend.mark_as_failure(result_id, error, meta.get("traceback"), request=request, store_result=store)
+
+
+def _cause(app: Any, part: Part) -> BaseException:
+    cause: BaseException
+    if part.value:
+        cause = app.backend.exception_to_python(_decoded(app, part.value))
+    elif part.reason in _NEVER_RAN:
+        cause = TaskRevokedError(part.reason)
+    else:
+        cause = DefinitiveError(part.reason)
+    return cause
 
 
 def load_results(app: Any, store: TenantStore, chord_id: str) -> list[Any]:
@@ -205,6 +224,22 @@ def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[s
 def _store_result(self: _OwnTask, task_id: str, text: str) -> None:
     """Store the failure of a task that will not run, for the result backend "outbox"."""
     self.backend.put(self.backend.get_key_for_task(task_id), text)
+
+
+def _deliver(self: _OwnTask, task_id: str, *fields: str) -> None:
+    """Pass a signal to its task, now that the transaction that sent it has committed."""
+    run = self.attempt.run
+    signal = Signal(*fields)
+    if deliver_signal(run.store, task_id, signal):
+        run.announce(run.effect.queue)
+    else:
+        _logger.warning("task %s finished before its signal %r was delivered", task_id, signal.name)
+
+
+def _revoke_children(self: _OwnTask, *task_ids: str) -> None:
+    """Revoke the tasks that a revoked or cancelled one was waiting for."""
+    run = self.attempt.run
+    self.app.outbox.revoke(*task_ids, tenant=run.effect.tenant_id)
 
 
 def _unknown(self: _OwnTask, *_args: Any, **_kwargs: Any) -> None:

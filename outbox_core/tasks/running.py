@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from outbox_core.effects.flow import Placement, limited_bot, limited_queue
+from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
 from outbox_core.effects.pauses import holds
 from outbox_core.effects.running import acting_for, contended, running
 from outbox_core.errors import EventConflictError, TransientError, UnclearCommitError
-from outbox_core.events.transaction import claim_transaction, commit_outcome
+from outbox_core.events.transaction import claim_transaction, commit_outcome, extend_lease
 from outbox_core.tasks.display import read_message
 
 if TYPE_CHECKING:
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.common.system import SoftLimit
     from outbox_core.effects.flow import Flow
     from outbox_core.effects.job import Job, Stores
-    from outbox_core.effects.model import Effect, NewTask, StoredCall
+    from outbox_core.effects.model import Claim, Effect, NewTask, StoredCall
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
     from outbox_core.runtime import Runtime
@@ -98,10 +100,15 @@ def drop_reason(effect: Effect, now: datetime) -> DropReason | None:
         return DropReason.REVOKED
     try:
         expires = expiry(effect, read_message(call.message).get("expires"))
-        expired = expires is not None and expires <= now
+        expired = has_expired(call, expires, now)
     except (TypeError, ValueError, OverflowError):
         return None
     return DropReason.EXPIRED if expired else None
+
+
+def has_expired(call: StoredCall, expires: datetime | None, now: datetime) -> bool:
+    """Return whether a call is too late to start. One with steps has started, and must be able to finish."""
+    return expires is not None and expires <= now and not (call.workflow and call.workflow.steps)
 
 
 def expiry(effect: Effect, stored: Any) -> datetime | None:
@@ -124,7 +131,7 @@ class ClaimedTask:
 
     def __init__(self, stores: Stores, runtime: Runtime, job: Job) -> None:
         self._stores = stores
-        self._runtime = runtime
+        self.runtime = runtime
         self._job = job
         self.effect = job.effect
         self.claim_id = job.claim_id
@@ -140,13 +147,26 @@ class ClaimedTask:
         """The store of the task's tenant."""
         return self._stores(self.effect.tenant_id)
 
+    @cached_property
+    def claim(self) -> Claim:
+        """The claim of this task alone, for fenced writes."""
+        return self._job.claim
+
+    def extend_lease(self, lease: timedelta) -> None:
+        """Make the lease last at least this long from now. Raises ClaimLostError."""
+        extend_lease(self.store, self._job, lease)
+
+    def announce(self, queue: str) -> None:
+        """Tell this process that a task of the tenant may be due in a stored queue."""
+        hint_queue(self.runtime, self.effect.tenant_id, queue)
+
     def now(self) -> datetime:
         """Estimate the server time."""
         return self._job.now()
 
     def limited(self, hard: timedelta | None, soft: SoftLimit | None = None) -> AbstractContextManager[None]:
         """Trace and measure the task's body, and interrupt it at its time limits."""
-        return running(self._runtime, self._job, self.effect.bot_id, hard, soft)
+        return running(self.runtime, self._job, self.effect.bot_id, hard, soft)
 
     def transact(self, limit: timedelta, body: Callable[[], Outcome]) -> Outcome | None:
         """Commit the body's writes with the outcome that it returns, and return None. Its errors propagate.
@@ -154,7 +174,7 @@ class ClaimedTask:
         Returns a postponement after a conflict. Raises ClaimLostError or UnclearCommitError.
         """
         store = self._stores(self.effect.tenant_id)
-        runtime = self._runtime
+        runtime = self.runtime
         job = self._job
         try:
             with claim_transaction(store, runtime, job, limit) as transaction:

@@ -10,6 +10,7 @@ from outbox_core import DurableTask, install
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.tasks.deployment import deployment, published
+from tests.tasks.flows import Flows
 
 
 def _named(function):
@@ -55,3 +56,17 @@ def work(app):
             pass
 
     return run
+
+
+@pytest.fixture(params=["memory", "mongo"])
+def flows(request, app):
+    if request.param == "memory":
+        request.getfixturevalue("kit")
+    return Flows(app)
+
+
+@pytest.fixture
+def timed(app, request):
+    """`flows` on the test kit's clock."""
+    request.getfixturevalue("kit")
+    return Flows(app)

@@ -1,0 +1,186 @@
+"""Send a signal to a durable task.
+
+Outside a transaction, it is written to the task's effect at once. In one, that write would lock the effect, and with it
+the grouped writes of workers, for as long as the caller pleases. So a call of `DELIVER` is stored instead.
+"""
+
+from __future__ import annotations
+
+import json
+from hashlib import sha256
+from typing import TYPE_CHECKING
+
+from outbox_core.base import OutboxBase
+from outbox_core.common.ids import TASKS, Id, as_id, join_key, require_event_id
+from outbox_core.common.payload import require_json, to_json
+from outbox_core.common.system import retry_transient
+from outbox_core.effects.flow import OrderingKey, broker_queue
+from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.model import NewTask
+from outbox_core.effects.running import current_tenant
+from outbox_core.effects.states import State
+from outbox_core.effects.steps import MAX_SIGNAL_BYTES, MAX_SIGNALS, Signal, plain_message, require_name
+from outbox_core.errors import ContentionError, EffectNotFoundError, InvalidInputError
+from outbox_core.events.transaction import OutboxTransaction
+from outbox_core.tasks.api import enqueue_tasks, transaction_of
+
+if TYPE_CHECKING:
+    from outbox_core.effects.steps import Recipient, Workflow
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantStore
+
+DELIVER = "outbox.signal"
+
+
+class SignalMethods(OutboxBase):
+    """Sends signals."""
+
+    def signal(
+        self,
+        task_id: Id,
+        name: str,
+        value: object = None,
+        *,
+        signal_id: Id | None = None,
+        tenant: Id | None = None,
+        session: object = None,
+    ) -> None:
+        """Send a JSON value to a task's `self.step.wait_for(name)`, now or in the current or given transaction.
+
+        A repeated `signal_id` adds nothing. `tenant` is needed only if several have this task id. Raises
+        EffectNotFoundError for an unknown task, and InvalidInputError for a finished one.
+        """
+        runtime = self.runtime
+        target: str = as_id(task_id)
+        require_event_id(target, "task_id")
+        signal_id = runtime.entropy.token() if signal_id is None else as_id(signal_id)
+        require_event_id(signal_id, "signal_id")
+        require_json(value, "the signal's value", runtime.limits.max_event_bytes)
+        text = json.dumps(to_json(value, "the signal's value"), ensure_ascii=False)
+        signal = Signal(signal_id, require_name(name, "a signal's name"), text)
+        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
+        send_signal(self.store, runtime, tenant_id, target, signal, transaction_of(session))
+
+    async def asignal(
+        self,
+        task_id: Id,
+        name: str,
+        value: object = None,
+        *,
+        signal_id: Id | None = None,
+        tenant: Id | None = None,
+        session: object = None,
+    ) -> None:
+        """Like `signal`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
+
+        def send(usable: object) -> None:
+            self.signal(task_id, name, value, signal_id=signal_id, tenant=tenant, session=usable)
+
+        await self._in_thread(send, transaction_of(session))
+
+
+def send_signal(
+    store: Store, runtime: Runtime, tenant_id: str | None, task_id: str, signal: Signal, within: object = None
+) -> None:
+    """Store a signal. `within` is an OutboxTransaction, a session or None."""
+
+    def send() -> None:
+        recipient = _find(store, tenant_id, task_id, within)
+        if _has_received(recipient.workflow, signal):
+            return
+        _require_unfinished(recipient)
+        tenant = store.tenant(recipient.tenant_id)
+        earlier = undelivered_signals(tenant, task_id)
+        _require_room(recipient, signal, earlier)
+        if within is None and not earlier:
+            _write(tenant, recipient, signal)
+            hint_queue(runtime, recipient.tenant_id, recipient.queue)
+        else:
+            enqueue_tasks(store, runtime, [_delivery(recipient, signal)], within)
+
+    if within is None:
+        retry_transient(runtime.clock, runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds(), send)
+    else:
+        send()
+
+
+def deliver_signal(store: TenantStore, task_id: str, signal: Signal) -> bool:
+    """Store a signal whose transaction has committed. Returns False if the task is done. Safe to repeat."""
+    recipient = store.effects.recipient(task_id)
+    if recipient is not None and _has_received(recipient.workflow, signal):
+        return True
+    if recipient is None or recipient.state == State.DONE:
+        return False
+    _require_room(recipient, signal)
+    _write(store, recipient, signal)
+    return True
+
+
+def undelivered_signals(store: TenantStore, task_id: str) -> int:
+    """Count the committed signals that are not in the task's effect yet."""
+    return store.effects.count_unfinished(_delivery_prefix(task_id))
+
+
+def _find(store: Store, tenant_id: str | None, task_id: str, within: object) -> Recipient:
+    """Find a task in the given tenant, or else in the current one or the only one that has it."""
+    tenant = store.tenant(tenant_id or current_tenant.get())
+    recipient = tenant.effects.recipient(task_id)
+    if recipient is None and isinstance(within, OutboxTransaction):
+        recipient = tenant.effects.recipient(task_id, within.transaction)
+    elif recipient is None and within is not None:
+        with tenant.transactions.adopt(within) as transaction:
+            recipient = tenant.effects.recipient(task_id, transaction)
+    if recipient is None and tenant_id is None:
+        owners = [task["tenant_id"] for task in store.results.tasks([task_id])]
+        if len(owners) > 1:
+            raise InvalidInputError(f"several tenants have a task {task_id}; name the tenant")
+        recipient = store.tenant(owners[0]).effects.recipient(task_id) if owners else None
+    if recipient is None:
+        raise EffectNotFoundError(f"there is no task {task_id}; a chain's step is stored when the previous one ends")
+    return recipient
+
+
+def _has_received(workflow: Workflow, signal: Signal) -> bool:
+    return any(one.signal_id == signal.signal_id for one in workflow.signals.values())
+
+
+def _require_unfinished(recipient: Recipient) -> None:
+    if recipient.state == State.DONE:
+        raise InvalidInputError(f"task {recipient.task_id} has finished, so it takes no signals")
+    if recipient.state == State.FAILED:
+        raise InvalidInputError(f"task {recipient.task_id} has failed; replay it before you send a signal")
+
+
+def _require_room(recipient: Recipient, signal: Signal, undelivered: int = 0) -> None:
+    signals = [*recipient.workflow.signals.values(), signal]
+    size = sum(len(one.value.encode()) for one in signals)
+    if len(signals) + undelivered > MAX_SIGNALS or size > MAX_SIGNAL_BYTES:
+        raise InvalidInputError(
+            f"task {recipient.task_id} takes at most {MAX_SIGNALS} signals, with {MAX_SIGNAL_BYTES} bytes of values"
+        )
+
+
+def _write(store: TenantStore, recipient: Recipient, signal: Signal) -> None:
+    if not store.effects.deliver(recipient, len(recipient.workflow.signals), signal):
+        raise ContentionError(f"task {recipient.task_id} changed while a signal was being stored")
+
+
+def _delivery(recipient: Recipient, signal: Signal) -> NewTask:
+    """Return the call that delivers a signal. Its key keeps the order of a task's signals."""
+    prefix = _delivery_prefix(recipient.task_id)
+    return NewTask(
+        tenant_id=recipient.tenant_id,
+        task_id=prefix + _digest(signal.signal_id),
+        bot_id=DELIVER,
+        message=plain_message(recipient.task_id, signal.signal_id, signal.name, signal.value),
+        queue=broker_queue(recipient.queue),
+        key=OrderingKey(join_key(TASKS, prefix), blocks=False),
+    )
+
+
+def _delivery_prefix(task_id: str) -> str:
+    return f"signal:{_digest(task_id)}:"
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:32]
