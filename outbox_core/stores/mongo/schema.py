@@ -410,7 +410,30 @@ def apply_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
                 database["schema_versions"].insert_one(
                     {"_id": step.number, "name": step.name, "applied_at": datetime.now(UTC)}
                 )
+    if names:
+        _add_validators(database)
     return names
+
+
+def complete_schema(database: Database[dict[str, Any]]) -> Sequence[str]:
+    """Apply the pending steps, and add any validator that an earlier user could not. Return what was applied."""
+    return apply_steps(database) or [f"validator of {name}" for name in _add_validators(database)]
+
+
+def _add_validators(database: Database[dict[str, Any]]) -> list[str]:
+    """Give a validator to each tenant collection that has none, and return their names. Warn once about the rest."""
+    of_tenant = {one.name for step in STEPS for one in step.collections if one.of_tenant}
+    with translated():
+        unchecked = {found["name"] for found in database.list_collections() if not found["options"].get("validator")}
+        missing = sorted(of_tenant & unchecked)
+        added = [name for name in missing if _modify(database, name, _OF_TENANT)]
+    if refused := [name for name in missing if name not in added]:
+        _log.warning(
+            "no tenant_id validator on %s, because this MongoDB user may not run collMod; "
+            "run `outbox schema` as a user who also has dbAdmin on the database",
+            ", ".join(refused),
+        )
+    return added
 
 
 def ensure_shard_indexes(database: Database[dict[str, Any]]) -> None:
@@ -435,15 +458,19 @@ def _create(database: Database[dict[str, Any]], name: str, options: dict[str, An
             raise
     else:
         return
-    if options.items() <= database[name].options().items():
-        return
+    if not options.items() <= database[name].options().items():
+        _modify(database, name, options)
+
+
+def _modify(database: Database[dict[str, Any]], name: str, options: dict[str, Any]) -> bool:
+    """Return False if the user lacks collMod, as readWrite does. A validator only guards against other programs."""
     try:
         database.command("collMod", name, **options)
     except OperationFailure as error:
         if error.code != UNAUTHORIZED:
             raise
-        # The readWrite role lacks collMod. The validator only guards against writes by other programs.
-        _log.warning("%s already existed and gets no tenant_id validator: this MongoDB user may not run collMod", name)
+        return False
+    return True
 
 
 def _ensure(database: Database[dict[str, Any]], collection: Collection) -> None:
