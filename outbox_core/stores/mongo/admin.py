@@ -18,7 +18,7 @@ from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.effects.model import RESTORED, TASK
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.states import QUARANTINE, UNFINISHED, State
-from outbox_core.errors import ConfigurationError, TransientError
+from outbox_core.errors import AccessDeniedError, ConfigurationError, TransientError
 from outbox_core.events.subscriptions import BOARD_MODE
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.audit import audit_document
@@ -27,8 +27,7 @@ from outbox_core.stores.codec.transitions import edge_filter, edge_update
 from outbox_core.stores.effects import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT, server_now
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.same_cluster import ATLAS_ERROR
+from outbox_core.stores.mongo.errors import ATLAS_ERROR, UNAUTHORIZED, translated
 from outbox_core.stores.mongo.schema import INDEX_BUILD_S, STEPS, ensure_shard_indexes, require_fit
 from outbox_core.telemetry.metrics import sequence_or_zero
 
@@ -108,6 +107,11 @@ def ensure_roles(database: Database[dict[str, Any]]) -> list[str]:
         try:
             return [_ensure_role(database, role) for role in ROLES]
         except OperationFailure as error:
+            if error.code == UNAUTHORIZED:
+                raise AccessDeniedError(
+                    "MongoDB did not authorize creating or updating roles; for --roles, OUTBOX_MONGO_URL needs a user "
+                    "who also has userAdminAnyDatabase"
+                ) from error
             if error.code != ATLAS_ERROR:
                 raise
             return []

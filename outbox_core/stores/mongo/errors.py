@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
 UNAUTHORIZED = 13
 _AUTHENTICATION_FAILED = 18
+ATLAS_ERROR = 8000
+"""The code with which Atlas's shared tiers refuse a command."""
 DUPLICATE_KEY = 11000
 _PERMANENT_REJECTIONS = frozenset(
     {

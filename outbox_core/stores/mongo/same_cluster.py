@@ -18,14 +18,12 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.results import RESULTS, value_document
 from outbox_core.stores.mongo.client import LOCAL, database_of, estimated_now
-from outbox_core.stores.mongo.errors import UNAUTHORIZED, translated
+from outbox_core.stores.mongo.errors import ATLAS_ERROR, UNAUTHORIZED, translated
 
 if TYPE_CHECKING:
     from pymongo import MongoClient
     from pymongo.database import Database
 
-ATLAS_ERROR = 8000
-"""The code with which Atlas's shared tiers refuse a command."""
 REFUSALS = frozenset({UNAUTHORIZED, ATLAS_ERROR})
 _MARKER_KEPT = timedelta(hours=1)
 """When a marker expires if its process dies before deleting it."""
