@@ -12,6 +12,7 @@ import ipaddress
 import json
 import os
 import re
+from contextlib import suppress
 from dataclasses import fields
 from datetime import timedelta
 from functools import partial
@@ -61,18 +62,23 @@ def parse_count(text: str, example: object = 200) -> int:
     return int(text)
 
 
-def _retention(value: object) -> object:
+def _retention(value: object, example: str = "90d") -> object:
     """Require a unit, because "30" would mean seconds and delete a month's events."""
     if value in (None, "", "off"):
         return None
-    duration = parse_duration(value) if isinstance(value, str) and not value.strip()[-1:].isdigit() else value
+    duration = value
+    if isinstance(value, str) and not value.strip()[-1:].isdigit():
+        with suppress(ValueError):  # Its examples are too short for a retention.
+            duration = parse_duration(value)
     if not isinstance(duration, timedelta) or duration <= timedelta(0):
-        raise ValueError("must be off, or a duration above 0 with a unit; use for example 90d")
+        raise ValueError(
+            f"must be off, or a duration above 0 with a unit such as d or w, up to ten years; use for example {example}"
+        )
     return duration
 
 
 def _audit_retention(value: object) -> object:
-    duration = _retention(value)
+    duration = _retention(value, "365d")
     if isinstance(duration, timedelta) and duration < DONE_TTL:
         raise ValueError("must be at least 7d, because `outbox audit` reads newer records; use for example 365d")
     return duration

@@ -83,8 +83,8 @@ def test_nothing_is_pruned_unless_it_is_set_and_pauses_stay(mongo_harness, mongo
         assert len(outbox.paused()) == 1
 
 
-@pytest.mark.parametrize("text", ["30", "6d", "forever"])
+@pytest.mark.parametrize("text", ["30", "6d", "forever", "1y", "999999d"])
 def test_an_unclear_or_short_retention_is_refused(monkeypatch, text):
     monkeypatch.setenv("OUTBOX_AUDIT_RETENTION", text)
-    with pytest.raises(ConfigurationError, match=r"OUTBOX_AUDIT_RETENTION.*for example"):
+    with pytest.raises(ConfigurationError, match=r"OUTBOX_AUDIT_RETENTION.*for example 365d$"):
         load_settings()
