@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -17,7 +17,7 @@ from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.model import RESTORED
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import import_from_here
-from outbox_core.operations.doctor import CheckResult, Doctor
+from outbox_core.operations.doctor import START_BROKER, CheckResult, Doctor
 from outbox_core.operations.restore import declare_restore
 from outbox_core.stores.mongo.admin import (
     ROLES,
@@ -27,6 +27,10 @@ from outbox_core.stores.mongo.admin import (
     require_router,
     shard_by_tenant,
 )
+from outbox_core.stores.mongo.schema import complete_schema
+
+if TYPE_CHECKING:
+    from outbox_core.outbox import Outbox
 
 _OWN_APP = "if you use install(app), run `celery -A APP outbox doctor` instead"
 
@@ -58,7 +62,7 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
             return
         if shard:
             require_router(mongo_database(outbox))
-        applied = [] if check else list(outbox.ensure_schema())
+        applied = [] if check else _apply(outbox)
         pending = list(outbox.pending_schema()) if check else []
         extra = {}
         if shard:
@@ -75,6 +79,12 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
         say("\n".join(f"applied: {name}" for name in applied) or "the schema is up to date")
         _print_extra(extra)
     ctx.exit(Exit.REFUSED if pending else Exit.OK)
+
+
+def _apply(outbox: Outbox) -> list[str]:
+    """Unlike a worker's start, also look for missing validators when no step is pending."""
+    applied = complete_schema(mongo_database(outbox)) if outbox.settings.uses_mongo else ()
+    return [*applied, *outbox.ensure_schema()]
 
 
 def _print_extra(extra: dict[str, list[str]]) -> None:
@@ -131,7 +141,8 @@ def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
     with closing(app.outbox):
         results = {name: result._replace(text=redact(result.text)) for name, result in checks.results()}
     if not celery_app() and installation.dedicated_queues:
-        results = {name: _for_either_app(name, result) for name, result in results.items()}
+        broker_down = results["queues"].fix == START_BROKER
+        results = {name: _for_either_app(name, result, broker_down=broker_down) for name, result in results.items()}
     healthy = all(result.status != "error" for result in results.values())
     if as_json:
         print_json({"ok": healthy, "checks": [{"check": name, **result._asdict()} for name, result in results.items()]})
@@ -156,8 +167,10 @@ def _default_app(ctx: click.Context) -> Any:  # noqa: ANN401 - Celery has no typ
         raise ConfigurationError(f"the default app {problem}; {_OWN_APP}") from error
 
 
-def _for_either_app(name: str, result: CheckResult) -> CheckResult:
+def _for_either_app(name: str, result: CheckResult, *, broker_down: bool) -> CheckResult:
     """Qualify a fix that holds only for the ready-made app, whose broker, queues and tasks were checked."""
-    if name in {"bots", "ticks", "queues"} and result.fix:
-        return result._replace(fix=f"{_OWN_APP}; for the ready-made app, {result.fix}")
-    return result
+    if name not in {"bots", "ticks", "queues"} or not result.fix:
+        return result
+    if broker_down and name != "bots":
+        return result._replace(fix=f"{result.fix}; {_OWN_APP}")
+    return result._replace(fix=f"{_OWN_APP}; for the ready-made app, {result.fix}")

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.store import MongoStore
     from outbox_core.telemetry.metrics import Overview
 
+START_BROKER = "start the broker, let it accept writes, or correct its URL"
+
 _SAFE_MEMBERS = 3
 _LATE = timedelta(minutes=1)
 _MAX_LISTED = 5
@@ -125,7 +127,10 @@ class Doctor:
         runtime = self._outbox.runtime
         used = self._in_use.bots
         unknown = [name for name in used if not (runtime.bots.get(name) or runtime.tasks.get(name))]
-        fix = "add their modules to OUTBOX_BOTS or to the app, on every worker"
+        fix = (
+            "add their modules to OUTBOX_BOTS or to the app, on every worker; "
+            "to drop the calls of a removed task, revoke them or use `outbox effects cancel`"
+        )
         return _finding(unknown, "unknown bots or tasks:", fix) or CheckResult(
             "ok", f"all {len(used)} in use are known"
         )
@@ -160,7 +165,7 @@ class Doctor:
         try:
             missing = self._without_workers(named)
         except OutboxError as error:
-            return CheckResult("error", str(error), "start the broker, let it accept writes, or correct its URL")
+            return CheckResult("error", str(error), START_BROKER)
         if missing is None:
             return CheckResult("warning", "workers cannot be asked", "set worker_enable_remote_control")
         fix = f"start a worker with --queues={','.join(missing)}"

@@ -231,7 +231,9 @@ class Installation:
     def _consume_ticks(self) -> None:
         self.app.amqp.queues.select_add(tick_queue(self.app))
         if "broker_url" in self.settings.model_fields_set:
-            _logger.warning("OUTBOX_BROKER_URL is for `celery -A tasks`; unset it, because this app has its own broker")
+            _logger.warning(
+                "OUTBOX_BROKER_URL is for the ready-made app; unset it, because this app has its own broker"
+            )
 
     def _ensure_schema(self) -> None:
         try:
@@ -264,7 +266,8 @@ class Installation:
         if self._health:
             self._health.watch_worker(consumer)
         if self.in_worker:
-            bots = ", ".join(sorted(bot.bot_id for bot in registry)) or "none; set OUTBOX_BOTS"
+            no_bots = "none; set OUTBOX_BOTS" if self.dedicated_queues else "none"
+            bots = ", ".join(sorted(bot.bot_id for bot in registry)) or no_bots
             database = self.settings.mongo_db if self.settings.uses_mongo else "PostgreSQL"
             consumers = ", ".join(sorted(observers.ids())) or "none"
             _logger.info("outbox ready: database %s, bots: %s; observers: %s", database, bots, consumers)

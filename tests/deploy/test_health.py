@@ -156,6 +156,22 @@ def test_doctor_names_the_cause_of_overdue_ticks_and_the_app_that_its_advice_is_
     assert fixes("outbox")["queues"].startswith("if you use install(app), run `celery -A APP outbox doctor` instead")
     redis_server.kill()
     assert fixes(*own)["ticks"].startswith("restore the broker")
+    plain = fixes("outbox")
+    assert plain["ticks"].startswith("restore the broker")
+    assert plain["queues"].startswith("start the broker")
+    assert "celery -A APP outbox doctor" in plain["queues"]
+
+
+def test_a_worker_of_the_users_app_gets_advice_that_fits_it(site):
+    (site.folder / "shop.py").write_text(
+        "import os, celery, outbox_core\n"
+        "app = celery.Celery(broker=os.environ['OUTBOX_BROKER_URL'])\n"
+        "outbox_core.install(app)\n"
+    )
+    log = site.worker(app="shop", OUTBOX_BOTS="", PYTHONPATH=str(site.folder)).log
+    wait_until(lambda: "outbox ready" in log.read_text(), 60, "the worker")
+    assert "bots: none; observers" in log.read_text()
+    assert "OUTBOX_BROKER_URL is for the ready-made app" in log.read_text()
 
 
 @pytest.mark.parametrize("command", [("outbox",), ("celery", "-A", "tasks", "outbox")])

@@ -55,7 +55,37 @@ def test_a_read_write_user_creates_the_schema(admin, caplog, appended_first):
         outbox.ensure_schema()
         assert not outbox.store.maintenance.pending_schema()
     assert admin.outbox.board_events.index_information()["by_seq"]["unique"]
-    assert ("collMod" in caplog.text) == appended_first
+    assert caplog.text.count("collMod") == appended_first
+
+
+@pytest.mark.long
+@pytest.mark.promise("L20")
+def test_the_schema_command_names_the_roles_that_validators_and_roles_need(admin, caplog):
+    def schema(*words):
+        return CliRunner().invoke(cli, ["schema", *words])
+
+    admin.outbox.create_collection("trigger_effects")
+    for _ in ("with pending steps", "without"):
+        caplog.clear()
+        result = schema()
+        assert result.exit_code == 0
+        assert (caplog.text or result.output).count("`outbox schema` as a user who also has dbAdmin") == 1
+    caplog.clear()
+    with closing(Outbox.from_settings()) as outbox:
+        outbox.ensure_schema()
+    assert "collMod" not in caplog.text
+    stricter = {"$and": [admin.outbox.runs.options()["validator"], {"region": "eu"}]}
+    admin.outbox.command("collMod", "runs", validator=stricter)
+    admin.outbox.command("grantRolesToUser", "app", roles=["dbAdmin"])
+    assert schema().output == "applied: validator of trigger_effects\n"
+    assert admin.outbox.trigger_effects.options() == admin.outbox.board_events.options()
+    assert admin.outbox.runs.options()["validator"] == stricter
+    assert schema().output == "the schema is up to date\n"
+    refused = schema("--roles")
+    assert refused.exit_code == 2
+    assert "userAdminAnyDatabase" in refused.output
+    admin.outbox.command("updateUser", "app", roles=["readWrite", {"role": "userAdminAnyDatabase", "db": "admin"}])
+    assert schema("--roles").exit_code == 0
 
 
 @pytest.mark.long
