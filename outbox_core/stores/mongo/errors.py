@@ -39,6 +39,7 @@ UNAUTHORIZED = 13
 _AUTHENTICATION_FAILED = 18
 ATLAS_ERROR = 8000
 """The code with which Atlas's shared tiers refuse a command."""
+REFUSALS = frozenset({UNAUTHORIZED, ATLAS_ERROR})
 DUPLICATE_KEY = 11000
 _PERMANENT_REJECTIONS = frozenset(
     {

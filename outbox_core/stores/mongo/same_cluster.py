@@ -18,13 +18,12 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.results import RESULTS, value_document
 from outbox_core.stores.mongo.client import LOCAL, database_of, estimated_now
-from outbox_core.stores.mongo.errors import ATLAS_ERROR, UNAUTHORIZED, translated
+from outbox_core.stores.mongo.errors import REFUSALS, translated
 
 if TYPE_CHECKING:
     from pymongo import MongoClient
     from pymongo.database import Database
 
-REFUSALS = frozenset({UNAUTHORIZED, ATLAS_ERROR})
 _MARKER_KEPT = timedelta(hours=1)
 """When a marker expires if its process dies before deleting it."""
 

@@ -24,7 +24,7 @@ from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import ConfigurationError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.mongo.client import NOT_A_REPLICA_SET
-from outbox_core.stores.mongo.errors import UNAUTHORIZED, translated
+from outbox_core.stores.mongo.errors import REFUSALS, translated
 from outbox_core.telemetry.metrics import ACTIVITY_TTL
 
 if TYPE_CHECKING:
@@ -467,7 +467,7 @@ def _modify(database: Database[dict[str, Any]], name: str, options: dict[str, An
     try:
         database.command("collMod", name, **options)
     except OperationFailure as error:
-        if error.code != UNAUTHORIZED:
+        if error.code not in REFUSALS:
             raise
         return False
     return True

@@ -22,8 +22,8 @@ from pymongo.write_concern import WriteConcern
 
 from outbox_core.common.process import PerProcess
 from outbox_core.errors import ConfigurationError, InvalidInputError
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.same_cluster import REFUSALS, require_same_cluster
+from outbox_core.stores.mongo.errors import REFUSALS, translated
+from outbox_core.stores.mongo.same_cluster import require_same_cluster
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
