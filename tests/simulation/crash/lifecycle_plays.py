@@ -7,11 +7,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.model import CardChange
+from outbox_core.effects.retention import Pass
 from outbox_core.errors import ConsumerRetiredError, DefinitiveError
 from outbox_core.lifecycle.consumers import LetterState, Start
 from outbox_core.lifecycle.observers import Observation, Observer, Reconciliation
 from outbox_core.lifecycle.states import MAX_ATTEMPTS
-from outbox_core.lifecycle.ticks import dispatch_polls, prune_lifecycle, wake_consumers
+from outbox_core.lifecycle.ticks import dispatch_polls, prune_audit, prune_lifecycle, wake_consumers
 from outbox_core.sources.deliveries import Delivery
 from outbox_core.sources.ingest import ingest_delivery
 from tests.harness.examples import said
@@ -575,7 +576,34 @@ def _what_is_kept(scene: Scene) -> Iterable[str]:
         yield f"the stream keeps {kept}"
 
 
+def _audit_records(scene: Scene) -> None:
+    watched("c1")(scene)
+    for days in (1, 40, 41, 42):
+        record = {"tenant_id": scene.tenant, "code": "note", "subject": str(days), "by": "", "why": "", "detail": {}}
+        at = scene.harness.now() - timedelta(days=days)
+        scene.harness.put_raw("run_audit", {**record, "_id": f"{scene.tenant}|note-{days}", "at": at})
+
+
+def _prune_audit(_scene: Scene, actor: Actor) -> None:
+    prune_audit(actor.faulty, actor.runtime, Pass("audit"), timedelta(days=30))
+
+
+def _recent_note_is_kept(scene: Scene) -> Iterable[str]:
+    kept = [record["subject"] for record in scene.raw("run_audit") if record["code"] == "note"]
+    if "1" not in kept or len(kept) not in {1, 2, 4}:
+        yield f"the audit keeps the notes {kept}"
+
+
 TICKS = (
+    lifecycle_play(
+        name="prune audit records",
+        promises=("L13",),
+        prepare=_audit_records,
+        act=_prune_audit,
+        by_ticks=True,
+        limits={"prune_batch": 2},
+        check=_recent_note_is_kept,
+    ),
     lifecycle_play(
         name="offer and wake",
         promises=("L15", "L17"),
