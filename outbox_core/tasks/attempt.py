@@ -34,7 +34,7 @@ from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import collected
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.signatures import chord_mark
-from outbox_core.tasks.step_log import Suspension
+from outbox_core.tasks.step_log import OverlappingWaitsError, Suspension
 from outbox_core.tasks.stored_steps import StoredStepLog
 from outbox_core.tasks.task import around_body, current_attempt, outbox_of
 
@@ -72,6 +72,7 @@ class Attempt:
         self._chord_results: tuple[ChordResults, list[Any]] | None = None
         self.traced: Any = None
         self.stored_result = ""
+        self.raised: Exception | None = None
         self._steps: StoredStepLog | None = None
 
     @property
@@ -231,6 +232,7 @@ class Attempt:
         except Exception as error:
             self.run.follow_ons.clear()
             self._replacing = False
+            self.raised = error
             self._outcome = Hung() if self.run.exhausted else self._outcome_of(error)
             raise
         finally:
@@ -300,16 +302,18 @@ class Attempt:
             self._result = body()
         except BaseException as error:
             reraise_shutdown(error)
-            if self._steps is None:
+            if self._steps is None or isinstance(error, OverlappingWaitsError):
                 raise
             if self._steps.stopped is None:
                 with suppress(Suspension):  # The claim was lost, so the outcome will be refused too.
-                    self._steps.forget_failures()
+                    self._steps.forget_failures(error)
                 raise
             if isinstance(error, Exception):
                 _logger.exception("task %s raised while it was being suspended", self.task.name)
         if self._steps is None:
             return None
+        if self._steps.stopped is None:
+            self._steps.require_awaited(ended=True)
         self._lost = self._steps.lost
         return self._steps.stopped
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from celery import states
 from celery.app.task import Context
-from celery.exceptions import SoftTimeLimitExceeded
+from celery.exceptions import ChordError, SoftTimeLimitExceeded
 from kombu.exceptions import EncodeError
 
 from outbox_core.common.ids import as_id, require_event_id, require_id
@@ -19,6 +19,7 @@ from outbox_core.tasks.calls import check_follow_ons
 from outbox_core.tasks.canvas import canvas_of, store_calls
 from outbox_core.tasks.serialization import encode_message, without_object_ids
 from outbox_core.tasks.signatures import CHORD_MARK, ChordMark, chord_mark, chord_members, serializer_of
+from outbox_core.tasks.step_values import encode_error
 from outbox_core.tasks.task import calling_task, current_attempt, is_durable
 
 if TYPE_CHECKING:
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import NewTask
 else:
     Backend = object
+
+EXACT_ERROR = "outbox_error"
+"""The key of a failed part that keeps the exception's class and attributes, which Celery's form can lose."""
 
 _logger = logging.getLogger("outbox.run")
 
@@ -114,12 +118,13 @@ class DurableBackend(Backend):
         if state == states.SUCCESS:
             root_id = request.root_id or request.id
             try:
-                part = Part(mark.chord_id, request.id, True, self._encoded(result, request.chord), root_id=root_id)
+                part = Part(
+                    mark.chord_id, request.id, True, self._encoded(result, request.chord, "its result"), root_id=root_id
+                )
             except InvalidInputError as error:
-                problem = f"its result cannot be passed to the chord's body: {error}"
                 if current_attempt.get() is not None:
-                    raise InvalidInputError(problem) from None
-                raise EncodeError(problem) from error  # Celery's tracer then fails the task.
+                    raise
+                raise EncodeError(str(error)) from error  # Celery's tracer then fails the task.
         elif state == states.REVOKED and is_durable(self.app.tasks.get(request.task)):
             return None  # The dispatcher reports it with the outcome. This is the worker's event loop.
         else:
@@ -154,16 +159,27 @@ class DurableBackend(Backend):
 
     def _failed_part(self, mark: ChordMark, task_id: str, body: Any, error: BaseException) -> Part:
         try:
-            return Part(mark.chord_id, task_id, False, self._encoded(self.prepare_exception(error, "json"), body))
+            exact = encode_error(serializer_of(self.app, body), _original(error))
+            stored = {**self.prepare_exception(error, "json"), EXACT_ERROR: exact}
+            return Part(mark.chord_id, task_id, False, self._encoded(stored, body))
         except InvalidInputError:
             return Part(mark.chord_id, task_id, False, reason=type(error).__name__)
 
-    def _encoded(self, value: object, body: Any) -> str:
+    def _encoded(self, value: object, body: Any, what: str = "") -> str:
         max_bytes = self.app.outbox.runtime.limits.max_event_bytes
-        return encode_message({"args": [value], "kwargs": {}}, serializer_of(self.app, body), max_bytes)
+        return encode_message({"args": [value], "kwargs": {}}, serializer_of(self.app, body), max_bytes, what)
 
     def _call(self, mark: ChordMark, write: ChordWrite) -> NewTask:
         return check_call(self.app.outbox.runtime.entropy, mark.tenant_id, mark.queue, write)
+
+
+def _original(error: BaseException) -> BaseException:
+    """Return what the failed task raised. Celery's tracer replaces an exception that it cannot unpickle."""
+    if isinstance(error, ChordError) and error.__cause__:
+        return error.__cause__
+    attempt = current_attempt.get()
+    raised: BaseException | None = attempt.raised if attempt else None
+    return error if raised is None else raised
 
 
 def _shape(results: Iterable[Any]) -> Shape:

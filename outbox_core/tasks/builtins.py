@@ -24,6 +24,7 @@ from outbox_core.effects.model import FAIL_CANVAS
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.effects.steps import Signal
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
+from outbox_core.tasks.backend import EXACT_ERROR
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import PUBLISH
 from outbox_core.tasks.results import STORE_RESULT
@@ -32,6 +33,7 @@ from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.signalling import DELIVER, deliver_signal
 from outbox_core.tasks.signatures import chord_mark
 from outbox_core.tasks.step_calls import RESUME, end_call
+from outbox_core.tasks.step_values import decode_error
 from outbox_core.tasks.steps import extend_tasks
 from outbox_core.tasks.task import DurableTask, current_attempt
 
@@ -181,7 +183,10 @@ def _fail_canvas(self: _OwnTask, task_id: str, bot_id: str, last_error: str) -> 
 def _cause(app: Any, part: Part) -> BaseException:
     cause: BaseException
     if part.value:
-        cause = app.backend.exception_to_python(_decoded(app, part.value))
+        stored = _decoded(app, part.value)
+        if EXACT_ERROR in stored:
+            return decode_error(app, app.conf.task_serializer, stored[EXACT_ERROR])
+        cause = app.backend.exception_to_python(stored)
     elif part.reason in _NEVER_RAN:
         cause = TaskRevokedError(part.reason)
     else:

@@ -46,20 +46,24 @@ _to_json = _Encoder(separators=(",", ":")).encode
 _from_json = json.JSONDecoder(object_hook=_decode_object).decode
 
 
-def encode_message(request: Mapping[str, Any], serializer: str, max_bytes: int) -> str:
-    """Encode the fields of a request, which include `args` and `kwargs`. Raises InvalidInputError."""
+def encode_message(request: Mapping[str, Any], serializer: str, max_bytes: int, what: str = "") -> str:
+    """Encode the fields of a request, which include `args` and `kwargs`. Raises InvalidInputError.
+
+    `what` names the content in an error, if it is not a call.
+    """
     if not _is_builtin_json(serializer):
-        request = _with_encoded_body(request, serializer)
+        request = _with_encoded_body(request, serializer, what)
     try:
         text = _to_json(request)
         if '"__type__"' in text:
             _from_json(text)
     except (TypeError, ValueError, RecursionError) as error:
-        problem = f"its arguments or options cannot be stored as JSON ({error!s:.200}); convert them"
+        problem = f"{what or 'its arguments or options'} cannot be stored as JSON ({error!s:.200}); convert the value"
         raise InvalidInputError(problem) from None
     if len(text) > max_bytes:
         raise InvalidInputError(
-            f"the call is {len(text)} bytes as JSON, above OUTBOX_MAX_EVENT_BYTES ({max_bytes}); pass an id instead"
+            f"{what or 'the call'} is {len(text)} bytes as JSON, above OUTBOX_MAX_EVENT_BYTES ({max_bytes}); "
+            "pass an id instead"
         )
     return text
 
@@ -72,24 +76,26 @@ def _is_builtin_json(serializer: str) -> bool:
     return codec is not None and codec.encoder is celery_json.dumps
 
 
-def _with_encoded_body(request: Mapping[str, Any], serializer: str) -> dict[str, Any]:
+def _with_encoded_body(request: Mapping[str, Any], serializer: str, what: str) -> dict[str, Any]:
     headers = dict(request)
     embedded = {name: headers.pop(name, None) for name in EMBEDDED}
     body = (headers.pop("args"), headers.pop("kwargs"), embedded)
-    content_type, encoding, data = dump_body(body, serializer)
+    content_type, encoding, data = dump_body(body, serializer, what)
     if isinstance(data, str):
         data = data.encode(encoding)
     return {**headers, ENCODED: [content_type, encoding, base64.b64encode(data).decode()]}
 
 
-def dump_body(body: object, serializer: str) -> tuple[str, str, bytes | str]:
+def dump_body(body: object, serializer: str, what: str = "") -> tuple[str, str, bytes | str]:
     """Return the content type, encoding and data of a message body. Raises InvalidInputError."""
     try:
         dumped: tuple[str, str, bytes | str] = serialization.dumps(body, serializer)  # type: ignore[no-untyped-call]
     except SerializerNotInstalled as error:
         raise InvalidInputError(f"{error!s:.200}; register it with kombu, or choose another serializer") from None
     except EncodeError as error:
-        raise InvalidInputError(f"its arguments cannot be encoded by {serializer} ({error!s:.200})") from None
+        raise InvalidInputError(
+            f"{what or 'its arguments'} cannot be encoded by {serializer} ({error!s:.200})"
+        ) from None
     return dumped
 
 

@@ -68,6 +68,7 @@ def _task_ids(result: Any) -> Iterator[str]:
 def end_call(app: Any, run: ClaimedTask, body: Any, outcome: list[Any] | BaseException) -> None:
     """Store a chord's results or its failure in the step that waits for them, if one still does. Safe to repeat."""
     task_id, call_id, is_group = body.args
+    serializer = body.options["serializer"]
     effects = run.store.effects
     caller = effects.recipient(task_id)
     if caller is None or caller.state == State.DONE:
@@ -78,14 +79,14 @@ def end_call(app: Any, run: ClaimedTask, body: Any, outcome: list[Any] | BaseExc
         return
     step = replace(steps[position], call_id="", children=(), at=run.now())
     if isinstance(outcome, BaseException):
-        ended = replace(step, error=encode_error(outcome))
+        ended = replace(step, error=encode_error(serializer, outcome))
     else:
         try:
             value = outcome if is_group else outcome[0]
-            ended = replace(step, value=encode_value(app, body.options["serializer"], step, value))
+            ended = replace(step, value=encode_value(app, serializer, step, value))
             require_room(ended, sum(other.size for at, other in steps.items() if at != position))
         except InvalidInputError as error:
-            ended = replace(step, error=encode_error(error))
+            ended = replace(step, error=encode_error(serializer, error))
     if not effects.deliver(caller, position, ended):
         raise ContentionError(f"task {task_id} changed while the result of its call was being stored")
     run.announce(caller.queue)

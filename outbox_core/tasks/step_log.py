@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -19,6 +19,7 @@ from outbox_core.tasks.task import outbox_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
+    from weakref import ref
 
     from outbox_core.events.transaction import OutboxTransaction
 
@@ -31,17 +32,23 @@ class Suspension(BaseException):
     """Ends a run that will be resumed. `except Exception` does not catch it, and catching it changes nothing."""
 
 
+class OverlappingWaitsError(InvalidInputError):
+    """An async task began a wait during another. This fails the task, although the first wait suspends it."""
+
+
 class StepLog:
     """Thread-safe, because the steps of an async task can overlap. A failure counts as caught when a step follows."""
 
     def __init__(self, task: Any, identity: str, stored: Iterable[Step] = ()) -> None:
         self.task = task
         self.identity = identity
-        self.in_progress = 0
+        self.in_progress: list[StepKind] = []
+        self.unawaited: dict[object, tuple[str, ref[Any]]] = {}
         self._steps = {(step.name, step.number): step for step in stored}
         self._known = set(self._steps)
         self._size = sum(step.size for step in self._steps.values())
         self._uses: Counter[str] = Counter()
+        self._failures: list[tuple[Exception, Step]] = []
         self._raised: list[Step] = []
         self._caught: list[Step] = []
         self._lock = threading.Lock()
@@ -53,6 +60,7 @@ class StepLog:
     def begin(self, name: str, kind: StepKind) -> Step:
         """Return the stored step for this use of a name, or a new one. No I/O."""
         require_name(name, "a step's name")
+        self.require_awaited(ended=False)
         outer = current_step.get()
         if outer is not None and outer[0] is self:
             raise InvalidInputError(f"step {name!r} cannot be inside step {outer[1].label!r}; call it from the task")
@@ -69,6 +77,14 @@ class StepLog:
             raise InvalidInputError(f"step {step.label!r} was stored by {step.kind}, not {kind}; give it a new name")
         return step
 
+    def require_awaited(self, *, ended: bool) -> None:
+        """Raise InvalidInputError if an async task has dropped a step, or has `ended`, without awaiting it."""
+        for name, coroutine in self.unawaited.values():
+            if ended or coroutine() is None:
+                raise InvalidInputError(
+                    f"step {name!r} was never awaited; in an async task, write `await self.step...`"
+                )
+
     def is_stored(self, step: Step) -> bool:
         """Return whether a step has been written, even if it has not ended."""
         return (step.name, step.number) in self._steps
@@ -83,9 +99,11 @@ class StepLog:
         """Return the value of a step that has ended, or raise its error."""
         if step.value:
             return decode_value(self.task.app, self.task.serializer, step.value)
+        error = decode_error(self.task.app, self.task.serializer, step.error)
+        self._failures.append((error, step))
         if not step.caught:
             self._raised.append(step)
-        raise decode_error(step.error)
+        raise error
 
     @contextmanager
     def running(self, step: Step) -> Iterator[None]:
@@ -94,14 +112,16 @@ class StepLog:
             with assigned(current_step, (self, step)):
                 yield
         except Exception as error:
-            self._raised.append(replace(step, error=encode_error(error), at=self.now()))
+            self._failures.append((error, step))
+            self._raised.append(replace(step, error=encode_error(self.task.serializer, error), at=self.now()))
             raise
 
     def record_caught(self) -> None:
         """Store the failures that the task has caught. This precedes everything that it does as a result."""
         for step in list(self._caught):
             self._record(replace(step, caught=True))
-        self._caught.clear()
+            with suppress(ValueError):  # An overlapping step has stored it too.
+                self._caught.remove(step)
 
     def record(self, step: Step) -> Step:
         """Store a step, and return it."""
@@ -124,7 +144,7 @@ class StepLog:
     def start_call(self, step: Step, signature: Any) -> Step:
         """Start a signature, and return its step."""
         with self.running(step):
-            return self.with_value(step, signature.clone().apply().get(disable_sync_subtasks=False))
+            return self.with_value(step, signature.clone().apply(throw=True).get(disable_sync_subtasks=False))
 
     def take_signal(self, step: Step) -> Step | None:  # noqa: ARG002 - an eager call has no signals
         """Return a wait as ended by the next signal of its name, or None if there is none."""

@@ -24,9 +24,9 @@ def encode_value(app: Any, serializer: str, step: Step, value: object) -> str:
     max_bytes = (app.outbox.runtime.limits if hasattr(app, "outbox") else Limits()).max_event_bytes
     try:
         require_shallow([value])
-        return encode_message({"args": [value], "kwargs": {}}, serializer, max_bytes)
+        return encode_message({"args": [value], "kwargs": {}}, serializer, max_bytes, what="its result")
     except InvalidInputError as error:
-        raise InvalidInputError(f"step {step.label!r}: its result cannot be stored: {error}") from None
+        raise InvalidInputError(f"step {step.label!r}: {error}") from None
 
 
 def decode_value(app: Any, serializer: str, text: str) -> Any:
@@ -34,27 +34,40 @@ def decode_value(app: Any, serializer: str, text: str) -> Any:
     return decode_message(text, app, serializer)["args"][0]
 
 
-def encode_error(error: BaseException) -> str:
-    """Encode an exception's classes, arguments and attributes as JSON. Other values become their `repr`."""
-    classes = [_class_name(cls) for cls in type(error).__mro__ if issubclass(cls, Exception)]
-    attributes = {name: _as_json(value) for name, value in vars(error).items() if not name.startswith("__")}
-    return json.dumps({"classes": classes, "args": [_as_json(one) for one in error.args], "attributes": attributes})
+def encode_error(serializer: str, error: BaseException) -> str:
+    """Encode an exception's classes, arguments and attributes. One that the serializer refuses becomes its `repr`."""
+    arguments = error.args
+    if isinstance(error, OSError) and error.filename is not None:
+        arguments = (*arguments, error.filename)
+    stored: dict[str, Any] = {
+        "classes": [_class_name(cls) for cls in type(error).__mro__ if issubclass(cls, Exception)],
+        "args": [_shown(argument) for argument in error.args],
+        "arguments": [_encode_part(serializer, argument) for argument in arguments],
+        "attributes": {name: _encode_part(serializer, value) for name, value in vars(error).items()},
+    }
+    if isinstance(error, ExceptionGroup):
+        stored["exceptions"] = [encode_error(serializer, member) for member in error.exceptions]
+    return json.dumps(stored)
 
 
-def decode_error(text: str) -> Exception:
+def decode_error(app: Any, serializer: str, text: str) -> Exception:
     """Build an exception of the first stored class that this process has, without importing or calling `__init__`.
 
     Calling the class with its `args` fails for many exceptions, and the task's `except` would then take another branch.
     """
     stored = json.loads(text)
+    arguments = [decode_value(app, serializer, part) for part in stored["arguments"]]
+    attributes = {name: decode_value(app, serializer, part) for name, part in stored["attributes"].items()}
+    if "exceptions" in stored:
+        arguments = [*arguments[:1], [decode_error(app, serializer, member) for member in stored["exceptions"]]]
     known = {_class_name(cls): cls for cls in _subclasses(Exception)}
     for cls in filter(None, map(known.get, stored["classes"])):
         with suppress(TypeError, ValueError, AttributeError):
-            error = cls.__new__(cls, *stored["args"])
-            error.args = tuple(stored["args"])
-            vars(error).update(stored["attributes"])
+            error = cls.__new__(cls, *arguments)
+            error.args = error.args or tuple(arguments)
+            vars(error).update(attributes)
             return error
-    return Exception(*stored["args"])
+    return Exception(*arguments)
 
 
 def _class_name(cls: type) -> str:
@@ -67,8 +80,12 @@ def _subclasses(cls: type[Exception]) -> Iterator[type[Exception]]:
         yield from _subclasses(subclass)
 
 
-def _as_json(value: object) -> object:
-    with suppress(TypeError, ValueError, RecursionError):
-        if len(json.dumps(value)) <= _MAX_PART_BYTES:
-            return value
-    return repr(value)[:_MAX_REPR_CHARS]
+def _encode_part(serializer: str, value: object) -> str:
+    try:
+        return encode_message({"args": [value], "kwargs": {}}, serializer, _MAX_PART_BYTES)
+    except InvalidInputError:
+        return encode_message({"args": [_shown(value)], "kwargs": {}}, serializer, 10 * _MAX_PART_BYTES)
+
+
+def _shown(value: object) -> str:
+    return (value if isinstance(value, str) else repr(value))[:_MAX_REPR_CHARS]

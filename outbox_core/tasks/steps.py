@@ -7,8 +7,10 @@ import inspect
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import wraps
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from weakref import ref
 
 from celery.app.task import Task
 from kombu.utils.uuid import uuid
@@ -20,15 +22,21 @@ from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.effects.steps import StepKind
 from outbox_core.errors import ConfigurationError, InvalidInputError, StepTimeoutError
 from outbox_core.tasks.step_calls import require_durable
-from outbox_core.tasks.step_log import StepLog, Suspension, current_step
+from outbox_core.tasks.step_log import OverlappingWaitsError, StepLog, Suspension, current_step
 from outbox_core.tasks.task import calling_task, current_attempt, is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator, Callable, Coroutine
 
     from outbox_core.common.limits import Duration
     from outbox_core.effects.steps import Step
     from outbox_core.events.transaction import OutboxTransaction
+
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+_WAITS = frozenset({StepKind.SLEEP, StepKind.WAIT_FOR, StepKind.CALL})
 
 
 class _Steps:
@@ -92,59 +100,87 @@ class Steps(_Steps):
         step = log.begin(name, StepKind.RUN)
         if step.has_result:
             return log.result(step)
+        _require_function(step, function)
         log.record_caught()
         with log.running(step):
             value = function(*args, **kwargs)
             ended = log.with_value(step, run_coroutine(value) if inspect.iscoroutine(value) else value)
         return log.result(log.record(ended))
 
-    def transaction(self, name: str, body: Callable[[OutboxTransaction], object]) -> Any:
+    def transaction(self, name: str, /, body: Callable[[OutboxTransaction], object]) -> Any:
         """Commit the writes of `body(transaction)` exactly once, and return its result. It may be called again."""
         return self._transaction(self._log.begin(name, StepKind.TRANSACTION), body)
 
-    def sleep(self, name: str, duration: Duration | datetime) -> None:
+    def sleep(self, name: str, /, duration: Duration | datetime) -> None:
         """Suspend the task for a duration, or until a time."""
         self._sleep(self._log.begin(name, StepKind.SLEEP), duration)
 
-    def wait_for(self, name: str, timeout: Duration | datetime | None = None) -> Any:
+    def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any:
         """Return the value of the next signal with this name, suspending the task. Raises StepTimeoutError."""
         return self._wait_for(self._log.begin(name, StepKind.WAIT_FOR), timeout)
 
-    def call(self, name: str, signature: Any) -> Any:
+    def call(self, name: str, /, signature: Any) -> Any:
         """Start a durable signature, suspend the task until it has ended, and return its result or raise its error."""
         return self._call(self._log.begin(name, StepKind.CALL), signature)
+
+
+def _must_be_awaited(
+    method: Callable[Concatenate[AsyncSteps, str, _P], Coroutine[Any, Any, _T]],
+) -> Callable[Concatenate[AsyncSteps, str, _P], Coroutine[Any, Any, _T]]:
+    """Track a step until it is awaited. Python would only warn, and the task would go on without the step."""
+
+    @wraps(method)
+    def track(steps: AsyncSteps, name: str, /, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _T]:
+        unawaited = steps._log.unawaited  # noqa: SLF001 - part of the method
+        token = object()
+
+        async def step() -> _T:
+            del unawaited[token]
+            return await method(steps, name, *args, **kwargs)
+
+        coroutine = step()
+        unawaited[token] = (name, ref(coroutine))
+        return coroutine
+
+    return track
 
 
 class AsyncSteps(_Steps):
     """The steps of an `async def` task. They are those of `Steps`, awaited."""
 
+    @_must_be_awaited
     async def run(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Like `Steps.run`. A synchronous function is called in a thread."""
         log = self._log
         async with self._in_progress(name, StepKind.RUN) as step:
             if step.has_result:
                 return log.result(step)
+            _require_function(step, function)
             await asyncio.to_thread(log.record_caught)
             with log.running(step):
                 ended = log.with_value(step, await _awaited(function, args, kwargs))
             return log.result(await asyncio.to_thread(log.record, ended))
 
-    async def transaction(self, name: str, body: Callable[[OutboxTransaction], object]) -> Any:
+    @_must_be_awaited
+    async def transaction(self, name: str, /, body: Callable[[OutboxTransaction], object]) -> Any:
         """Like `Steps.transaction`. The body is synchronous, and is called in a thread."""
         async with self._in_progress(name, StepKind.TRANSACTION) as step:
             return await asyncio.to_thread(self._transaction, step, body)
 
-    async def sleep(self, name: str, duration: Duration | datetime) -> None:
+    @_must_be_awaited
+    async def sleep(self, name: str, /, duration: Duration | datetime) -> None:
         """Like `Steps.sleep`."""
         async with self._in_progress(name, StepKind.SLEEP) as step:
             await asyncio.to_thread(self._sleep, step, duration)
 
-    async def wait_for(self, name: str, timeout: Duration | datetime | None = None) -> Any:  # noqa: ASYNC109 - stored
+    @_must_be_awaited
+    async def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any:  # noqa: ASYNC109 - stored
         """Like `Steps.wait_for`."""
         async with self._in_progress(name, StepKind.WAIT_FOR) as step:
             return await asyncio.to_thread(self._wait_for, step, timeout)
 
-    async def call(self, name: str, signature: Any) -> Any:
+    @_must_be_awaited
+    async def call(self, name: str, /, signature: Any) -> Any:
         """Like `Steps.call`."""
         async with self._in_progress(name, StepKind.CALL) as step:
             return await asyncio.to_thread(self._call, step, signature)
@@ -153,12 +189,14 @@ class AsyncSteps(_Steps):
     async def _in_progress(self, name: str, kind: StepKind) -> AsyncIterator[Step]:
         """Delay a suspension until overlapping steps have ended. Their results could not be stored after it."""
         log = self._log
-        log.in_progress += 1
+        if kind in _WAITS and not _WAITS.isdisjoint(log.in_progress):
+            raise OverlappingWaitsError(f"step {name!r}: a task waits for one thing at a time; await them in turn")
+        log.in_progress.append(kind)
         try:
             try:
                 yield log.begin(name, kind)
             finally:
-                log.in_progress -= 1
+                log.in_progress.remove(kind)
         except Suspension:
             while log.in_progress:  # noqa: ASYNC110 - rare and brief
                 await asyncio.sleep(0.01)
@@ -194,6 +232,11 @@ def _log_of(task: Any) -> StepLog:
 async def _awaited(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     value = function(*args, **kwargs) if is_async(function) else await asyncio.to_thread(function, *args, **kwargs)
     return await value if inspect.isawaitable(value) else value
+
+
+def _require_function(step: Step, function: object) -> None:
+    if not callable(function):
+        raise InvalidInputError(f"step {step.label!r}: pass the function and its arguments, not the result of a call")
 
 
 def _moment(step: Step, given: Duration | datetime) -> datetime:

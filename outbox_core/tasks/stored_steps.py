@@ -9,6 +9,8 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
+from celery.exceptions import MaxRetriesExceededError, Retry, SoftTimeLimitExceeded
+
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.outcomes import Postponed, Suspended
@@ -95,9 +97,13 @@ class StoredStepLog(StepLog):
     def transact(self, step: Step, body: Callable[[OutboxTransaction], Step]) -> Step:
         """Commit the body's writes together with the step that it returns."""
         run = self.run
+        committing = False
 
         def write(transaction: OutboxTransaction) -> Step:
+            nonlocal committing
+            committing = False
             ended = body(transaction)
+            committing = True
             lease_ends = run.now() + run.limits.effect_lease
             transaction.at_last(lambda opened: self._write(step, ended, opened, lease_ends))
             return ended
@@ -112,12 +118,21 @@ class StoredStepLog(StepLog):
                 self._lose(error)
             except TransientError as error:  # It may have committed. The next claim reads whether it did.
                 self._stop(contended(run.runtime, run.effect, run.now(), error))
+            except SoftTimeLimitExceeded as error:
+                if committing:  # As above.
+                    self._stop(contended(run.runtime, run.effect, run.now(), error))
+                raise
         super()._record(ended)
         return ended
 
-    def forget_failures(self) -> None:
-        """Remove the waits and calls whose failure has ended the run, so that a retry or replay repeats them."""
-        for step in filter(self.is_stored, self._raised):
+    def forget_failures(self, ending: BaseException) -> None:
+        """Remove the steps whose failure has ended the run, so that a retry or replay repeats them.
+
+        Those are the failures that no step followed, and the one that the task raised again or retried for.
+        """
+        cause = ending.__context__ if isinstance(ending, Retry | MaxRetriesExceededError) else ending
+        again = [step for error, step in self._failures if error is cause]
+        for step in filter(self.is_stored, [*self._raised, *again]):
             self._patiently(partial(self._write, step, None))
 
     def _write(

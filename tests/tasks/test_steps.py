@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 
 import pytest
 from celery import Task, chord, group, signals
@@ -325,6 +326,7 @@ BAD = {
     "its result cannot be stored": lambda self, _: self.step.run("odd", object),
     "OUTBOX_MAX_EVENT_BYTES": lambda self, _: self.step.run("large", lambda: "x" * 300_000),
     "limited to 4194304 bytes": lambda self, _: [self.step.run("large", lambda: "x" * 250_000) for _ in range(17)],
+    "not the result of a call": lambda self, _: self.step.run("called", "done"),
     "a step's name must be": lambda self, _: self.step.run(print, print),
     "cannot be inside step 'outer'": lambda self, _: self.step.run("outer", self.step.sleep, "inner", 1),
     "is not a duration": lambda self, _: self.step.sleep("nap", "soon"),
@@ -385,3 +387,90 @@ def test_an_eager_call_runs_its_steps_in_place(timed, kit, how):
     task = timed.flow(flow)
     assert (task.apply(throw=True).get() if how == "apply" else task()) == [[1, 2], 3, 4]
     assert kit.effects() == []
+
+
+ERRORS = [
+    DeclinedError("visa", code=Decimal("5.5")),
+    FileNotFoundError(2, "No such file", "orders.csv"),
+    ExceptionGroup("both", [KeyError("k"), DeclinedError("amex", code=1)]),
+]
+
+
+@pytest.mark.parametrize("error", ERRORS, ids=repr)
+@pytest.mark.parametrize("source", ["run", "task", "chain", "chord"])
+def test_every_run_catches_the_same_exception(timed, kit, error, source):
+    def fail(*_):
+        raise error
+
+    child = timed._task("child", fail).s()
+    signatures = {"task": child, "chain": child | timed.value.s(), "chord": chord([child], timed.total.s())}
+
+    def flow(self):
+        try:
+            self.step.run("step", fail) if source == "run" else self.step.call("step", signatures[source])
+        except type(error) as caught:
+            timed.do((repr(caught), str(caught), getattr(caught, "code", None)))
+            self.step.sleep("nap", 1)
+
+    timed.flow(flow).delay()
+    kit.run_to_the_end()
+    assert timed.ran("value") == [(repr(error), str(error), getattr(error, "code", None))] * 2
+
+
+@pytest.mark.parametrize("how", ["finally", "retry"])
+def test_a_failure_that_ends_the_run_is_repeated_even_if_a_step_followed_it(timed, kit, how):
+    def flow(self):
+        try:
+            return self.step.run("ship", timed.do, "ship")
+        except OSError:
+            timed.broken.clear()
+            if how == "retry":
+                self.step.run("note", timed.do, "note")
+                raise self.retry() from None
+            raise
+        finally:
+            self.step.run("note" if how == "finally" else "other", timed.do, "last")
+
+    timed.broken.add("ship")
+    result = timed.flow(flow, autoretry_for=(OSError,), max_retries=1).delay()
+    kit.run_to_the_end()
+    assert (timed.result(result), timed.ran("value").count("last")) == ("ship", 1)
+
+
+def test_a_failure_stays_stored_while_the_step_that_handles_it_is_retried(timed, kit):
+    def flow(self):
+        try:
+            return self.step.run("ship", timed.do, "ship")
+        except OSError:
+            return self.step.run("refund", timed.do, "refund")
+
+    timed.broken |= {"ship", "refund"}
+    result = timed.flow(flow, autoretry_for=(OSError,)).delay()
+    kit.drain_and_run_all()
+    timed.broken.clear()
+    kit.run_to_the_end()
+    assert [timed.result(result)] == timed.ran("value") == ["refund"]
+
+
+async def _skips_a_sleep(self):
+    self.step.sleep("cool-off", "3d")
+    await self.step.run("charge", pytest.fail, "it was charged")
+
+
+async def _returns_a_step(self):
+    return self.step.run("cool-off", int)
+
+
+async def _waits_twice(self):
+    await asyncio.gather(self.step.wait_for("pay"), self.step.wait_for("cancel"))
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize(
+    ("flow", "says"),
+    [(_skips_a_sleep, "'cool-off' was never awaited"), (_returns_a_step, "never awaited"), (_waits_twice, "one thing")],
+)
+def test_mistakes_in_an_async_task_fail_it(app, kit, flow, says):
+    app.task(name="flow", bind=True)(flow).delay()
+    kit.drain_and_run_all()
+    kit.assert_dead("flow", says=says)
