@@ -175,11 +175,11 @@ class DurableBackend(Backend):
 
 def _original(error: BaseException) -> BaseException:
     """Return what the failed task raised. Celery's tracer replaces an exception that it cannot unpickle."""
-    if isinstance(error, ChordError) and error.__cause__:
-        return error.__cause__
+    cause = error.__cause__
+    if isinstance(error, ChordError) and cause is not None:
+        return cause
     attempt = current_attempt.get()
-    raised: BaseException | None = attempt.raised if attempt else None
-    return error if raised is None else raised
+    return error if attempt is None or attempt.raised is None else attempt.raised
 
 
 def _shape(results: Iterable[Any]) -> Shape:

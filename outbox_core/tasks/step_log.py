@@ -79,8 +79,11 @@ class StepLog:
 
     def require_awaited(self, *, ended: bool) -> None:
         """Raise InvalidInputError if an async task has dropped a step, or has `ended`, without awaiting it."""
-        for name, coroutine in self.unawaited.values():
-            if ended or coroutine() is None:
+        for name, reference in self.unawaited.values():
+            coroutine = reference()
+            if ended and coroutine is not None:
+                coroutine.close()
+            if ended or coroutine is None:
                 raise InvalidInputError(
                     f"step {name!r} was never awaited; in an async task, write `await self.step...`"
                 )
