@@ -94,7 +94,8 @@ class AuditedChange:
 
     def detail(self, effect: Mapping[str, Any]) -> dict[str, str | int]:
         """Return the detail of an effect's audit record."""
-        return {**settled_detail(effect), **self.extra_detail, "operation": self.request.operation}
+        restart = {"from_start": 1} if self.request.from_start else {}
+        return {**settled_detail(effect), **self.extra_detail, **restart, "operation": self.request.operation}
 
 
 class BaseEffectStore(StepWrites):

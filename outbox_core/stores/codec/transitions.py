@@ -122,7 +122,7 @@ def _given(values: TransitionValues) -> dict[str, Any]:
     if values.result:
         fields["result"] = {"$literal": values.result}
     if values.from_start:
-        fields["steps"] = "$$REMOVE"
+        fields |= {"steps": "$$REMOVE", "waits_for": "$$REMOVE"}
     if values.wait is not None:
         fields["waits_for"] = {"$literal": values.wait.target}
     if values.retry is not None:
@@ -190,6 +190,8 @@ def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401, P
             return None
         case NotBefore.NOW:
             kept = {"$cond": [{"$eq": ["$error_class", RESTORED]}, "$not_before", NOW]}
+            if values.from_start:  # The step that a restored task waited in is forgotten.
+                kept = {"$cond": ["$waits_for", NOW, kept]}
             return {"$max": [kept, NOW]} if edge is REPLAY else NOW
         case NotBefore.AT_LEAST_NOW:
             return {"$max": ["$not_before", NOW]}
