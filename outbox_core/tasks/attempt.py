@@ -32,6 +32,7 @@ from outbox_core.tasks.backend import extend_backend
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import collected
+from outbox_core.tasks.display import read_message
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.signatures import chord_mark
 from outbox_core.tasks.step_log import Suspension
@@ -103,6 +104,9 @@ class Attempt:
         if task is not self.task or options.get("task_id") != effect.event_id or self._replacing:
             return args
         options["tenant"] = effect.tenant_id
+        stored = read_message(self.run.call.message)
+        for name in stored.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them, which would reveal what they hide.
+            options.setdefault(name, stored[name])
         if isinstance(options.get("expires"), int | float):
             options["expires"] += (self.run.now() - effect.created_at).total_seconds()
         if args and self._chord_results is not None and args[0] is self._chord_results[1]:
