@@ -24,6 +24,7 @@ _COMMANDS = {
     "cards": "outbox_core.cli.boards:cards",
     "effects": "outbox_core.cli.effects:effects",
     "explain": "outbox_core.cli.explain:explain",
+    "signal": "outbox_core.cli.signal:signal",
     "consumers": "outbox_core.cli.consumers:consumers",
     "pause": "outbox_core.cli.pausing:pause",
     "resume": "outbox_core.cli.pausing:resume",

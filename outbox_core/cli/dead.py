@@ -33,6 +33,7 @@ from outbox_core.cli.output import (
     print_json,
     print_table,
     print_traceback,
+    with_step_counts,
 )
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
@@ -44,6 +45,7 @@ from outbox_core.operations.dead_letters import dead_filter
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
+    from outbox_core.cli.options import Decorator
     from outbox_core.operations.dead_letters import DeadLetters, WholeLetter
     from outbox_core.outbox import Outbox
 
@@ -56,7 +58,7 @@ _HELP = {
     Settling.REPLAY: """Retry dead letters, selected by id or by filter.
 
     An effect is queued again with its attempts reset. An event is matched against the current subscriptions. A
-    delivery is retried on its own at the consumer's next poll. History is kept.""",
+    delivery is retried on its own at the consumer's next poll. History is kept, and so are a task's finished steps.""",
     Settling.DISCARD: """Discard dead letters, selected by id or by filter.
 
     They are closed permanently without being run.""",
@@ -240,7 +242,12 @@ def show(*, letter_id: str, as_json: bool) -> None:
         document = {"letter": fields_of(found.letter, _FIELDS), "dead": found.dead, "state": found.state}
         print_json({**document, "row": effect, "delivery": delivery})
         return
-    fields = {**fields_of(found.letter, _FIELDS), "state": found.state, **(effect or {}), **(delivery or {})}
+    fields = {
+        **fields_of(found.letter, _FIELDS),
+        "state": found.state,
+        **with_step_counts(effect or {}),
+        **(delivery or {}),
+    }
     traceback = fields.pop("traceback", None)
     print_fields((name, value) for name, value in _flat(fields) if value not in (None, ""))
     print_traceback(traceback)
@@ -284,7 +291,7 @@ def _flat(document: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, 
             yield path, value
 
 
-def _add_settling_command(settling: Settling) -> None:
+def _add_settling_command(settling: Settling, *own_options: Decorator) -> None:
     @dead.command(
         settling.value, help=_HELP[settling] + "\n" + _SHARED_HELP.format(name=settling.value, done=_DONE[settling])
     )
@@ -296,6 +303,7 @@ def _add_settling_command(settling: Settling) -> None:
     @click.option(
         "--rate", default=f"{DEFAULT_RATE}/s", metavar="N/s", show_default=True, help="Maximum dead letters per second."
     )
+    @stacked(*own_options)
     @click.option("--dry-run", is_flag=True, help="Only print counts by tenant, bot and error class.")
     @json_option
     @click.pass_context
@@ -310,6 +318,7 @@ def _add_settling_command(settling: Settling) -> None:
         rate: str,
         dry_run: bool,
         as_json: bool,
+        from_start: bool = False,
         **terms: Any,  # noqa: ANN401 - filter options
     ) -> None:
         filters = _Filter(**terms)
@@ -318,6 +327,8 @@ def _add_settling_command(settling: Settling) -> None:
         if not dry_run:
             require_why(why)
         options = {"by": by, "why": why, "rate": per_second}
+        if from_start:
+            options["from_start"] = True
         with opened() as outbox:
             if letter_ids:
                 report, found = _settle_by_id(outbox, settling, letter_ids, options, dry_run=dry_run)
@@ -327,7 +338,10 @@ def _add_settling_command(settling: Settling) -> None:
         ctx.exit(Exit.REFUSED if report.failed or not report.ended else Exit.OK)
 
 
-_add_settling_command(Settling.REPLAY)
+_add_settling_command(
+    Settling.REPLAY,
+    click.option("--from-start", is_flag=True, help="Run a task's finished steps again. Its signals are kept."),
+)
 _add_settling_command(Settling.DISCARD)
 
 

@@ -8,13 +8,21 @@ import click
 
 from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.options import options_text, page_options, required_audit_options, tenant_command
-from outbox_core.cli.output import print_fields, print_json, print_result, print_table, print_traceback, value_text
+from outbox_core.cli.output import (
+    print_fields,
+    print_json,
+    print_result,
+    print_table,
+    print_traceback,
+    value_text,
+    with_step_counts,
+)
 from outbox_core.common.terminal import say
 from outbox_core.effects.outcomes import DELIVERED
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.errors import DefinitiveError
 from outbox_core.operations.listing import list_effects
-from outbox_core.tasks.display import with_hidden_arguments
+from outbox_core.tasks.display import for_display, is_suspended, waits_forever
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -35,6 +43,7 @@ _LISTED = (
     "updated_at",
     "done_at",
     "last_error",
+    "waits_for",
 )
 
 
@@ -61,11 +70,13 @@ def list_command(*, tenant: str, state: str | None, sub_id: str | None, after: s
     \b
     JSON: {"effects": [{"effect_id", "seq", "event_id", "kind", "state",
       "outcome", "sub_id", "bot_id", "attempts", "claims", "not_before",
-      "created_at", "updated_at", "done_at", "last_error"}],
+      "created_at", "updated_at", "done_at", "last_error", "waits_for"}],
       "next_after": CURSOR or null}
     Missing fields are null; times are ISO 8601 in UTC. "not_before" is when
     a pending effect is due, or when a claimed effect's lease expires.
-    "last_error" comes from the most recent failed attempt.
+    "last_error" comes from the most recent failed attempt. "waits_for" is
+    "sleep:NAME", "wait_for:NAME" or "call:NAME" for a suspended task, whose
+    "not_before" is null if the wait has no timeout.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
         store = outbox.tenant(tenant)
@@ -95,17 +106,18 @@ def show_effect(*, tenant: str, effect_id: str, as_json: bool) -> None:
 
     \b
     JSON: {"effect": {"effect_id", "run", and all other stored fields}}
-    "run" is null if the bot never ran.
+    "run" is null if the bot never ran. A task's "steps" and "signals" are
+    only counted without --json.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        effect = with_hidden_arguments(outbox.tenant(tenant).effects.get(effect_id))
+        effect = for_display(outbox.tenant(tenant).effects.get(effect_id))
     document = {"effect_id": effect["_id"], **{name: value for name, value in effect.items() if name != "_id"}}
     document.setdefault("run", None)
     if as_json:
         print_json({"effect": document})
         return
     traceback = document.pop("traceback", None)
-    print_fields((name, value_text(value)) for name, value in _flat(document))
+    print_fields((name, value_text(value)) for name, value in _flat(with_step_counts(document)))
     print_traceback(traceback)
 
 
@@ -126,24 +138,30 @@ def cancel_effect(*, tenant: str, effect_id: str, why: str, by: str, as_json: bo
 
 
 def _table_row(effect: Mapping[str, Any]) -> tuple[object, ...]:
-    """Return table cells, omitting the due time once settled and the last error once delivered."""
+    """Return table cells, omitting the due time once settled and the last error once delivered or suspended."""
     live = effect.get("state") in UNFINISHED
+    suspended = is_suspended(effect)
+    due = "no timeout" if waits_forever(effect) else effect.get("not_before")
     return (
         effect.get("seq"),
         effect.get("sub_id"),
         effect.get("bot_id") or f"({effect.get('kind')})",
-        effect.get("state"),
+        f"pending ({effect['waits_for']})" if suspended else effect.get("state"),
         effect.get("outcome"),
         effect.get("attempts"),
-        effect.get("not_before") if live else None,
+        due if live else None,
         None if live else effect.get("done_at") or effect.get("updated_at"),
         effect["_id"],
-        None if effect.get("outcome") == DELIVERED else effect.get("last_error"),
+        None if suspended or effect.get("outcome") == DELIVERED else effect.get("last_error"),
     )
 
 
 def _listed(effect: Mapping[str, Any]) -> Mapping[str, Any]:
     fields = {**effect, "effect_id": effect["_id"]}
+    if waits_forever(effect):
+        fields["not_before"] = None
+    if not is_suspended(effect):
+        fields["waits_for"] = None
     return {name: fields.get(name) for name in _LISTED}
 
 

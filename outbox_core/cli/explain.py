@@ -46,7 +46,7 @@ _KINDS = ("event", "card", "subscription", "run", "task")
     "--limit",
     type=click.IntRange(1, MAX_EVENTS),
     help="Maximum events listed for a card (default 20), events tested against a subscription (100), "
-    "or subscriptions and effects listed for an event (20).",
+    "subscriptions and effects listed for an event (20), or steps and signals listed for a task (20).",
 )
 @click.option(
     "--before", type=click.IntRange(min=1), metavar="SEQ", help="For a card, list events before this sequence number."
@@ -60,6 +60,9 @@ def explain(
 
     For an event, ID is its id or sequence number. For a run, it is the effect id, and for a task, the task id. The
     first line of output is the conclusion. This command is read-only and never prints the values of arguments.
+
+    A task's finished steps, and the signals that no wait has taken, are shown with short, redacted values. A call with
+    argsrepr or kwargsrepr shows none.
 
     Events are explained using the subscriptions as they were at the time. If an older release processed the event, the
     current subscriptions are used and the output says so.
@@ -83,7 +86,9 @@ def explain(
       "first_seq", "last_seq", "looked_at", "matched", "reasons": [{"name",
       "count", "text", "seq", "event_id"}], "rows": {STATE: N}}
     For a run or task: {"verdict", "tenant_id", "effect_id", "row", "run",
-      "rule", "event", "card", "asked"}
+      "rule", "event", "card", "asked", "steps": [{"label", "kind", "at",
+      "value", "error", "error_class", "caught"}], "signals": [{"signal_id",
+      "name", "value"}], "wait": {"kind", "name", "until", "children"} or null}
     "run" is {"bot_id", "worker", "started_at", "finished_at", "result",
     "result_dropped", "error", "arguments": names} or null.
     """  # noqa: D301 - click's no-wrap marker
@@ -134,7 +139,7 @@ def _lines(found: Explanation, shown: int) -> Iterator[str]:
         case SubscriptionExplanation():
             yield from _subscription_lines(found)
         case EffectExplanation():
-            yield from _effect_lines(found)
+            yield from _effect_lines(found, shown)
 
 
 def _event_lines(found: EventExplanation, shown: int) -> Iterator[str]:
@@ -227,7 +232,7 @@ def _terms(sub: Subscription) -> str:
     return "it matches " + ("; ".join(summary) if summary else "everything")
 
 
-def _effect_lines(found: EffectExplanation) -> Iterator[str]:
+def _effect_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
     yield found.verdict
     if found.row is not None:
         yield from _history_lines(found.row)
@@ -235,6 +240,7 @@ def _effect_lines(found: EffectExplanation) -> Iterator[str]:
         yield f"  {_format_run(found.run)}"
     printed = {action.operation for action in found.row.asked} if found.row is not None else set()
     yield from (f"  {_format_action(action)} (audit log)" for action in found.asked if action.operation not in printed)
+    yield from _step_lines(found, shown)
     if found.rule is not None:
         yield f"subscription {_format_match(found.rule)}"
     if found.row is not None and found.row.kind == TASK:
@@ -247,6 +253,23 @@ def _effect_lines(found: EffectExplanation) -> Iterator[str]:
     if found.card is not None:
         gone = f", deleted at {moment(found.card.deleted_at)}" if found.card.gone else ""
         yield f"card {found.card.card_id} is in {found.card.state or 'no column'}{gone}"
+
+
+def _step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
+    """Yield the last finished steps, and the signals that will be taken first."""
+    if found.steps:
+        yield f"finished steps ({len(found.steps)}):"
+    if len(found.steps) > shown:
+        yield f"  {len(found.steps) - shown} earlier ones; --limit shows more of them, and --json all"
+    for step in found.steps[-shown:]:
+        result = step.failure or step.value
+        yield f"  {step.label} ({step.kind}) at {moment(step.at)}" + (f": {result}" if result else "")
+    if found.signals:
+        yield f"signals that no wait has taken ({len(found.signals)}):"
+    for signal in found.signals[:shown]:
+        yield f"  {signal.name} (id {signal.signal_id})" + (f": {signal.value}" if signal.value else "")
+    if len(found.signals) > shown:
+        yield f"  and {len(found.signals) - shown} more; --limit shows more of them"
 
 
 def _document(found: Explanation) -> Mapping[str, Any]:

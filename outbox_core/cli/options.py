@@ -65,12 +65,15 @@ def tenant_command(group: click.Group, name: str) -> Decorator:
 
 
 def options_text(**options: object) -> str:
-    """Format options for a shell. A tuple repeats its option, and None omits it."""
+    """Format options for a shell. A tuple repeats its option, True makes it a flag, and None omits it."""
     words = []
     for name, given in options.items():
         for value in given if isinstance(given, tuple) else (given,):
-            if value is not None:
-                words += [f"--{name.replace('_', '-')}", shlex.quote(str(value))]
+            flag = f"--{name.replace('_', '-')}"
+            if value is True:
+                words.append(flag)
+            elif value is not None:
+                words += [flag, shlex.quote(str(value))]
     return " ".join(words)
 
 

@@ -31,6 +31,16 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
+def with_step_counts(effect: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an effect with the number of its steps and signals in their place, because there can be thousands."""
+    counts = {
+        name: f"{len(effect[name])} (see `outbox explain task`, or add --json)"
+        for name in ("steps", "signals")
+        if isinstance(effect.get(name), dict)
+    }
+    return {**effect, **counts}
+
+
 def print_traceback(traceback: object) -> None:
     """Print a stored traceback, if there is one, with its line breaks."""
     if traceback:

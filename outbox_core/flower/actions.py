@@ -16,12 +16,13 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.flower.base import Job, Page
 from outbox_core.flower.pages import DEAD_FILTERS
 from outbox_core.handlers import registry
+from outbox_core.tasks.display import is_suspended
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 _CONSEQUENCES = {
-    "replay": "Replayed work runs again, with a fresh set of attempts.",
+    "replay": "Replayed work runs again, with a fresh set of attempts. A task keeps its finished steps.",
     "discard": "Discarded work never runs. This cannot be undone.",
     "cancel": "It will never run, and neither will the rest of its chain. This cannot be undone.",
     "run": "It becomes due at once, but still waits for any pause that applies to it.",
@@ -115,7 +116,7 @@ class ActionPage(Page):
 
     def _change_one(self, verb: str, item: str, job: Job, **request: str) -> str:
         if verb == "run":
-            return "It is due now." if self.outbox.run_now(item, **request) else "Unchanged: it is no longer delayed."
+            return self._run_now(item, **request)
         if verb == "cancel":
             if not self.outbox.cancel(item, **request):
                 return "Unchanged: it has already started or finished."
@@ -124,6 +125,13 @@ class ActionPage(Page):
             return "Cancelled."
         job.report = getattr(self.outbox, f"{verb}_letters")(item, **request)
         return _summary(verb, job.report)
+
+    def _run_now(self, item: str, **request: str) -> str:
+        if self.outbox.run_now(item, **request):
+            return "It is due now."
+        if is_suspended(self.outbox.effect(item)):
+            return "Unchanged: the task is suspended, and resumes when its sleep, wait or call ends."
+        return "Unchanged: it is no longer delayed."
 
     def _set_paused(self, verb: str, scope: Scope, _job: Job, *, by: str, why: str) -> str:
         if verb == "pause":

@@ -5,13 +5,17 @@ from __future__ import annotations
 import json
 from dataclasses import asdict
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from tornado.escape import xhtml_escape
 
 from outbox_core.common.redaction import redact, redact_value
+from outbox_core.store import FINISHED_AT
+from outbox_core.tasks.display import is_suspended, waits_forever
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from outbox_core.events.subscriptions import Subscription
 
 _MAX_PAYLOAD_CHARS = 20_000
@@ -38,6 +42,17 @@ def payload(value: object) -> str:
 def time(value: object) -> str:
     """Format a UTC time."""
     return f"{value:%Y-%m-%d %H:%M:%S}" if isinstance(value, datetime) else "—"
+
+
+def listed_time(effect: Mapping[str, Any]) -> str:
+    """Format the time at which an effect finished, or is due."""
+    field = next((field for state, field in FINISHED_AT.items() if state == effect.get("state")), "not_before")
+    return "no timeout" if field == "not_before" and waits_forever(effect) else time(effect.get(field))
+
+
+def waits_for(effect: Mapping[str, Any]) -> str:
+    """Return what a suspended task waits for, or "" for any other effect."""
+    return short(effect["waits_for"], 40) if is_suspended(effect) else ""
 
 
 def age(value: timedelta | None) -> str:

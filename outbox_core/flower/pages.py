@@ -14,8 +14,7 @@ from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import EffectNotFoundError, LetterNotFoundError
 from outbox_core.flower.base import Page
-from outbox_core.store import FINISHED_AT
-from outbox_core.tasks.display import read_message
+from outbox_core.tasks.display import for_display, read_message
 from outbox_core.telemetry.meters import REST
 
 if TYPE_CHECKING:
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
 
 DEAD_FILTERS = ("tenant", "kind", "bot", "consumer", "error_class", "since", "until")
 _ROWS = 50
+_STEPS = 200
 _TOP = 10
 _BARS = 60
 
@@ -90,7 +90,7 @@ class EffectsPage(Page):
     def _variables(self) -> dict[str, Any]:
         state = self.given("state") or State.PENDING
         filters = self.filters("tenant", "bot", "since", "until")
-        variables = {"state": state, "states": list(State), "filters": filters, "time_fields": FINISHED_AT}
+        variables = {"state": state, "states": list(State), "filters": filters}
         if wanted := self.given("id"):
             return {**variables, "rows": self.outbox.find_effects(wanted, filters.get("tenant")), "page": None}
         page = self.outbox.effects(state, after=self.given("after"), limit=_ROWS, **filters)
@@ -107,7 +107,7 @@ class EffectPage(Page):
         effect_id = self.given("id")
         effect: dict[str, Any] = {}
         with suppress(EffectNotFoundError):  # Its run record may remain.
-            effect.update(self.outbox.effect(effect_id))
+            effect.update(for_display(self.outbox.effect(effect_id)))
         explanation: Any = self.outbox.explain(split_key(effect_id)[0], effect=effect_id, data=True)
         if "message" in effect:
             arguments: object = {name: read_message(effect["message"]).get(name) for name in ("args", "kwargs")}
@@ -123,6 +123,7 @@ class EffectPage(Page):
             "explanation": explanation,
             "arguments": arguments,
             "queue": queue,
+            "shown": _STEPS,
             "refresh": refresh,
         }
 

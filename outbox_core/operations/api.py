@@ -18,6 +18,7 @@ from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.lifecycle.observers import forbid_in_observer
+from outbox_core.tasks.display import is_suspended
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -135,7 +136,10 @@ class OperatorMethods(Wiring):
         return self._intervene(effect_id, by, why, cancel=True)
 
     def run_now(self, effect_id: str, *, by: str, why: str) -> bool:
-        """Make a pending effect due now, and audit that. Returns False if it is already due or in another state."""
+        """Make a pending effect due now, and audit that.
+
+        Returns False if it is already due, in another state, or a suspended task, which would only suspend again.
+        """
         return self._intervene(effect_id, by, why, cancel=False)
 
     def _intervene(self, effect_id: str, by: str, why: str, *, cancel: bool) -> bool:
@@ -143,6 +147,8 @@ class OperatorMethods(Wiring):
         store = self._store_of(effect_id)
         request = _operator_request(self.runtime, by, why)
         effect = store.effects.get(effect_id)
+        if not cancel and is_suspended(effect):
+            return False
         change = store.effects.cancel if cancel else store.effects.run_now
         parts = calls_after_operator(self.runtime.entropy, effect, CANCELLED) if cancel else []
 
@@ -213,6 +219,7 @@ class OperatorMethods(Wiring):
         by: str,
         why: str,
         rate: int = DEFAULT_RATE,
+        from_start: bool = False,
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
         """Replay dead letters by id; see `DeadLetters.replay`. Raises LetterNotFoundError before any write."""
@@ -220,7 +227,15 @@ class OperatorMethods(Wiring):
         from outbox_core.operations.dead_letters import settle_letters
 
         return settle_letters(
-            self._letters, self.runtime, Settling.REPLAY, letter_ids, by=by, why=why, rate=rate, stopping=stopping
+            self._letters,
+            self.runtime,
+            Settling.REPLAY,
+            letter_ids,
+            by=by,
+            why=why,
+            rate=rate,
+            from_start=from_start,
+            stopping=stopping,
         )
 
     def discard_letters(

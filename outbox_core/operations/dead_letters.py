@@ -32,7 +32,7 @@ from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.lifecycle.store import LifecycleDatabase
 from outbox_core.operations.replay import PageSettler, RateLimiter, with_retries
 from outbox_core.store import TenantStore
-from outbox_core.tasks.display import with_hidden_arguments
+from outbox_core.tasks.display import for_display
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -166,6 +166,7 @@ class DeadLetters:
         by: str,
         why: str,
         rate: int = DEFAULT_RATE,
+        from_start: bool = False,
         dry_run: bool = False,
         progress: Callable[[SettleReport], object] | None = None,
         stopping: Callable[[], bool] | None = None,
@@ -176,12 +177,15 @@ class DeadLetters:
         its consumer's next poll. Anything dead-lettered after the call began or after the filter's `until` is skipped.
         Repeat an interrupted call to continue it, filtering on the report's `until` to exclude newer failures.
 
+        A task keeps its finished steps, unless `from_start` is set. It always keeps its signals.
+
         `dry_run` writes nothing and returns the count in `settled`. `progress` receives the report so far. `stopping`
         is called between pages and ends the replay by returning True.
         """
         if dry_run:
             return self._dry_run(by, why, rate)
-        return self._settle(Settling.REPLAY, by, why, rate, progress, stopping)
+        request = replace(self._request(by, why), from_start=from_start)
+        return self._settle(Settling.REPLAY, request, rate, progress, stopping)
 
     def discard(
         self,
@@ -193,22 +197,23 @@ class DeadLetters:
         progress: Callable[[SettleReport], object] | None = None,
         stopping: Callable[[], bool] | None = None,
     ) -> SettleReport:
-        """Settle the matching dead letters without running them. Takes the same arguments as `replay`."""
+        """Settle the matching dead letters without running them. The arguments are as in `replay`."""
         if dry_run:
             return self._dry_run(by, why, rate)
-        return self._settle(Settling.DISCARD, by, why, rate, progress, stopping)
+        return self._settle(Settling.DISCARD, self._request(by, why), rate, progress, stopping)
+
+    def _request(self, by: str, why: str) -> OperatorRequest:
+        return operator_request(by, why, self._runtime.entropy.token())
 
     def _settle(
         self,
         settling: Settling,
-        by: str,
-        why: str,
+        request: OperatorRequest,
         rate: int,
         progress: Callable[[SettleReport], object] | None,
         stopping: Callable[[], bool] | None,
     ) -> SettleReport:
         require_callbacks(progress=progress)
-        request = operator_request(by, why, self._runtime.entropy.token())
         valid_rate = require_rate(rate)
         forbid_in_observer(f"{settling.value} dead letters")
         criteria = self._bounded()
@@ -230,7 +235,7 @@ class DeadLetters:
         return report
 
     def _dry_run(self, by: str, why: str, rate: int) -> SettleReport:
-        operator_request(by, why, self._runtime.entropy.token())
+        self._request(by, why)
         require_rate(rate)
         bounded = self._bounded()
         counted = DeadLetters(self._store, self._runtime, self._tenant, bounded).count()
@@ -352,13 +357,14 @@ def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
     by: str,
     why: str,
     rate: int,
+    from_start: bool = False,
     stopping: Callable[[], bool] | None = None,
 ) -> SettleReport:
     """Settle dead letters by id, across tenants. Those already settled count as `taken`.
 
     Raises LetterNotFoundError before writing anything.
     """
-    request = operator_request(by, why, runtime.entropy.token())
+    request = replace(operator_request(by, why, runtime.entropy.token()), from_start=from_start)
     runtime = _stopped_by(stopping, runtime)
     limiter = RateLimiter(runtime, require_rate(rate))
     forbid_in_observer(f"{settling.value} dead letters")
@@ -393,7 +399,7 @@ def _whole_effect(store: LifecycleStore, letter_id: str) -> WholeLetter:
     if not isinstance(store, TenantStore):
         raise missing
     try:
-        document = with_hidden_arguments(store.effects.get(letter_id))
+        document = for_display(store.effects.get(letter_id))
     except EffectNotFoundError:
         raise missing from None
     if document.get("state") != State.FAILED and not _was_dead(document):

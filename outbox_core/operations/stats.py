@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.states import LIVE
+from outbox_core.tasks.display import NEVER_DUE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -19,7 +20,7 @@ class TenantStats:
     """A tenant's progress. `last_seq` is the highest allocated sequence number and `drained_seq` is the cursor.
 
     `rows` counts effects by state, with done effects under `done:<outcome>`. `next_due` is the earliest due time of a
-    live effect. `now` is server time.
+    live effect; a wait without a timeout has none. `now` is server time.
     """
 
     tenant_id: str
@@ -49,13 +50,15 @@ def tenant_stats(store: TenantStore) -> TenantStats:
     cursor = store.progress.look()
     drained_seq = 0 if cursor is None else cursor.seq
     subscriptions = store.subscriptions.all()
+    rows = store.effects.counts()
+    next_due = store.effects.next_due()
     return TenantStats(
         tenant_id=store.tenant_id,
         now=head.now,
         last_seq=max(head.last_seq, drained_seq),
         drained_seq=drained_seq,
-        rows=store.effects.counts(),
-        next_due=store.effects.next_due(),
+        rows=rows,
+        next_due=next_due if next_due and next_due - head.now <= NEVER_DUE else None,
         subscriptions=len(subscriptions),
         enabled=sum(subscription.enabled for subscription in subscriptions),
     )

@@ -43,6 +43,7 @@ ROW = {
     "updated_at",
     "done_at",
     "last_error",
+    "waits_for",
 }
 
 

@@ -168,7 +168,19 @@ def test_documents_keep_their_shape(opened: Outbox) -> None:
     assert rule["rule"]["vars"] == ["folder"]
     opened.tenant("t").effects.claim_due(9, worker="w", lease=Limits().effect_lease)
     effect = document("run", "t|e1|every")
-    assert set(effect) == {"verdict", "tenant_id", "effect_id", "row", "run", "rule", "event", "card", "asked"}
+    of_a_task = {"steps", "signals", "wait"}
+    assert set(effect) == {
+        "verdict",
+        "tenant_id",
+        "effect_id",
+        "row",
+        "run",
+        "rule",
+        "event",
+        "card",
+        "asked",
+        *of_a_task,
+    }
     assert set(effect["row"]["tries"][0]) == names(AttemptSummary)
     assert effect["run"] is None
     database = opened.tenant("t").effects._runs

@@ -34,6 +34,7 @@ from outbox_core.operations.explain.model import (
     describe_match,
     skip_text,
 )
+from outbox_core.operations.explain.steps import describe_signals, describe_steps, describe_wait
 from outbox_core.operations.listing import event_id_of
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ _AUDITED = {
     AUDIT_MADE_DUE: "made due",
     REPAIRED: "made again",
 }
+_RESTARTED = "replayed from the start"
 _BATCHES_EACH = 10
 """Average batches read per sequence number. An event is drained again if the cursor is rewound."""
 
@@ -168,6 +170,10 @@ def _explain_effect(context: ExplainContext, effect_id: str, *, data: bool) -> E
         effect = describe_effect({**document, "run": run}, context.now, waits)
     run_summary = None if run is None else describe_run(run)
     records = store.audit.rows(subject=effect_id, limit=_MAX_AUDIT_RECORDS)
+    asked = tuple(map(_operator_action, reversed(records)))
+    if effect is not None:
+        restarts = {action.operation: action for action in asked if action.what == _RESTARTED}
+        effect = replace(effect, asked=tuple(restarts.get(action.operation, action) for action in effect.asked))
     return EffectExplanation(
         tenant_id=store.tenant_id,
         effect_id=effect_id,
@@ -177,12 +183,15 @@ def _explain_effect(context: ExplainContext, effect_id: str, *, data: bool) -> E
         rule=match,
         event=event,
         card=card,
-        asked=tuple(map(_operator_action, reversed(records))),
+        asked=asked,
+        steps=describe_steps(document or {}, context.now),
+        signals=describe_signals(document or {}),
+        wait=describe_wait(document or {}),
     )
 
 
 def _operator_action(record: AuditRecord) -> OperatorAction:
-    what = _AUDITED.get(record.code, record.code)
+    what = _RESTARTED if record.detail.get("from_start") else _AUDITED.get(record.code, record.code)
     return OperatorAction(
         what=what, at=record.at, by=record.by, why=record.why, operation=str(record.detail.get("operation", ""))
     )

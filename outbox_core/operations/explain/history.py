@@ -9,11 +9,17 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DEAD_EVENT, PROJECTION, TASK
 from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.model import AttemptSummary, EffectSummary, OperatorAction, RunSummary
+from outbox_core.operations.explain.steps import describe_wait
+from outbox_core.tasks.display import waits_forever
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from outbox_core.operations.explain.model import WaitSummary
+
+_MAX_CHILDREN = 3
 _OUTCOMES = {
     "delivered": "its bot finished",
     "promoted": "its bot was assigned to the card",
@@ -64,6 +70,7 @@ def describe_effect(document: Mapping[str, Any], now: datetime, waits: Iterable[
     stored = document.get("history")
     history = [entry for entry in stored if isinstance(entry, Mapping)] if isinstance(stored, list) else []
     run = document.get("run")
+    has_due_time = document.get("state") in UNFINISHED and not waits_forever(document)
     return EffectSummary(
         effect_id=str(document.get("_id")),
         kind=_text(document, "kind"),
@@ -75,7 +82,7 @@ def describe_effect(document: Mapping[str, Any], now: datetime, waits: Iterable[
         claims=_count(document, "claims"),
         text=_status_text(document, now, list(waits)),
         created_at=_time(document, "created_at"),
-        due_at=_time(document, "not_before") if document.get("state") in UNFINISHED else None,
+        due_at=_time(document, "not_before") if has_due_time else None,
         tries=tuple(_attempts(document, history, now)),
         asked=tuple(_operator_action(entry) for entry in history if _is_operator_action(entry)),
         run=describe_run(run) if isinstance(run, Mapping) else None,
@@ -133,7 +140,10 @@ def _status_text(  # noqa: PLR0911 - one return per state
         case State.PENDING:
             if due is None:
                 return "it has no due time; the next sweep will dead-letter it"
-            why = _retry_reason(error, _text(document, "error_class"))
+            wait = describe_wait(document)
+            if wait and due > now:
+                return _wait_text(wait) + _because(waits)
+            why = f"; suspended in step {wait.name!r}" if wait else _retry_reason(error, _text(document, "error_class"))
             if due > now:
                 return f"waiting until {moment(due)}{why}" + _because(waits)
             queue = broker_queue(_text(document, "queue"))
@@ -141,6 +151,22 @@ def _status_text(  # noqa: PLR0911 - one return per state
             return f"due since {moment(due)}{why}" + _because(waits or [f"waiting for a worker{of_queue}"])
         case unknown:
             return f"unknown state: {unknown!r:.80}"
+
+
+def _wait_text(wait: WaitSummary) -> str:
+    match wait.kind:
+        case StepKind.SLEEP:
+            return f"sleeping in step {wait.name!r} until {moment(wait.until)}"
+        case StepKind.WAIT_FOR:
+            timeout = f"until its timeout at {moment(wait.until)}" if wait.until else "with no timeout"
+            return f"waiting for the signal {wait.name!r}, {timeout}"
+        case StepKind.CALL:
+            count = len(wait.children)
+            more = f" and {count - _MAX_CHILDREN} more" if count > _MAX_CHILDREN else ""
+            ids = f": {', '.join(wait.children[:_MAX_CHILDREN])}{more}" if count else ""
+            return f"waiting for the call {wait.name!r} of {count} task{'' if count == 1 else 's'}{ids}"
+        case _:
+            return f"suspended in an unknown kind of step: {wait.kind!r}"
 
 
 def _retry_reason(error: str, error_class: str) -> str:
@@ -174,6 +200,10 @@ def _last_attempt(document: Mapping[str, Any], claim_id: str, now: datetime) -> 
             ended = "in hand"
             ended_at = None
             text = "holds the lease" if due is not None and due > now else "lease expired without an outcome"
+        case state if _text(document, "waits_for"):  # The next claim would have removed it.
+            ended = "suspend"
+            ended_at = ended_at if state == State.PENDING else None
+            text = "suspended"
         case State.DONE if document.get("outcome") in {"discarded", "rematched", "cancelled"}:
             return []
         case State.DONE:

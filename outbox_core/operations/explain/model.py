@@ -235,11 +235,57 @@ class SubscriptionExplanation:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class StepSummary:
+    """A finished step of a task. A failure is `caught` if the task continued after it.
+
+    `value` is redacted JSON, which may be cut. It is "" if the step has none, if it is not stored as JSON, or if the
+    call has `argsrepr` or `kwargsrepr`.
+    """
+
+    label: str
+    kind: str
+    at: datetime | None
+    value: str = ""
+    error: str = ""
+    error_class: str = ""
+    caught: bool = False
+
+    @property
+    def failure(self) -> str:
+        """The failure as one line, or "" if there is none."""
+        if not self.error_class:
+            return ""
+        return f"{'caught' if self.caught else 'raised'} {self.error_class}: {self.error}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SignalSummary:
+    """A signal that no wait has taken. `value` is as in StepSummary."""
+
+    signal_id: str
+    name: str
+    value: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WaitSummary:
+    """The step in which a task is suspended. `kind` is sleep, wait_for or call, and `children` are a call's tasks.
+
+    `until` is when the task resumes at the latest, or None if the wait has no timeout.
+    """
+
+    kind: str
+    name: str
+    until: datetime | None
+    children: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EffectExplanation:
     """An effect with its attempts, subscription, event and card, if any.
 
     `row` is None if the effect was removed; `run` may outlive it. `asked` lists operator actions from the audit log,
-    oldest first.
+    oldest first. Only a task has `steps`, `signals` and a `wait`.
     """
 
     tenant_id: str
@@ -251,6 +297,9 @@ class EffectExplanation:
     event: EventExplanation | None
     card: Card | None
     asked: tuple[OperatorAction, ...] = ()
+    steps: tuple[StepSummary, ...] = ()
+    signals: tuple[SignalSummary, ...] = ()
+    wait: WaitSummary | None = None
 
 
 Explanation: TypeAlias = EventExplanation | CardExplanation | SubscriptionExplanation | EffectExplanation

@@ -1,0 +1,106 @@
+"""Describe a task's steps, signals and wait from its stored document, which may be malformed."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any
+
+from outbox_core.common.payload import stored_count, stored_text
+from outbox_core.common.redaction import redact_value
+from outbox_core.effects.steps import StepKind
+from outbox_core.operations.explain.model import SignalSummary, StepSummary, WaitSummary
+from outbox_core.tasks.display import hides_arguments, is_suspended, one_line, read_error, read_message, waits_forever
+
+
+def describe_steps(document: Mapping[str, Any], now: datetime) -> tuple[StepSummary, ...]:
+    """Return the finished steps, in the order in which they were first stored."""
+    hidden = hides_arguments(document)
+    signals = _entries(document, "signals")
+    until = _time(document, "done_at") or now
+    finished = []
+    for step in _entries(document, "steps").values():
+        at = _time(step, "at")
+        if step.get("kind") == StepKind.SLEEP:
+            at = _time(step, "until")
+            if at is None or at > until:
+                continue
+        elif not step.keys() & {"value", "error", "signal"}:
+            continue
+        name = stored_text(step, "name")
+        number = stored_count(step, "number")
+        error_class, error = read_error(step["error"]) if "error" in step else ("", "")
+        summary = StepSummary(
+            label=one_line(f"{name} #{number}" if number > 1 else name),
+            kind=one_line(stored_text(step, "kind")),
+            at=at,
+            value="" if hidden else _step_value(step, signals),
+            error=error,
+            error_class=error_class,
+            caught=step.get("caught") is True,
+        )
+        finished.append(summary)
+    return tuple(finished)
+
+
+def describe_signals(document: Mapping[str, Any]) -> tuple[SignalSummary, ...]:
+    """Return the signals that no wait has taken, oldest first."""
+    hidden = hides_arguments(document)
+    taken = {str(step.get("signal")) for step in _entries(document, "steps").values()}
+    return tuple(
+        SignalSummary(
+            signal_id=one_line(stored_text(signal, "signal_id")),
+            name=one_line(stored_text(signal, "name")),
+            value="" if hidden else _signal_value(signal),
+        )
+        for position, signal in _entries(document, "signals").items()
+        if position not in taken
+    )
+
+
+def describe_wait(document: Mapping[str, Any]) -> WaitSummary | None:
+    """Return what a suspended task waits for, or None for any other effect."""
+    if not is_suspended(document):
+        return None
+    kind, _, name = document["waits_for"].partition(":")
+    lists = [step.get("children") for step in _entries(document, "steps").values() if step.get("name") == name]
+    return WaitSummary(
+        kind=one_line(kind),
+        name=one_line(name),
+        until=None if waits_forever(document) else _time(document, "not_before"),
+        children=tuple(one_line(str(child)) for ids in lists if isinstance(ids, list) for child in ids),
+    )
+
+
+def _entries(document: Mapping[str, Any], field: str) -> dict[str, Mapping[str, Any]]:
+    """Return the readable steps or signals. Their keys are positions, so shorter ones come first."""
+    stored = document.get(field)
+    if not isinstance(stored, Mapping):
+        return {}
+    positions = sorted(stored, key=lambda position: (len(position), position))
+    return {position: stored[position] for position in positions if isinstance(stored[position], Mapping)}
+
+
+def _step_value(step: Mapping[str, Any], signals: Mapping[str, Mapping[str, Any]]) -> str:
+    if "signal" in step:
+        return _signal_value(signals.get(str(step["signal"]), {}))
+    values = read_message(step.get("value")).get("args")
+    return _value_text(values[0], step.get("name")) if isinstance(values, list) and values else ""
+
+
+def _signal_value(signal: Mapping[str, Any]) -> str:
+    try:
+        return _value_text(json.loads(stored_text(signal, "value")), signal.get("name"))
+    except (ValueError, RecursionError):
+        return ""
+
+
+def _value_text(value: object, name: object) -> str:
+    """The name counts as the value's key, so the result of a step such as "fetch token" is hidden."""
+    return one_line(json.dumps(redact_value(value, name), ensure_ascii=False))
+
+
+def _time(document: Mapping[str, Any], name: str) -> datetime | None:
+    value = document.get(name)
+    return value if isinstance(value, datetime) else None
