@@ -41,7 +41,7 @@ NAMED_EDGES = {
     "outbox_core/dev/celery_programs.py": (1, "importing the application: the command ends with one line"),
     "outbox_core/effects/event_loop.py": (1, "a coroutine's error is passed to the thread that waits for it"),
     "outbox_core/tasks/handler.py": (4, "a task's routers, decoders and result backend"),
-    "outbox_core/tasks/attempt.py": (2, "a task's handlers"),
+    "outbox_core/tasks/attempt.py": (3, "a task's handlers, and a body that raises after a step has ended its run"),
     "outbox_core/tasks/backend.py": (3, "each result backend has its own errors"),
     "outbox_core/tasks/builtins.py": (2, "the router and base class of a chord's body, and the result backend"),
     "outbox_core/tasks/notices.py": (2, "each broker transport has its own errors"),

@@ -49,6 +49,8 @@ def comes_back(edge: Edge) -> set[NotBefore]:
             return {NotBefore.KEEP}  # A paused row has its own still.
         case lifecycle.REPLAY | lifecycle.RUN_NOW:
             return {NotBefore.NOW}
+        case lifecycle.SUSPEND:
+            return {NotBefore.WAIT}
         case _:
             return {NotBefore.DELAY, NotBefore.DUE_AT}
 

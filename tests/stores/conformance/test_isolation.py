@@ -16,6 +16,7 @@ from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.states import State
+from outbox_core.effects.steps import Signal, Step, StepKind
 from outbox_core.effects.store import Settled
 from outbox_core.errors import (
     BoardNotFoundError,
@@ -174,6 +175,7 @@ def _commit_others(acme: TenantStore, victim: Victim) -> bool:
 Attack = tuple["Callable[[TenantStore, Victim], object]", object]
 
 _TASK = NewTask(tenant_id="other", task_id="t", bot_id="task", message="{}", due=timedelta(days=1))
+_STEP = Step(name="step", kind=StepKind.RUN, at=EPOCH, value="1")
 _HELD = "other|e2|sub"
 _FAILED = "other|e3|sub"
 _DEAD = "other|#event|other|e9"
@@ -230,6 +232,22 @@ ATTACKS: dict[str, Attack] = {
     "effects.enqueue": (lambda acme, _: _raises(InvariantError, lambda: acme.effects.enqueue([_TASK])), True),
     "effects.chord_state": (lambda acme, _: acme.effects.chord_state("theirs"), ChordState.ENDED),
     "effects.chord": (lambda acme, _: acme.effects.chord("theirs"), None),
+    "effects.record_step": (
+        lambda acme, v: _raises(ClaimLostError, lambda: acme.effects.record_step(v.claim, 0, _STEP)),
+        True,
+    ),
+    "effects.recipient": (
+        lambda acme, _: [acme.effects.recipient("t"), _in_transaction(acme, lambda t: acme.effects.recipient("t", t))],
+        [None, None],
+    ),
+    "effects.deliver": (
+        lambda acme, v: [
+            acme.effects.deliver(v.harness.other.effects.recipient("t"), 0, item)
+            for item in (Signal("id", "go", "1"), _STEP)
+        ],
+        [False, False],
+    ),
+    "effects.count_unfinished": (lambda acme, _: acme.effects.count_unfinished("h"), 0),
     "effects.revoke": (lambda acme, _: acme.effects.revoke([_TASK.task_id]), []),
     "effects.cancel": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel(t, "other|#task|t", said())),

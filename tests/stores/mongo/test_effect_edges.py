@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.effects.states import EDGES, Edge, Fence
+from outbox_core.effects.states import EDGES, SUSPEND, Edge, Fence
+from outbox_core.effects.steps import Wait
 from outbox_core.errors import InvariantError
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
 
@@ -31,10 +32,16 @@ def test_no_claim_is_made_without_a_fresh_claim_id(edge: Edge) -> None:
 @pytest.mark.promise("E31")
 @pytest.mark.parametrize("edge", EDGES, ids=lambda edge: edge.name)
 def test_every_time_that_an_edge_writes_is_the_servers(edge: Edge) -> None:
-    """A time of this process's own would let a worker whose clock is an hour off steal leases, or lose its own."""
-    update = edge_update(edge, TransitionValues(claim_id="mine", worker="w", duration=timedelta(seconds=60), error="e"))
+    """A time of this process's own would let a worker whose clock is an hour off steal leases, or lose its own.
+
+    A suspension also writes the stored end of its wait, which is no lease.
+    """
+    wait = Wait("sleep:nap", datetime(2030, 1, 1, tzinfo=UTC), 0)
+    values = TransitionValues(claim_id="mine", worker="w", duration=timedelta(seconds=60), error="e", wait=wait)
+    update = edge_update(edge, values)
     assert "$$NOW" in str(update)
-    assert not [value for value in leaves(update) if isinstance(value, datetime)]
+    times = [value for value in leaves(update) if isinstance(value, datetime)]
+    assert times == ([wait.until] if edge is SUSPEND else [])
 
 
 def leaves(value: object) -> list[object]:

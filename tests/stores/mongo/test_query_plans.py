@@ -10,6 +10,8 @@ import pytest
 from bson.datetime_ms import DatetimeMS
 from pymongo.read_concern import ReadConcern
 
+from outbox_core.effects.model import NewTask
+from outbox_core.effects.steps import Signal, Step, StepKind
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.stores.codec.transitions import DUE, MALFORMED
 from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_undrained
@@ -98,6 +100,22 @@ def test_claiming_settling_renewing_and_releasing_examine_only_their_own_rows(
     assert [docs for _, docs, _ in examined] == [201, 200, 200, 200, 50, 150, 800, 200, 200], examined
     # Unhinted it may go well once: the planner's choice hangs on what it tried before.
     assert [op["command"].get("hint") for op in found if "sort" not in op["command"]] == [{"_id": 1}] * 7
+
+
+@pytest.mark.promise("T12", "T13")
+def test_steps_and_signals_examine_only_their_own_rows(mongo_harness):
+    effects = mongo_harness.acme.effects
+    effects.enqueue([NewTask(tenant_id=ACME, task_id="flow", bot_id="task", message="{}")])
+    held = claim(mongo_harness.acme, 1, LEASE)
+    names = ["signal:a:1", "signal:a:2", *(f"signal:b:{number}" for number in range(200))]
+    effects.enqueue([NewTask(tenant_id=ACME, task_id=name, bot_id="task", message="{}") for name in names])
+    found = []
+    with profiled(mongo_harness.database, found):
+        effects.record_step(held, 0, Step(name="step", kind=StepKind.RUN, at=held.effects[0].created_at, value="1"))
+        assert effects.deliver(effects.recipient("flow"), 0, Signal("id", "go", "1"))
+        assert effects.count_unfinished("signal:a:") == 2
+    assert [op["docsExamined"] for op in found] == [1, 1, 1, 2]
+    assert max(op["keysExamined"] for op in found) <= 3
 
 
 def test_due_candidates_come_in_order_from_the_live_index_without_a_sort(mongo_harness: MongoHarness) -> None:
