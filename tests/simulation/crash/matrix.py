@@ -35,6 +35,8 @@ READS = frozenset(
         "effects.limiter",
         "effects.chord_state",
         "effects.chord",
+        "effects.recipient",
+        "effects.count_unfinished",
         "maintenance.tenants_to_unblock",
         "limiters.read",
         "limiters.permitted",

@@ -1,0 +1,347 @@
+"""Crash scenarios for steps, sleeps, signals and calls.
+
+Recovery makes every waiting task due, so a wait must also withstand being resumed too early.
+"""
+
+from collections import Counter
+from contextlib import suppress
+from contextvars import ContextVar
+from datetime import timedelta
+from types import SimpleNamespace
+
+from celery import Celery, group
+
+from outbox_core import DurableTask, StepTimeoutError
+from outbox_core.boards.model import Card
+from outbox_core.effects.flow import NO_FLOW
+from outbox_core.effects.running import assigned
+from outbox_core.events.transaction import run_in_transaction
+from outbox_core.tasks.api import TaskMethods
+from outbox_core.tasks.builtins import register_builtins
+from outbox_core.tasks.handler import AppTasks
+from outbox_core.tasks.sending import extend_sending
+from outbox_core.tasks.signalling import SignalMethods
+from tests.simulation.crash.plays import CLAIM, Play, shared_claims
+
+FLOW = "flow"
+_actor = ContextVar("actor")
+
+
+class _ActorOutbox(TaskMethods, SignalMethods):
+    """The outbox of the current actor, so that the calls made through the app are struck too."""
+
+    store = property(lambda _: _actor.get().faulty)
+    runtime = property(lambda _: _actor.get().runtime)
+    _has_store = True
+    _in_thread = None
+
+
+app = Celery("crash-steps", broker="memory://", task_cls=DurableTask, set_as_current=False)
+app.outbox = _ActorOutbox()
+extend_sending(app)
+register_builtins(app)
+_TASKS = AppTasks(app)
+
+
+def _tasks(actor):
+    def run(claimed):
+        with assigned(_actor, actor):
+            return _TASKS.get(claimed.effect.bot_id).run(claimed)
+
+    return dict.fromkeys(app.tasks, SimpleNamespace(flow=NO_FLOW, run=run, transactional=False))
+
+
+# What the tasks record
+
+
+def _note(kind, what):
+    _actor.get().scene.task_runs.append((kind, what))
+
+
+def _noted(scene, kind):
+    return [what for noted, what in scene.task_runs if noted == kind]
+
+
+def _row(scene):
+    return next(row for row in scene.raw("trigger_effects") if row["event_id"] == FLOW)
+
+
+def _steps(scene):
+    return {step["name"]: step for step in _row(scene).get("steps", {}).values()}
+
+
+def _work(name):
+    """Run a step's function. Only a stalled process may still be at a step that another has stored."""
+    actor = _actor.get()
+    if name in _steps(actor.scene) and not (actor.scene.woke and actor.name == "first"):
+        _note("broken", f"the stored step {name} ran again")
+    actor.faulty.foreign("step.run", _note)("ran", name)
+    return actor.name
+
+
+def _run_step(task, name):
+    _note("saw", (name, task.step.run(name, _work, name)))
+
+
+def _decline():
+    _work("charge")
+    raise OSError("declined")
+
+
+def _reserve(transaction):
+    actor = _actor.get()
+    card = Card(tenant_id=actor.scene.tenant, card_id=actor.runtime.entropy.token())
+    actor.store.cards.put(card, transaction.transaction)
+    return card.card_id
+
+
+# The tasks
+
+_task = app.task(bind=True, shared=False)
+
+
+@_task
+def three_steps(self):
+    for name in "abc":
+        _run_step(self, name)
+
+
+@_task
+def catches(self):
+    try:
+        self.step.run("charge", _decline)
+    except OSError:
+        _run_step(self, "apologize")
+
+
+@_task
+def reserves(self):
+    _note("saw", ("reserve", self.step.transaction("reserve", _reserve)))
+    _run_step(self, "after")
+
+
+@_task
+def sleeps(self):
+    _run_step(self, "before")
+    self.step.sleep("nap", timedelta(days=1))
+    _require_over("nap")
+    _run_step(self, "after")
+
+
+@_task
+def waits(self):
+    _note("saw", ("signals", tuple(self.step.wait_for("item") for _ in range(2))))
+
+
+@_task
+def times_out(self):
+    with suppress(StepTimeoutError):
+        self.step.wait_for("item", timeout=timedelta(days=1))
+    _require_over("item")
+    _run_step(self, "after")
+
+
+@_task
+def child(_self, name):
+    _work(name)
+    return name
+
+
+@_task
+def calls(self):
+    results = self.step.call("children", group(child.s("x"), child.s("y")))
+    _note("saw", ("results", tuple(results)))
+
+
+@_task
+def calls_a_sleeper(self):
+    self.step.call("child", sleeper.s())
+
+
+@_task
+def sleeper(self):
+    self.step.wait_for("never")
+
+
+def _require_over(name):
+    scene = _actor.get().scene
+    if _steps(scene)[name]["until"] > scene.harness.now():
+        _note("broken", f"the wait {name} ended early")
+
+
+# What the actors do
+
+
+def _rounds(count):
+    def act(scene, actor):
+        for _ in range(count):
+            actor.store.effects.unblock()
+            shared_claims(scene, actor)
+
+    return act
+
+
+def _run(scene, actor):
+    shared_claims(scene, actor)
+
+
+def _stored(task, *then):
+    def prepare(scene):
+        actor = scene.actor("earlier")
+        with assigned(_actor, actor):
+            task.apply_async(task_id=FLOW, tenant=scene.tenant)
+        _then(*then)(scene, actor)
+
+    return prepare
+
+
+def _pass_time(scene, _actor=None):
+    """End the stored sleeps and timeouts."""
+    row = _row(scene)
+    over = scene.harness.now() - timedelta(seconds=1)
+    steps = {at: {**step, "until": over} if "until" in step else step for at, step in row.get("steps", {}).items()}
+    if steps:
+        scene.harness.change("trigger_effects", row["_id"], steps=steps)
+
+
+def _lapse(scene, _actor):
+    _pass_time(scene)
+    scene.lapse()
+
+
+def _signal(scene, actor):
+    """Send two signals. A sender that got no answer repeats both."""
+    with assigned(_actor, actor):
+        for value in ("one", "two"):
+            app.outbox.signal(FLOW, "item", value, signal_id=value, tenant=scene.tenant)
+
+
+def _signal_in_transaction(scene, actor):
+    def body(transaction):
+        if not scene.raw("board_cards"):
+            _reserve(transaction)
+        _signal(scene, actor)
+
+    with assigned(_actor, actor):
+        run_in_transaction(actor.store, actor.runtime, body)
+    _require_card_with_signals(scene)
+
+
+def _require_card_with_signals(scene, _actor=None):
+    deliveries = [row for row in scene.raw("trigger_effects") if row["event_id"] != FLOW]
+    if len(deliveries) != 2 * len(scene.raw("board_cards")):
+        scene.task_runs.append(("broken", "the signals were not stored together with their transaction"))
+
+
+def _run_and_stay_awake(scene, actor):
+    _run(scene, actor)
+    row = _row(scene)
+    if row["state"] == "pending" and row.get("signals") and row["not_before"] > scene.harness.now():
+        scene.task_runs.append(("broken", "the task waits for a signal that it has received"))
+
+
+def _revoke(scene, actor):
+    with assigned(_actor, actor):
+        app.outbox.revoke(FLOW, tenant=scene.tenant)
+
+
+def _then(*acts):
+    def act(scene, actor):
+        for one in acts:
+            one(scene, actor)
+
+    return act
+
+
+# What must hold at rest
+
+
+def _finishes(*ran, cards=0, children=0, claim=1, **values):
+    """`claim` is the number of functions that can be in progress or unsettled at once."""
+
+    def check(scene):
+        yield from _noted(scene, "broken")
+        rows = scene.raw("trigger_effects")
+        if unfinished := [row["event_id"] for row in rows if row.get("outcome") != "delivered"]:
+            yield f"these tasks were not delivered: {unfinished}"
+        runs = Counter(_noted(scene, "ran"))
+        if runs.keys() != set(ran) or runs.total() > len(runs) + claim:
+            yield f"the steps ran as {runs}"
+        seen = set(_noted(scene, "saw"))
+        if len(seen) != len(dict(seen)) or not seen >= values.items():
+            yield f"the runs saw {seen}"
+        if len(scene.raw("board_cards")) != cards:
+            yield "a transaction's write was lost or repeated"
+        if (started := sum(row["bot_id"] == child.name for row in rows)) != children:
+            yield f"{started} children were started"
+        if (stored := len(_row(scene).get("signals", ()))) != len(values.get("signals", ())):
+            yield f"{stored} signals were stored"
+
+    return check
+
+
+def _failure_is_kept(scene):
+    """A failure is in progress until the next step begins, so the apology must never precede a second charge."""
+    yield from _finishes("charge", "apologize")(scene)
+    if not _steps(scene)["charge"].get("caught"):
+        yield "the caught failure was not stored"
+    if not scene.woke and _noted(scene, "ran") != sorted(_noted(scene, "ran"), reverse=True):
+        yield "the failed step ran again after the task had acted on its failure"
+
+
+def _both_revoked(scene):
+    ended = [row.get("outcome") for row in scene.raw("trigger_effects") if not row["bot_id"].startswith("outbox.")]
+    if ended != ["revoked", "revoked"]:
+        yield f"the parent and its child ended as {ended}"
+
+
+def _play(name, prepare, check, act=_run, promise="T12", **more):
+    claims = CLAIM if act is _run else ""
+    fixed = {"rules": lambda _: (), "tasks": _tasks, "promises": (promise,), "claims": claims}
+    return Play(name=name, prepare=prepare, act=act, check=check, **fixed, **more)
+
+
+def _unblock(_scene, actor):
+    actor.store.effects.unblock()
+
+
+_SIGNALS = {"signals": ("one", "two")}
+_CHILDREN = _finishes("x", "y", claim=2, children=2, results=("x", "y"))
+_SENT = {"promise": "T13", "sent_again": True, "must_be_sent": True}
+_TIMED = {"promise": "T13", "recover": _pass_time}
+OF_STEPS = (
+    _play("steps", _stored(three_steps), _finishes("a", "b", "c")),
+    _play("caught step failure", _stored(catches), _failure_is_kept),
+    _play("step transaction", _stored(reserves), _finishes("after", cards=1)),
+    _play("sleep", _stored(sleeps), _finishes("before", "after"), **_TIMED),
+    _play("end of a sleep", _stored(sleeps, _run, _lapse), _finishes("after"), **_TIMED),
+    _play("signal", _stored(waits, _run), _finishes(**_SIGNALS), _then(_signal, _run), **_SENT),
+    _play(
+        "signal during a suspension",
+        _stored(waits),
+        _finishes(**_SIGNALS),
+        _run_and_stay_awake,
+        "T13",
+        meanwhile=_signal,
+        finish=_signal,
+    ),
+    _play(
+        "signal in a transaction",
+        _stored(waits, _run),
+        _finishes(cards=1, **_SIGNALS),
+        _then(_require_card_with_signals, _signal_in_transaction, _rounds(3)),
+        recover=_unblock,
+        **_SENT,
+    ),
+    _play("wait with a timeout", _stored(times_out), _finishes("after"), **_TIMED),
+    _play("timeout", _stored(times_out, _run, _lapse), _finishes("after"), **_TIMED),
+    _play("step call", _stored(calls), _CHILDREN),
+    _play("end of a step call", _stored(calls, _run), _CHILDREN, _rounds(4)),
+    _play(
+        "revocation of a waiting parent",
+        _stored(calls_a_sleeper, _rounds(2)),
+        _both_revoked,
+        _then(_revoke, _rounds(3)),
+        **_SENT,
+    ),
+)
