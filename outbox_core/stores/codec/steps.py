@@ -29,7 +29,12 @@ def decode_workflow(document: Mapping[str, Any]) -> Workflow | None:
     """Decode the steps and signals of an effect, if it has any. Raises ValueError if they are malformed."""
     if "steps" not in document and "received" not in document:
         return None
-    return _adapter().validate_python({name: document[name] for name in WORKFLOW_FIELDS if name in document})
+    workflow = _adapter().validate_python({name: document[name] for name in WORKFLOW_FIELDS if name in document})
+    if document.get("received") != (workflow.received or None):  # Updates compare the stored value.
+        raise ValueError("received is not a positive number")
+    if any(step.signal is not None and step.signal not in workflow.signals for step in workflow.steps.values()):
+        raise ValueError("a step has taken a signal that is not stored")
+    return workflow
 
 
 def step_update(position: int, step: Step | None, lease_ends: datetime | None) -> dict[str, Any]:
