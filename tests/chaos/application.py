@@ -7,8 +7,10 @@ from types import SimpleNamespace
 from celery import Celery
 
 from outbox_core import DurableTask, install
+from outbox_core.tasks.task import current_attempt
 from tests.chaos.journal import TRANSACTIONAL_LIMIT, first_time, note
 from tests.chaos.tasks import COMMITTED, TENANT
+from tests.chaos.workflows import SIGNALS, STEPS, note_step
 
 app = Celery("chaos", broker=os.environ["CHAOS_BROKER_URL"])
 app.conf.update(broker_connection_max_retries=None, broker_channel_error_retry=True, worker_proc_alive_timeout=30)
@@ -41,3 +43,34 @@ def commit(self):
     self.transaction.database[COMMITTED].insert_one({"task_id": self.request.id}, session=self.transaction.session)
     time.sleep(0.03)
     note("end", _run(self))
+
+
+def _commit_once(transaction, what):
+    transaction.database[COMMITTED].insert_one({"task_id": what}, session=transaction.session)
+    time.sleep(0.03)
+
+
+@app.task(name="label", base=DurableTask, bind=True, transactional=True, time_limit=TRANSACTIONAL_LIMIT.seconds)
+def label(self, order_id):
+    _commit_once(self.transaction, f"{order_id}:label")
+    return order_id
+
+
+@app.task(name="order", base=DurableTask, bind=True)
+def order(self):
+    """A step's function returns the number of its claim, so the journal shows which run's result was stored."""
+    order_id = self.request.id
+    claim = current_attempt.get().run.effect.claims
+    first, last = STEPS
+
+    def work(name):
+        note_step("ran", order_id, name, claim)
+        time.sleep(0.05)
+        return claim
+
+    note_step("saw", order_id, first, self.step.run(first, work, first))
+    self.step.transaction("reserve", lambda transaction: _commit_once(transaction, f"{order_id}:reserve"))
+    self.step.sleep("cool-off", 1)
+    note_step("saw", order_id, "signals", [self.step.wait_for("item") for _ in SIGNALS])
+    note_step("saw", order_id, "label", self.step.call("label", label.s(order_id)))
+    note_step("saw", order_id, last, self.step.run(last, work, last))

@@ -25,6 +25,7 @@ from tests.chaos.observed import cursors_of, head_of
 from tests.chaos.onlookers import Onlookers
 from tests.chaos.plan import BEAT_LANES, DATABASE, WATCHER, WORKER_LANES, Fault, make_plan
 from tests.chaos.tasks import TaskCalls
+from tests.chaos.workflows import Workflows
 from tests.chaos.world import PRODUCER, World, now
 from tests.cluster.replica_set import ReplicaSet
 from tests.waiting import wait_until
@@ -142,7 +143,7 @@ class _Driver:
         self._begun = 0.0
         with outbox.tenant(SHOPS[0]).transactions.begin() as transaction:
             self._database: Database[dict[str, Any]] = transaction.database
-        self._tasks = TaskCalls(app, self._database) if app else None
+        self._callers = [TaskCalls(app, self._database), Workflows(app, self._database, run.folder)] if app else []
 
     def drive(self) -> Ledger:
         """Return the ledger; what goes wrong on the way is in it."""
@@ -162,8 +163,8 @@ class _Driver:
         """Let writers write and faults fall, then heal all and wait until it is at rest."""
         self._world.start()
         stop, writers, threads = self._start_writers()
-        if self._tasks:
-            self._tasks.start()
+        for caller in self._callers:
+            caller.start()
         try:
             wait_until(self._world.watched.at_work, _ALIVE_WITHIN_S, "somebody is at work")
             self._throw_all()
@@ -171,8 +172,8 @@ class _Driver:
             healed_at = now()
             stop.set()
             self._await_answers(writers, threads)
-            if self._tasks:
-                self._tasks.stop()
+            for caller in self._callers:
+                caller.stop()
             self._world.vacate_if_taken(PRODUCER)
             self._await_signs_of_life(healed_at)
             self._flow.stop_schedules()
@@ -346,8 +347,8 @@ class _Driver:
             ),
         )
         self._flow.judge(ledger.found)
-        if self._tasks:
-            self._tasks.judge(ledger.found, world.watched.all())
+        for caller in self._callers:
+            caller.judge(ledger.found, world.watched.all())
         if not ledger.troubles:
             holes = ledger.found.figures["holes filled"]
             ledger.troubles += onlookers.judge(self._database, self._outbox, ledger.fenced_out, holes)
