@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
@@ -135,6 +136,8 @@ class HeldJobs:
                 report_unknown(runtime, job.effect, result.outcome, now)
         retries = job.retries or DEFAULT_RETRIES
         settled = settlement(job.effect, result.outcome, now, runtime.limits, runtime.entropy.jitter(), retries)
+        if result.failed_steps:
+            settled = replace(settled, failed_steps=result.failed_steps)
         follow_ons = [*result.follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, result.follow_ons)]
         return Finished(job, settled, follow_ons, committed=result.committed)
 

@@ -33,6 +33,7 @@ class Result:
 
     Without an `outcome`, nothing is written, because the claim was `lost` or a commit was unclear. The outcome and
     `follow_ons` are already stored if the run's transaction `committed`. `ran` is the handler's name and seconds.
+    `failed_steps` are the positions of the steps to remove with the outcome.
     """
 
     outcome: Outcome | None = None
@@ -40,6 +41,7 @@ class Result:
     committed: bool = False
     lost: bool = False
     ran: tuple[str, float] | None = None
+    failed_steps: tuple[int, ...] = ()
 
 
 @dataclass(eq=False, kw_only=True)

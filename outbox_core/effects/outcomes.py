@@ -186,6 +186,7 @@ class TransitionValues:
     operation: str = ""
     from_start: bool = False
     stopped_workers: tuple[str, ...] = ()
+    failed_steps: tuple[int, ...] = ()
     wait: Wait | None = None
     retry: NewTask | None = None
     placement: Placement | None = None
@@ -203,6 +204,7 @@ class Settlement:
     result: str = ""
     delay: timedelta = timedelta(0)
     run: RunRecord | None = None
+    failed_steps: tuple[int, ...] = ()
     wait: Wait | None = None
     retry: NewTask | None = None
     placement: Placement | None = None
@@ -216,6 +218,7 @@ class Settlement:
             error_class=self.error_class,
             traceback=self.traceback,
             result=self.result,
+            failed_steps=self.failed_steps,
             wait=self.wait,
             retry=self.retry,
             placement=self.placement,

@@ -136,11 +136,11 @@ class EffectStore(EffectWriter, Protocol):
         self,
         claim: Claim,
         position: int,
-        step: Step | None,
+        step: Step,
         transaction: Transaction | None = None,
         lease_ends: datetime | None = None,
     ) -> None:
-        """Write or remove a step of the claim's only task, and reset its attempts. Raises ClaimLostError."""
+        """Write a step of the claim's only task, and reset its attempts. Raises ClaimLostError."""
 
     def recipient(self, task_id: str, transaction: Transaction | None = None) -> Recipient | None:
         """Read a task with its steps and signals, or return None."""

@@ -48,7 +48,7 @@ class StepWrites(ABC):
         self,
         claim: Claim,
         position: int,
-        step: Step | None,
+        step: Step,
         transaction: Transaction | None = None,
         lease_ends: datetime | None = None,
     ) -> None:

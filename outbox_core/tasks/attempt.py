@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
@@ -34,7 +34,6 @@ from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import collected
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.signatures import chord_mark
-from outbox_core.tasks.step_log import Suspension
 from outbox_core.tasks.stored_steps import StoredStepLog
 from outbox_core.tasks.task import around_body, current_attempt, outbox_of
 
@@ -303,8 +302,7 @@ class Attempt:
             if self._steps is None:
                 raise
             if self._steps.stopped is None:
-                with suppress(Suspension):  # The claim was lost, so the outcome will be refused too.
-                    self._steps.forget_failures()
+                self._steps.forget_failures()
                 raise
             if isinstance(error, Exception):
                 _logger.exception("task %s raised while it was being suspended", self.task.name)

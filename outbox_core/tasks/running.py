@@ -156,6 +156,10 @@ class ClaimedTask:
         """Make the lease last at least this long from now. Raises ClaimLostError."""
         extend_lease(self.store, self._job, lease)
 
+    def remove_steps(self, positions: tuple[int, ...]) -> None:
+        """Remove stored steps in the write that stores the outcome."""
+        self._job.result.failed_steps = positions
+
     def announce(self, queue: str) -> None:
         """Tell this process that a task of the tenant may be due in a stored queue."""
         hint_queue(self.runtime, self.effect.tenant_id, queue)

@@ -6,7 +6,6 @@ import json
 import math
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
@@ -77,7 +76,7 @@ class StoredStepLog(StepLog):
     def _record(self, step: Step) -> None:
         if step.error:
             require_room(step, self._size)
-        self._patiently(lambda: self._write(step, step))
+        self._patiently(lambda: self._write(step))
         super()._record(step)
 
     def start_call(self, step: Step, signature: Any) -> Step:
@@ -99,7 +98,7 @@ class StoredStepLog(StepLog):
         def write(transaction: OutboxTransaction) -> Step:
             ended = body(transaction)
             lease_ends = run.now() + run.limits.effect_lease
-            transaction.at_last(lambda opened: self._write(step, ended, opened, lease_ends))
+            transaction.at_last(lambda opened: self._write(ended, opened, lease_ends))
             return ended
 
         self.record_caught()
@@ -116,19 +115,21 @@ class StoredStepLog(StepLog):
         return ended
 
     def forget_failures(self) -> None:
-        """Remove the waits and calls whose failure has ended the run, so that a retry or replay repeats them."""
-        for step in filter(self.is_stored, self._raised):
-            self._patiently(partial(self._write, step, None))
+        """Remove the waits and calls whose failure has ended the run, so that a retry or replay repeats them.
+
+        They are removed with the outcome. Otherwise a crash before it would repeat them too.
+        """
+        failed = filter(self.is_stored, self._raised)
+        self.run.remove_steps(tuple(self._positions[step.name, step.number] for step in failed))
 
     def _write(
         self,
-        key: Step,
-        step: Step | None,
+        step: Step,
         transaction: Transaction | None = None,
         lease_ends: datetime | None = None,
     ) -> None:
         with self._lock:
-            position = self._positions.setdefault((key.name, key.number), self._next_position)
+            position = self._positions.setdefault((step.name, step.number), self._next_position)
             self._next_position = max(self._next_position, position + 1)
         self.run.store.effects.record_step(self.run.claim, position, step, transaction, lease_ends)
 

@@ -37,13 +37,11 @@ def decode_workflow(document: Mapping[str, Any]) -> Workflow | None:
     return workflow
 
 
-def step_update(position: int, step: Step | None, lease_ends: datetime | None) -> dict[str, Any]:
-    """Return the update that records or removes a step.
+def step_update(position: int, step: Step, lease_ends: datetime | None) -> dict[str, Any]:
+    """Return the update that records a step.
 
     It is not a pipeline, which would cost more with each earlier step. A step is progress, so crashes are counted anew.
     """
-    if step is None:
-        return {"$unset": {f"steps.{position}": ""}}
     fields = {f"steps.{position}": _step_document(step), "attempts": 0}
     return {"$set": fields if lease_ends is None else {**fields, "not_before": lease_ends}}
 

@@ -123,6 +123,8 @@ def _given(values: TransitionValues) -> dict[str, Any]:
         fields["result"] = {"$literal": values.result}
     if values.from_start:
         fields["steps"] = "$$REMOVE"
+    for position in values.failed_steps:
+        fields[f"steps.{position}"] = "$$REMOVE"
     if values.wait is not None:
         fields["waits_for"] = {"$literal": values.wait.target}
     if values.retry is not None:
