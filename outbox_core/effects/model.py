@@ -300,6 +300,16 @@ def task_bot_id(name: str) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Unique:
+    """How a call is merged into a stored task with the same `key`. A zero duration turns its option off."""
+
+    key: str
+    until_finished: bool = False
+    debounce: timedelta = timedelta(0)
+    debounce_max: timedelta = timedelta(0)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NewTask:
     """A call to be stored. `message` holds its arguments and options, which only the task's handler interprets.
 
@@ -308,6 +318,7 @@ class NewTask:
     revoked before it is stored. It takes over the id of a task that called `replace`, as does one that `replaces`.
 
     `members` are the chords' members that cannot succeed unless this call does. See `chords` for `chord_write`.
+    `launch_id` is the effect of the subscription that made the call.
     """
 
     tenant_id: str
@@ -324,11 +335,14 @@ class NewTask:
     members: tuple[Member, ...] = ()
     chord_write: ChordWrite | None = None
     key: OrderingKey | None = None
+    unique: Unique | None = None
+    launch_id: str = ""
     trace: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def delay(self, now: datetime) -> timedelta:
         """Return how long after `now` the task is due."""
-        return max(timedelta(0), self.due if isinstance(self.due, timedelta) else self.due - now)
+        least = self.unique.debounce if self.unique else timedelta(0)
+        return max(least, self.due if isinstance(self.due, timedelta) else self.due - now)
 
     @property
     def takes_over(self) -> bool:
@@ -359,10 +373,11 @@ class StoredCall:
 
 @dataclass(frozen=True, slots=True)
 class Enqueued:
-    """When tasks were created, and the ids of those that existed already."""
+    """When tasks were created, and the ids of those that existed already. `merged` maps a call's id to its task's."""
 
     at: datetime
     duplicates: frozenset[str] = frozenset()
+    merged: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

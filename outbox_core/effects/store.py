@@ -74,7 +74,8 @@ class EffectWriter(Protocol):
     def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> Enqueued:
         """Apply the tasks' writes to chords, then insert the tasks.
 
-        Existing ones are unchanged, unless they are taken over, and abort no transaction.
+        Existing ones are unchanged, unless they are taken over, and abort no transaction. Unique calls need a
+        transaction, and raise ContentionError if another one uses their key or a worker claims their task.
         """
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:

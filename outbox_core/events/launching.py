@@ -438,7 +438,7 @@ def _launch_task(runtime: Runtime, job: EventJob) -> Outcome:
         task = handler.call(effect.tenant_id, task_id, launch_arguments(subscription, job.event))
     except InvalidInputError as error:
         return Failed(str(error), definitive=True, error_class=type(error).__name__)
-    job.result.follow_ons.append(replace(task, trace=effect.trace))
+    job.result.follow_ons.append(replace(task, trace=effect.trace, launch_id=effect.effect_id))
     run = RunRecord(
         bot_id=task.bot_id, args=subscription.vars, started_at=now, finished_at=now, result={"task_id": task_id}
     )

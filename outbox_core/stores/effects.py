@@ -30,6 +30,7 @@ from outbox_core.stores.codec.chords import CHORDS, chord_key, decode_chord
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_created
 from outbox_core.stores.codec.transitions import DUE, FIRST_DATE, LAST_DATE, MALFORMED, NOW
 from outbox_core.stores.steps import StepWrites
+from outbox_core.stores.unique import UniqueWrites
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
@@ -97,7 +98,7 @@ class AuditedChange:
         return {**settled_detail(effect), **self.extra_detail, "operation": self.request.operation}
 
 
-class BaseEffectStore(StepWrites):
+class BaseEffectStore(StepWrites, UniqueWrites):
     """The methods of `EffectStore` that need only a read by filter and a transition by id."""
 
     def __init__(
@@ -183,8 +184,11 @@ class BaseEffectStore(StepWrites):
 
     def pause_due(self, sub_ids: Collection[str], limit: int) -> int:
         query = {"tenant_id": self._tenant, "state": State.PENDING.value, **DUE}
-        due = self._find(EFFECTS, query, ["sub_id"], hint="live", sort=_OLDEST_DUE, limit=limit, batch_size=limit + 1)
-        ids = [one["_id"] for one in due if isinstance(one.get("sub_id"), str) and one["sub_id"] in sub_ids]
+        fields = ["sub_id", "unique_key"]
+        due = self._find(EFFECTS, query, fields, hint="live", sort=_OLDEST_DUE, limit=limit, batch_size=limit + 1)
+        held = [one for one in due if isinstance(one.get("sub_id"), str) and one["sub_id"] in sub_ids]
+        locked = self._locked(held)
+        ids = [one["_id"] for one in held if one["_id"] not in locked]
         return self._move(states.PAUSE_DUE, ids, TransitionValues())
 
     def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:

@@ -17,7 +17,8 @@ from outbox_core.effects.hints import hint_queue, hint_tasks, hint_when
 from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.running import assigned, current_transaction
 from outbox_core.errors import InvalidInputError, OutboxError
-from outbox_core.events.transaction import OutboxTransaction
+from outbox_core.events.transaction import OutboxTransaction, retry_transaction
+from outbox_core.tasks.unique import resolve_results
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -99,15 +100,35 @@ def enqueue_tasks(
     tenant = store.tenant(tenant_ids[0])
     effects = tenant.effects if len(tenant_ids) == 1 else store.group(tenant_ids).effects
     if within is None:
-        return _enqueue_with_retries(tenant, effects, runtime, tasks)
+        enqueue = _enqueue_unique if any(task.unique for task in tasks) else _enqueue_with_retries
+        return enqueue(tenant, effects, runtime, tasks)
     if isinstance(within, OutboxTransaction):
         stored = effects.enqueue(tasks, within.transaction)
         within.on_commit(partial(hint_tasks, runtime, tasks, stored.at))
-        return stored.duplicates
-    with tenant.transactions.adopt(within) as transaction:
-        stored = effects.enqueue(tasks, transaction)
-    hint_when(runtime, transaction.has_ended, partial(hint_tasks, runtime, tasks, stored.at))
+    else:
+        with tenant.transactions.adopt(within) as transaction:
+            stored = effects.enqueue(tasks, transaction)
+        hint_when(runtime, transaction.has_ended, partial(hint_tasks, runtime, tasks, stored.at))
+    resolve_results(tasks, stored.merged)
     return stored.duplicates
+
+
+def _enqueue_unique(
+    tenant: TenantStore, effects: EffectWriter, runtime: Runtime, tasks: Sequence[NewTask]
+) -> frozenset[str] | None:
+    """Store the calls in a transaction of their own. The store recognizes one that is repeated."""
+    tries = 0
+
+    def write(opened: OutboxTransaction) -> Enqueued:
+        nonlocal tries
+        tries += 1
+        calls = tasks if tries == 1 else [replace(task, may_exist=True) for task in tasks]
+        return effects.enqueue(calls, opened.transaction)
+
+    stored = retry_transaction(tenant, runtime, write)
+    resolve_results(tasks, stored.merged)
+    hint_tasks(runtime, tasks, stored.at)
+    return None if tries > 1 and stored.duplicates else stored.duplicates
 
 
 def _enqueue_with_retries(

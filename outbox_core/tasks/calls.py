@@ -19,6 +19,7 @@ from outbox_core.tasks.routing import routed
 from outbox_core.tasks.serialization import EMBEDDED, encode_message, require_shallow
 from outbox_core.tasks.signatures import chord_members, walk
 from outbox_core.tasks.task import is_durable, outbox_of
+from outbox_core.tasks.unique import UNIQUE_OPTIONS, refuse_unique
 
 if TYPE_CHECKING:
     from outbox_core.effects.chords import Member
@@ -39,7 +40,7 @@ _PUBLISHING = (
 """Options for delivering a message to the broker, which a stored call does not need."""
 
 _KNOWN = frozenset({
-    *_REQUEST_FIELDS, *_FOLLOW_ONS, *_PUBLISHING,
+    *_REQUEST_FIELDS, *_FOLLOW_ONS, *_PUBLISHING, *UNIQUE_OPTIONS,
     "task_id", "tenant", "countdown", "eta", "expires", "retries", "headers", "time_limit", "soft_time_limit", "queue",
     "priority", "serializer", "add_to_parent", "result_cls", "task_type", "ordering_key", "chord", "durable",
 })  # fmt: skip
@@ -58,15 +59,22 @@ class ChordResults(NamedTuple):
     chord_id: str
 
 
-def build_call(task: DurableTask, tenant: object, args: Any, kwargs: Any, options: Mapping[str, Any]) -> NewTask:
-    """Validate and serialize a call, sending `before_task_publish`. Raises InvalidInputError naming the task."""
+def build_call(
+    task: DurableTask, tenant: object, args: Any, kwargs: Any, options: Mapping[str, Any], *, chosen_id: bool = False
+) -> NewTask:
+    """Validate and serialize a call, sending `before_task_publish`. Raises InvalidInputError naming the task.
+
+    With `chosen_id`, the caller may wait for the call's `task_id`, so it is not merged into another task.
+    """
     try:
-        return _build(task, require_id(as_id(tenant), "tenant"), args or (), kwargs or {}, options)
+        return _build(task, require_id(as_id(tenant), "tenant"), args or (), kwargs or {}, options, chosen_id=chosen_id)
     except InvalidInputError as error:
         raise InvalidInputError(f"task {task.name}: {error}") from None
 
 
-def _build(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Mapping[str, Any]) -> NewTask:
+def _build(
+    task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Mapping[str, Any], *, chosen_id: bool
+) -> NewTask:
     if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):
         raise InvalidInputError("args must be a list or tuple, and kwargs a dict")
     options = _checked(task, tenant_id, args, kwargs, given)
@@ -77,6 +85,8 @@ def _build(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Map
     if options.get("chord"):
         embedded["chord"] = options["chord"]
     key = _ordering_key(task, args, kwargs, options)
+    merging = task.outbox_unique.for_call(options, chosen_id=chosen_id)
+    unique = merging.unique(task.name, args, kwargs, key) if merging else None
     if args and isinstance(args[0], ChordResults):
         request[RESULTS_OF] = args[0].chord_id
         args = (None, *args[1:])
@@ -105,6 +115,7 @@ def _build(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Map
             message=message,
             queue=task.outbox_flow.stored_queue(options["queue"], bot_id),
             key=key,
+            unique=unique,
             rank=_rank(task.app, options.get("priority", 0)),
             retries=_count("retries", options.get("retries", 0), 2**31),
             due=due,
@@ -154,7 +165,10 @@ def check_follow_ons(app: Any, tenant_id: str, given: Any) -> None:
         if is_durable(task):
             checked = _checked(task, tenant_id, signature["args"], signature["kwargs"], {**options, "chain": None})
             _request(checked, _due(checked))
+            task.outbox_unique.for_call(checked, chosen_id="task_id" in checked)
         else:
+            if task is not None:
+                refuse_unique(task.name, task, options)
             check_follow_ons(app, tenant_id, options.get("link"))
             check_follow_ons(app, tenant_id, options.get("link_error"))
 

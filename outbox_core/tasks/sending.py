@@ -22,6 +22,7 @@ from outbox_core.tasks.selection import is_selected
 from outbox_core.tasks.serialization import read_headers
 from outbox_core.tasks.signatures import FOLLOW_ON_OPTIONS, with_tenant
 from outbox_core.tasks.task import calling_task, current_attempt, is_durable, outbox_of, remote_task
+from outbox_core.tasks.unique import expect_merge, refuse_unique
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -63,6 +64,7 @@ def send_task(
             raise InvalidInputError(f"task {name} cannot join a transaction, because it is not durable")
         if options.get("ordering_key") is not None:
             raise InvalidInputError(f"task {name} cannot have an ordering key, because it is not durable")
+        refuse_unique(name, options.get("task_type"), options)
         if canvas is None:
             return publish(name, args, kwargs, *rest, **options)
     options = {**dict(zip(_POSITIONAL[: len(rest)], rest, strict=True)), **options}
@@ -121,16 +123,25 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
     if tenant is None:
         tenant = current_tenant.get()
     needs_reply = _address_reply(app, task.backend, options)
-    call = build_call(task, tenant, args, kwargs, options)
+    call = build_call(task, tenant, args, kwargs, options, chosen_id=options.get("task_id") is not None)
+    result = (options.get("result_cls") or task.AsyncResult)(call.task_id)
+    if call.unique:
+        if needs_reply:
+            raise InvalidInputError(
+                f"task {task.name}: the result backend rpc replies to one caller, so calls cannot be merged; "
+                "set ignore_result=True, or use another backend"
+            )
+        expect_merge(result)
     if needs_reply:
         _declare_reply_queue(app, task.backend, call.task_id)
     duplicates = store_calls(app, [call], session)
     if signals.after_task_publish.receivers and not task.name.startswith("outbox."):
         _send_after_publish(task, call, args, kwargs)
-    result = _result(app, options.get("result_cls") or task.AsyncResult, call.task_id, options)
+    _register(app, result, options)
     if call.may_exist and isinstance(task.backend, OutboxBackend):  # Another tenant may have chosen the same id.
         result.backend = task.backend.for_tenant(call.tenant_id)
-    result.duplicate = _is_duplicate(call, duplicates)
+    if not call.unique:
+        result.duplicate = _is_duplicate(call, duplicates)
     if app.conf.task_send_sent_event and not result.duplicate and not task.name.startswith("outbox."):
         send_sent_event(task, call, args, kwargs, options)
     return result
@@ -157,7 +168,7 @@ def _defer(canvas: Canvas, message: Message) -> Any:
     if _address_reply(app, app.backend, options):
         _declare_reply_queue(app, app.backend, options["task_id"])
     canvas.messages.append(Message(message.name, message.args, message.kwargs, options, message.publish))
-    return _result(app, options.get("result_cls") or app.AsyncResult, options["task_id"], options)
+    return _register(app, (options.get("result_cls") or app.AsyncResult)(options["task_id"]), options)
 
 
 def _inherit(app: Any, options: dict[str, Any]) -> None:
@@ -186,8 +197,7 @@ def _declare_reply_queue(app: Any, backend: Any, task_id: str) -> None:
         backend.on_task_call(producer, task_id)
 
 
-def _result(app: Any, result_class: Callable[[str], Any], task_id: str, options: dict[str, Any]) -> Any:
-    result = result_class(task_id)
+def _register(app: Any, result: Any, options: dict[str, Any]) -> Any:
     result.ignored = options.get("ignore_result")
     parent = calling_task(app)
     if parent and options.get("add_to_parent", True):

@@ -20,6 +20,7 @@ from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.effects.running import acting_for, assigned, current_tenant, current_transaction
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
+from outbox_core.tasks.unique import UNIQUE_OPTIONS, UniqueOptions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,8 +56,8 @@ class _Default(cached_property[_T]):
 class DurableTask(Task):
     """A task that is stored when it is called, and kept until it has finished.
 
-    `apply_async` also takes `tenant`, `session` and `ordering_key`. With `transactional=True`, writes through
-    `self.transaction` commit exactly once. See docs/reference/tasks.md.
+    `apply_async` also takes `tenant`, `session`, `ordering_key` and the options of unique calls. With
+    `transactional=True`, writes through `self.transaction` commit exactly once. See docs/reference/tasks.md.
     """
 
     transactional = False
@@ -64,7 +65,12 @@ class DurableTask(Task):
     per_tenant = False
     ordering_key: Any = None
     on_dead_letter = "block"
+    unique_key: Any = None
+    unique_until = "started"
+    debounce: Any = None
+    debounce_max: Any = None
     outbox_flow = NO_FLOW
+    outbox_unique = UniqueOptions()
     outbox_async = False
 
     def __new__(cls, *_args: Any, **_kwargs: Any) -> Self:
@@ -85,6 +91,8 @@ class DurableTask(Task):
                 ordering_key=cls.ordering_key,
                 on_dead_letter=cls.on_dead_letter,
             )
+            if not str(cls.name).startswith("outbox."):  # An annotation may match every task.
+                cls.outbox_unique = UniqueOptions(*(getattr(cls, name) for name in UNIQUE_OPTIONS))
         except InvalidInputError as error:
             raise ConfigurationError(f"task {cls.name}: {error}") from None
         for name in ("max_attempts", "backoff"):

@@ -134,7 +134,14 @@ def test_old_and_new_workers_share_the_load_through_the_schema_change(site):
 
     with site.load(send) as expected:
         site.progress()
-        assert site.run("outbox", "schema", "--json")["applied"] == ["queues", "activity", "flow", "chords", "results"]
+        assert site.run("outbox", "schema", "--json")["applied"] == [
+            "queues",
+            "activity",
+            "flow",
+            "chords",
+            "results",
+            "unique",
+        ]
         site.progress()
         new_worker = psutil.Process(site.worker().pid)
         site.beat()

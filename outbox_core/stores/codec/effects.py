@@ -163,6 +163,8 @@ def task_document(task: NewTask, now: datetime, revocations: Container[object], 
     }
     if task.key:
         document |= task.key.fields(position)
+    if task.unique:
+        document["unique_key"] = task.unique.key
     if task.members:
         document["members"] = [list(member) for member in task.members]
     if any(key in revocations for key in task.revocation_keys()):

@@ -105,7 +105,7 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
         fields |= _reclaim(values)
     fields |= _given(values)
     if edge.attempts is Attempts.RESET:
-        fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE"}
+        fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
     if edge.remembered:
         fields["history"] = _history(edge, values)
     return [{"$set": fields}]

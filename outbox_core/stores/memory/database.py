@@ -42,6 +42,7 @@ TIME_TO_LIVE = {
     "runs": ("finished_at", RUN_TTL, None),
     "chords": ("expires_at", timedelta(0), None),
     "results": ("expires_at", timedelta(0), None),
+    "unique_keys": ("at", DONE_TTL, None),
 }
 """The timestamp field, retention period and required state of each TTL index."""
 
@@ -185,6 +186,10 @@ class MemoryDatabase:
         for written in transaction.writes:
             self._holders.pop(written, None)
 
+    def is_locked(self, collection: str, key: Hashable) -> bool:
+        """Return whether an open transaction has written a document."""
+        return (collection, key) in self._holders
+
     def _require_free(self, table: str, key: Hashable, transaction: MemoryTransaction | None) -> None:
         """Raise if another transaction has locked the key or written it since this one's snapshot."""
         holder = self._holders.get((table, key))
@@ -240,6 +245,11 @@ class MemoryTransaction:
         if (table, key) in self.writes:
             return self.writes[table, key]
         return self._snapshot.get(table, {}).get(key)
+
+    def documents(self, collection: str) -> Table:
+        """Return the documents that the transaction sees, by `_id`."""
+        written = {key: value for (table, key), value in self.writes.items() if table == collection}
+        return {**self._snapshot.get(collection, {}), **written}
 
     def wrote(self, table: str, key: Hashable) -> bool:
         """Return whether this transaction wrote the key."""

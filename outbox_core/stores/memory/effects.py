@@ -103,6 +103,7 @@ class MemoryEffectStore(BaseEffectStore):
             for task in tasks:
                 if task.chord_write is not None:
                     self._write_chord(task.chord_write, now, opened)
+            tasks, merged = self._merge(tasks, now, transaction)
             revocations = self._database.documents("revocations")
             for task in without_needless_checks(tasks):
                 document = storable_document(task_document(task, now, revocations, self._position(task, opened)))
@@ -114,7 +115,7 @@ class MemoryEffectStore(BaseEffectStore):
                     duplicates.add(task.task_id)
         if parts := self._parts_of_duplicates(tasks, duplicates):
             self.enqueue(parts, transaction)
-        return Enqueued(now, frozenset(duplicates))
+        return Enqueued(now, frozenset(duplicates), merged)
 
     def _pass_on_flag(self, replaced: Document | None, opened: MemoryTransaction | None) -> None:
         """Move a replaced task's `key_changed` flag to the next effect of its key."""
@@ -163,6 +164,8 @@ class MemoryEffectStore(BaseEffectStore):
             now = self._database.clock.now()
             self._database.expire(now)
             due = self._select(self._due_filter(queue, suspects=suspects), CLAIM_ORDER)
+            locked = self._locked(due)
+            due = [document for document in due if document["_id"] not in locked]
             if reserved is not None:
                 permitted = ids_of(reserved.rows) if now < reserved.at + CLAIM_ARRIVAL else []
                 due = [document for document in due if document["_id"] in permitted]
@@ -456,6 +459,22 @@ class MemoryEffectStore(BaseEffectStore):
                 return False
             self._database.put(EFFECTS, storable_document(updated(effect, update, now)), opened)
         return True
+
+    def _find_in(
+        self, transaction: Transaction | None, collection: str, query: Mapping[str, Any], *_mongo_options: object
+    ) -> Sequence[Document]:
+        documents = (inside(transaction) or self._database).documents(collection)
+        return select(documents, query, self._database.clock.now())
+
+    def _set_in(self, transaction: Transaction | None, collection: str, changes: Sequence[Mapping[str, Any]]) -> None:
+        opened = inside(transaction)
+        for fields in changes:
+            stored = self._database.get(collection, fields["_id"], opened) or {}
+            self._database.put(collection, storable_document({**stored, **fields}), opened)
+
+    def _locked(self, effects: Iterable[Mapping[str, Any]]) -> Sequence[Any]:
+        ids = [effect["_id"] for effect in effects if effect.get("unique_key")]
+        return [effect_id for effect_id in ids if self._database.is_locked(EFFECTS, effect_id)]
 
     def _read_limiter(self, key: str) -> Limiter:
         return MemoryLimiters(self._database).read(key)

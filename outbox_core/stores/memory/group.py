@@ -79,7 +79,8 @@ class MemoryGroup:
 
     def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> Enqueued:
         stored = [self._store_of(task.tenant_id).enqueue([task], transaction) for task in tasks]
-        return Enqueued(stored[0].at, frozenset().union(*(one.duplicates for one in stored)))
+        merged = {call_id: task_id for one in stored for call_id, task_id in one.merged.items()}
+        return Enqueued(stored[0].at, frozenset().union(*(one.duplicates for one in stored)), merged)
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
         return [task for store in self._stores.values() for task in store.effects.revoke(task_ids)]

@@ -44,7 +44,7 @@ _APPLICATION = {
     "insert": "board_events lifecycle_outbox run_audit trigger_cursors",
     "update": "pauses",  # A new subscription locks the pauses that apply to it.
     "insert update": "event_sequences lifecycle_sequences trigger_effects chords ordering_keys revocations "
-    "boards board_cards",
+    "boards board_cards unique_keys",
     "insert update remove": "trigger_subscriptions schedules results",
 }
 _WORKER = {

@@ -11,9 +11,10 @@ from outbox_core.effects.limits import BURST_S, ROW_FIELDS, Limiter, Permit
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.transitions import NOW
-from outbox_core.stores.effects import BY_ID, CLAIM_ORDER
+from outbox_core.stores.effects import BY_ID
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, server_now
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.locks import claimable
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -60,10 +61,9 @@ class MongoLimiters:
                     later = {**query, "tenant_id": {"$gt": after, "$nin": list(paused), **_IS_ID}}
                     first = self._effects.find_one(later, ["tenant_id"], sort=[("tenant_id", 1)], hint="queued")
                     tenant_id = None if first is None else first["tenant_id"]
-            if tenant_id is None:
-                return []
-            found = self._effects.find({**query, "tenant_id": tenant_id}, ROW_FIELDS).sort(CLAIM_ORDER).hint("queued")
-            return list(found.limit(limit).batch_size(limit))
+        if tenant_id is None:
+            return []
+        return claimable(self._effects, {**query, "tenant_id": tenant_id}, dict.fromkeys(ROW_FIELDS, 1), limit)
 
     def grant(self, key: str, request: PermitRequest) -> Limiter:
         with translated():

@@ -20,7 +20,7 @@ from pymongo.errors import DuplicateKeyError, OperationFailure
 from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.effects.limits import LIMITER_TTL
 from outbox_core.effects.model import BOARD, TASK
-from outbox_core.effects.states import LIVE, State
+from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.errors import ConfigurationError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.mongo.client import NOT_A_REPLICA_SET
@@ -360,6 +360,27 @@ _RESULTS = (
     Collection(name="results", indexes=(_index("result_ttl", "expires_at", expireAfterSeconds=0),), of_tenant=False),
 )
 
+_UNIQUE = (
+    Collection(
+        name="trigger_effects",
+        # The unfinished tasks of a unique key.
+        indexes=(
+            _index(
+                "by_unique_key",
+                "tenant_id",
+                "unique_key",
+                partialFilterExpression={
+                    "unique_key": {"$gt": ""},
+                    "state": {"$in": [state.value for state in UNFINISHED]},
+                },
+            ),
+        ),
+    ),
+    Collection(
+        name="unique_keys", indexes=(_index("key_ttl", "at", expireAfterSeconds=int(DONE_TTL.total_seconds())),)
+    ),
+)
+
 STEPS = (
     Step(number=1, name="log", collections=_LOG),
     Step(number=2, name="drain", collections=_DRAIN),
@@ -374,6 +395,7 @@ STEPS = (
     Step(number=11, name="flow", collections=_FLOW),
     Step(number=12, name="chords", collections=_CHORDS),
     Step(number=13, name="results", collections=_RESULTS),
+    Step(number=14, name="unique", collections=_UNIQUE),
 )
 
 

@@ -14,7 +14,7 @@ from outbox_core.boards.model import Board, Card
 from outbox_core.common.limits import Limits
 from outbox_core.effects.chords import CHECK, ChordStarted
 from outbox_core.effects.flow import OrderingKey
-from outbox_core.effects.model import NewTask
+from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.events.store import JOURNAL_ITEMS
 from outbox_core.events.subscribing import add_subscription
@@ -165,7 +165,7 @@ def test_the_indexes_of_what_is_busy_hold_nothing_that_is_not(databases: Databas
         "_id_": 32,
         "live": 2,
         "queued": 2,
-        **dict.fromkeys(("paused", "blocked", "ordered", "key_held", "key_changed", "by_task_id"), 0),
+        **dict.fromkeys(("paused", "blocked", "ordered", "key_held", "key_changed", "by_task_id", "by_unique_key"), 0),
         "done_ttl": 20,
         "done": 20,
         "dead": 10,
@@ -233,6 +233,10 @@ def test_running_everything_makes_nothing_that_no_step_made(mongo_harness: Mongo
     store.effects.enqueue([NewTask(tenant_id="acme", task_id="t", bot_id="task", message="{}", key=OrderingKey("k"))])
     started = ChordStarted("c", "{}", ["t"])
     store.effects.enqueue([NewTask(tenant_id="acme", task_id="c", bot_id=CHECK, message="{}", chord_write=started)])
+    with store.transactions.begin() as transaction:
+        unique = NewTask(tenant_id="acme", task_id="u", bot_id="task", message="{}", unique=Unique(key="k"))
+        store.effects.enqueue([unique], transaction)
+        transaction.commit()
     mongo_harness.store.results.put("key", "{}", None)
     mongo_harness.store.metrics.add({("settled", "done"): 1.0})
     mongo_harness.store.metrics.raised([Raised(alarm="dead_event", subject="acme", text="it broke")])

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from pymongo import UpdateOne
+
+from outbox_core.errors import InvariantError
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
 from outbox_core.stores.effects import BY_ID, BaseEffectStore
 from outbox_core.stores.mongo.client import LOCAL
 from outbox_core.stores.mongo.documents import decode_leniently, raw
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.locks import locked_ids
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from pymongo.collection import Collection
     from pymongo.database import Database
 
     from outbox_core.common.limits import Limits
@@ -84,3 +89,33 @@ class EffectCollections(BaseEffectStore):
             return (
                 self._effects.update_one(query, update, hint=BY_ID, session=session_of(transaction)).matched_count > 0
             )
+
+    def _find_in(
+        self,
+        transaction: Transaction | None,
+        collection: str,
+        query: Mapping[str, Any],
+        fields: Sequence[str],
+        index: str,
+    ) -> Sequence[Mapping[str, Any]]:
+        with translated():
+            return list(_of(transaction, collection).find(query, fields, hint=index, session=session_of(transaction)))
+
+    def _set_in(self, transaction: Transaction | None, collection: str, changes: Sequence[Mapping[str, Any]]) -> None:
+        writes = [
+            UpdateOne({"_id": one["_id"], "tenant_id": one["tenant_id"]}, {"$set": one}, upsert=True, hint=BY_ID)
+            for one in changes
+        ]
+        if writes:
+            with translated():
+                _of(transaction, collection).bulk_write(writes, session=session_of(transaction))
+
+    def _locked(self, effects: Iterable[Mapping[str, Any]]) -> Sequence[Any]:
+        return list(locked_ids(self._effects, self._tenants, effects))
+
+
+def _of(transaction: Transaction | None, collection: str) -> Collection[dict[str, Any]]:
+    if transaction is None:
+        raise InvariantError("a unique call needs a transaction")
+    documents: Collection[dict[str, Any]] = transaction.database[collection]
+    return documents

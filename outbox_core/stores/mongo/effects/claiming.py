@@ -25,6 +25,7 @@ from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.locks import claimable
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -123,10 +124,7 @@ class Claiming(EffectCollections):
     def _candidates(self, limit: int, queue: str, *, suspects: bool) -> list[dict[str, Any]]:
         """Return a queue's due pending effects in order, with the server time."""
         query = self._due_filter(queue, suspects=suspects)
-        fields = {"runs_alone": 1, "now": NOW}
-        with translated():
-            found = self._effects.find(query, fields).sort(CLAIM_ORDER).hint("queued")
-            return list(found.limit(limit).batch_size(limit))
+        return claimable(self._effects, query, {"runs_alone": 1, "now": NOW}, limit)
 
     def _claim_filter(self, chosen: Sequence[Any], read_at: datetime) -> dict[str, Any]:
         found = edge_filter(states.CLAIM, self._tenants, chosen)

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import NewTask
 
 _BY_ID = {"_id": 1}
+_HEAD = {"id": {"$first": "$_id"}, "queue": {"$first": "$queue"}, "unique_key": {"$first": "$unique_key"}}
 
 
 class Ordering(EffectCollections):
@@ -53,15 +54,18 @@ class Ordering(EffectCollections):
             pipeline: list[dict[str, Any]] = [
                 {"$match": {"tenant_id": self._tenant, "ordering_key": {"$in": keys}, "state": State.BLOCKED.value}},
                 {"$sort": {"ordering_key": 1, "position": 1, "_id": 1}},
-                {"$group": {"_id": "$ordering_key", "id": {"$first": "$_id"}, "queue": {"$first": "$queue"}}},
+                {"$group": {"_id": "$ordering_key", **_HEAD}},
             ]
             heads = list(effects.aggregate(pipeline, session, hint="ordered", batchSize=limit + 1)) if keys else []
+        locked = self._locked({**one, "_id": one["id"]} for one in heads)
+        postponed = [one["_id"] for one in heads if one["id"] in locked]  # Their flags stay for the sweep.
+        heads = [one for one in heads if one["id"] not in locked]
         update = edge_update(UNBLOCK, TransitionValues())
         writes = [UpdateOne(edge_filter(UNBLOCK, self._tenant, [one["id"]]), update, hint=_BY_ID) for one in heads]
         held = write_unless_duplicate(self._effects, writes)
-        self._clear_flags(changed)
+        self._clear_flags([one for one in changed if one.get("ordering_key") not in postponed])
         queues = frozenset(str(one["queue"] or "") for index, one in enumerate(heads) if index not in held)
-        return Unblocked(queues, more=len(changed) == limit)
+        return Unblocked(queues, more=len(changed) == limit and not postponed)
 
     def _clear_flags(self, changed: Sequence[Mapping[str, Any]]) -> None:
         """Clear the flags that were read. An effect that has moved on since then has set its flag again."""

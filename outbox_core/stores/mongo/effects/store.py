@@ -54,13 +54,14 @@ class MongoEffectStore(Claiming, Settling, Ordering, Operations):
         if any(task.chord_write for task in tasks):
             _write_chords(database, tasks, now, session)
             tasks = without_needless_checks(tasks)
+        tasks, merged = self._merge(tasks, now, transaction)
         duplicates: set[str] = set()
         size = self._limits.command_rows
         for start in range(0, len(tasks), size):
             duplicates |= self._insert_tasks(database, tasks[start : start + size], now, session)
         if parts := self._parts_of_duplicates(tasks, duplicates):
             self.enqueue(parts, transaction)
-        return Enqueued(now, frozenset(duplicates))
+        return Enqueued(now, frozenset(duplicates), merged)
 
     def _insert_tasks(
         self, database: Database[dict[str, Any]], tasks: Sequence[NewTask], now: datetime, session: ClientSession | None

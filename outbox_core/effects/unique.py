@@ -1,0 +1,45 @@
+"""How the calls of one unique key become one task.
+
+The stores apply `merged_fields` in the call's transaction. That write conflicts with the task's claim, so the task
+starts either after the commit or not as this call's run.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from outbox_core.effects.model import NewTask, Unique
+
+
+def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> dict[str, Any]:
+    """Return the fields of a waiting task that a further call changes. The count makes it always a write."""
+    fields: dict[str, Any] = {"merged_calls": waiting.get("merged_calls", 0) + 1, "updated_at": now}
+    expires = _expiry(call.message, now)
+    if unique.debounce:
+        quiet = now + unique.debounce
+        if unique.debounce_max:
+            quiet = min(quiet, waiting["created_at"] + unique.debounce_max)
+        requested = now + replace(call, unique=None).delay(now)
+        fields["not_before"] = max(waiting["not_before"], quiet, requested)
+        fields["message"] = _expiring(call.message, expires) if expires else call.message
+    elif (earlier := _expiry(waiting["message"], waiting["created_at"])) and (expires is None or expires > earlier):
+        fields["message"] = _expiring(waiting["message"], expires)
+    return fields
+
+
+def _expiry(message: str, created_at: datetime) -> datetime | None:
+    stored = json.loads(message).get("expires")
+    if isinstance(stored, float):
+        return created_at + timedelta(seconds=stored)
+    return datetime.fromisoformat(stored) if stored else None
+
+
+def _expiring(message: str, expires: datetime | None) -> str:
+    fields = {**json.loads(message), "expires": expires.isoformat() if expires else None}
+    return json.dumps(fields, separators=(",", ":"))

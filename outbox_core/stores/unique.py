@@ -1,0 +1,156 @@
+"""Merging unique and debounced calls into stored tasks, as MongoDB and the in-memory store share it.
+
+Each call writes its key's document in `unique_keys`, so two transactions with one key conflict and never both add a
+task. No index is unique, and only its state decides whether a task takes further calls: workers free nothing.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from dataclasses import replace
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, cast
+
+from outbox_core.common.ids import join_key, task_key
+from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.unique import merged_fields
+from outbox_core.stores.codec.effects import EFFECTS, RUNS, task_document
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.model import NewTask, Unique
+
+    Document = Mapping[str, Any]
+
+UNIQUE_KEYS = "unique_keys"
+UNIQUE_INDEX = "by_unique_key"
+
+_RECEIPTS = 100
+"""A key remembers this many writes, so that one that is repeated after a lost response changes nothing."""
+
+_STARTED = ("attempts", "retries", "waiting_since", "waits_for", "steps")
+"""A waiting task that has none of these will run from its beginning, for the first time or after a release."""
+
+_FIELDS = ["tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls"]
+
+
+class UniqueWrites(ABC):
+    """The part of `enqueue` that merges calls. On MongoDB it needs a transaction."""
+
+    _tenants: str | dict[str, Any]
+
+    @abstractmethod
+    def _find_in(
+        self, transaction: Transaction | None, collection: str, query: Document, fields: Sequence[str], index: str, /
+    ) -> Sequence[Document]:
+        """Return the documents that match a filter, as a transaction sees them."""
+
+    @abstractmethod
+    def _set_in(self, transaction: Transaction | None, collection: str, changes: Sequence[Document]) -> None:
+        """Set the fields of the documents with these ids and tenants, and create those that are missing."""
+
+    @abstractmethod
+    def _locked(self, effects: Iterable[Document]) -> Sequence[Any]:
+        """Return the ids of the unique tasks that an open transaction holds. A grouped write leaves them out."""
+
+    def _merge(
+        self, tasks: Sequence[NewTask], now: datetime, transaction: Transaction | None
+    ) -> tuple[Sequence[NewTask], dict[str, str]]:
+        """Return the tasks that remain to be inserted, and for each merged call's id that of its task."""
+        by_key = self._by_key(tasks, transaction)
+        if not by_key:
+            return tasks, {}
+        query = {"_id": {"$in": list(by_key)}, "tenant_id": self._tenants}
+        keys = {one["_id"]: one for one in self._find_in(transaction, UNIQUE_KEYS, query, ["receipts"], "_id_")}
+        unfinished = self._unfinished(by_key, transaction)
+        merged: dict[str, str] = {}
+        inserts: dict[str, NewTask] = {}
+        key_changes = []
+        task_changes = []
+        for key, calls in by_key.items():
+            receipts = keys.get(key, {}).get("receipts", [])
+            write_id = sha256(" ".join(call.task_id for call in calls).encode()).hexdigest()[:32]
+            if task_id := dict(receipts).get(write_id):
+                merged |= {call.task_id: task_id for call in calls}
+                continue
+            # The strictest call decides, because all of them go to one task.
+            may_have_started = all(_unique(call).until_finished for call in calls)
+            stored = next((one for one in unfinished[key] if may_have_started or _waits(one)), None)
+            if stored is None:
+                task_id = calls[0].task_id
+                inserts[task_id] = _combined(calls, now)
+            else:
+                task_id = stored["event_id"]
+                if _waits(stored):  # A write to a running task would abort its transaction, or delay its outcome.
+                    task_changes.append(_changes(stored, calls, now))
+            merged |= {call.task_id: task_id for call in calls if call.task_id != task_id}
+            receipts = [*receipts, [write_id, task_id]][-_RECEIPTS:]
+            key_changes.append({"_id": key, "tenant_id": calls[0].tenant_id, "receipts": receipts, "at": now})
+        self._set_in(transaction, UNIQUE_KEYS, key_changes)
+        self._set_in(transaction, EFFECTS, task_changes)
+        self._set_in(transaction, RUNS, _launch_results(tasks, merged))
+        remaining = [task for task in tasks if task.task_id not in merged]
+        return [inserts.get(task.task_id, task) for task in remaining], merged
+
+    def _by_key(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> dict[str, list[NewTask]]:
+        """Group the unique calls. One whose id is stored already is a duplicate of that task, so it is left out."""
+        calls = {task_key(task.tenant_id, task.task_id): task for task in tasks if task.unique}
+        if ids := [key for key, call in calls.items() if call.may_exist]:
+            query = {"_id": {"$in": ids}, "tenant_id": self._tenants}
+            for stored in self._find_in(transaction, EFFECTS, query, ["_id"], "_id_"):
+                del calls[stored["_id"]]
+        by_key = defaultdict(list)
+        for call in calls.values():
+            by_key[join_key(call.tenant_id, _unique(call).key)].append(call)
+        return by_key
+
+    def _unfinished(
+        self, by_key: Mapping[str, Sequence[NewTask]], transaction: Transaction | None
+    ) -> dict[str, list[Document]]:
+        """Return each key's unfinished tasks that are not revoked, newest first."""
+        query = {
+            "tenant_id": self._tenants,
+            "unique_key": {"$in": [_unique(calls[0]).key for calls in by_key.values()], "$gt": ""},
+            "state": {"$in": [state.value for state in UNFINISHED]},
+            "revoked": {"$ne": True},
+        }
+        found = self._find_in(transaction, EFFECTS, query, [*_FIELDS, *_STARTED], UNIQUE_INDEX)
+        unfinished = defaultdict(list)
+        for task in sorted(found, key=lambda task: task["created_at"], reverse=True):
+            unfinished[join_key(task["tenant_id"], task["unique_key"])].append(task)
+        return unfinished
+
+
+def _unique(call: NewTask) -> Unique:
+    return cast("Unique", call.unique)
+
+
+def _waits(task: Document) -> bool:
+    return task["state"] != State.CLAIMED and not any(task.get(name) for name in _STARTED)
+
+
+def _changes(task: Document, calls: Sequence[NewTask], now: datetime) -> Document:
+    changes = {"_id": task["_id"], "tenant_id": task["tenant_id"]}
+    for call in calls:
+        changes |= merged_fields({**task, **changes}, call, _unique(call), now)
+    return changes
+
+
+def _launch_results(tasks: Sequence[NewTask], merged: Mapping[str, str]) -> list[Document]:
+    """Make the run records of launches name the tasks that their calls were merged into."""
+    return [
+        {"_id": task.launch_id, "tenant_id": task.tenant_id, "result": {"task_id": merged[task.task_id]}}
+        for task in tasks
+        if task.launch_id and task.task_id in merged
+    ]
+
+
+def _combined(calls: Sequence[NewTask], now: datetime) -> NewTask:
+    """Return the first call, with the others merged into it."""
+    document = task_document(calls[0], now, (), 0)
+    document |= _changes(document, calls[1:], now)
+    return replace(calls[0], message=document["message"], due=document["not_before"])

@@ -1,0 +1,123 @@
+"""The options `unique_key`, `unique_until`, `debounce` and `debounce_max`, and the results of merged calls."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
+
+from outbox_core.common.ids import as_id
+from outbox_core.common.limits import as_duration
+from outbox_core.common.user_code import require_synchronous
+from outbox_core.effects.model import Unique
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from outbox_core.effects.flow import OrderingKey
+    from outbox_core.effects.model import NewTask
+
+UNIQUE_OPTIONS = ("unique_key", "unique_until", "debounce", "debounce_max")
+
+_AWAITED_BY = ("link", "link_error", "chain", "chord", "group_id")
+
+_unresolved: WeakValueDictionary[str, Any] = WeakValueDictionary()
+"""The results of unique calls that have not been written yet, as in a batch, by the calls' generated ids."""
+
+
+@dataclass(frozen=True, slots=True)
+class UniqueOptions:
+    """The options of a task, or those of one call. Raises InvalidInputError if one is invalid."""
+
+    unique_key: Any = None
+    unique_until: Any = "started"
+    debounce: Any = None
+    debounce_max: Any = None
+
+    def __post_init__(self) -> None:
+        if callable(self.unique_key):
+            require_synchronous(self.unique_key, "unique_key", InvalidInputError)
+        else:
+            _key_text(self.unique_key)
+        if self.unique_until not in ("started", "finished"):
+            raise InvalidInputError(f'unique_until: {self.unique_until!r:.80} must be "started" or "finished"')
+        debounce = _duration(self.debounce, "debounce")
+        longest = _duration(self.debounce_max, "debounce_max")
+        if self.debounce_max is not None and (self.debounce is None or longest < debounce):
+            raise InvalidInputError("debounce_max: needs debounce, and must not be shorter than it")
+        if debounce and self.unique_until == "finished":
+            raise InvalidInputError('debounce: unique_until="finished" would drop the latest arguments; remove one')
+
+    def for_call(self, options: Mapping[str, Any], *, chosen_id: bool) -> UniqueOptions | None:
+        """Apply a call's options. Returns None if it must be a task of its own, because something waits for its id."""
+        given = {name: options[name] for name in UNIQUE_OPTIONS if name in options}
+        if chosen_id or any(options.get(name) for name in _AWAITED_BY):
+            if given:
+                raise InvalidInputError(
+                    f"{next(iter(given))}: a call with a task_id or links, or in a chain, group or chord, "
+                    "cannot be merged with others; remove the option"
+                )
+            return None
+        applied = replace(self, **given) if given else self
+        if "unique_until" in given and applied.unique_key is None and not applied.debounce:
+            raise InvalidInputError("unique_until: needs unique_key")
+        return applied
+
+    def unique(self, name: str, args: Any, kwargs: Any, ordering_key: OrderingKey | None) -> Unique | None:
+        """Return how a call of the named task is merged, or None if it has no key."""
+        if self.unique_key is None and not self.debounce:
+            return None
+        key = _key_text(self.unique_key(*args, **kwargs) if callable(self.unique_key) else self.unique_key)
+        debounce = _duration(self.debounce, "debounce")
+        if not key and (self.unique_key is not None or not debounce):
+            return None
+        scoped = json.dumps([name, key, ordering_key.name if ordering_key else None])
+        return Unique(
+            key=sha256(scoped.encode()).hexdigest()[:32],
+            until_finished=self.unique_until == "finished",
+            debounce=debounce,
+            debounce_max=_duration(self.debounce_max, "debounce_max"),
+        )
+
+
+def _key_text(value: object) -> str:
+    text = as_id(value)
+    if not isinstance(text, str | None):
+        raise InvalidInputError(f"unique_key: a key must be a string, int, UUID or ObjectId, not {value!r:.80}")
+    return text or ""
+
+
+def _duration(value: Any, name: str) -> timedelta:
+    if value is None or (value in (0, timedelta(0)) and value is not False):
+        return timedelta(0)
+    return as_duration(value, name)
+
+
+def refuse_unique(name: str, task: object, options: Mapping[str, Any]) -> None:
+    """Raise InvalidInputError if an ordinary task, or its call, has one of the options.
+
+    An attribute that one of its base classes declares belongs to the application.
+    """
+    cls = type(task)
+    for option in UNIQUE_OPTIONS:
+        declared = vars(cls).get(option) is not None and not any(hasattr(base, option) for base in cls.__bases__)
+        if declared or options.get(option) is not None:
+            raise InvalidInputError(f"task {name} cannot have {option}, because it is not durable")
+
+
+def expect_merge(result: Any) -> None:
+    """Keep a unique call's AsyncResult for `resolve_results`."""
+    result.duplicate = None
+    _unresolved[result.id] = result
+
+
+def resolve_results(tasks: Iterable[NewTask], merged: Mapping[str, str]) -> None:
+    """Give the results of written calls the ids of the tasks that will run for them."""
+    for task in tasks:
+        if task.unique and (result := _unresolved.pop(task.task_id, None)) is not None:
+            result.id = merged.get(task.task_id, task.task_id)
+            result.duplicate = result.id != task.task_id
