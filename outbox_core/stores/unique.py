@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     Document = Mapping[str, Any]
 
 UNIQUE_KEYS = "unique_keys"
-UNIQUE_INDEX = "by_unique_key"
 
 _RECEIPTS = 100
 """A key remembers this many writes, so that one that is repeated after a lost response changes nothing."""
@@ -45,7 +44,7 @@ class UniqueWrites(ABC):
 
     @abstractmethod
     def _find_in(
-        self, transaction: Transaction | None, collection: str, query: Document, fields: Sequence[str], index: str, /
+        self, transaction: Transaction | None, collection: str, query: Document, fields: Sequence[str], /
     ) -> Sequence[Document]:
         """Return the documents that match a filter, as a transaction sees them."""
 
@@ -61,21 +60,28 @@ class UniqueWrites(ABC):
         self, tasks: Sequence[NewTask], now: datetime, transaction: Transaction | None
     ) -> tuple[Sequence[NewTask], dict[str, str]]:
         """Return the tasks that remain to be inserted, and for each merged call's id that of its task."""
-        by_key = self._by_key(tasks, transaction)
+        by_key: dict[str, list[NewTask]] = defaultdict(list)
+        for task in tasks:
+            if task.unique:
+                by_key[join_key(task.tenant_id, task.unique.key)].append(task)
         if not by_key:
             return tasks, {}
         query = {"_id": {"$in": list(by_key)}, "tenant_id": self._tenants}
-        keys = {one["_id"]: one for one in self._find_in(transaction, UNIQUE_KEYS, query, ["receipts"], "_id_")}
+        keys = {one["_id"]: one for one in self._find_in(transaction, UNIQUE_KEYS, query, ["receipts"])}
+        existing = self._existing(tasks, transaction)
         unfinished = self._unfinished(by_key, transaction)
         merged: dict[str, str] = {}
         inserts: dict[str, NewTask] = {}
         key_changes = []
         task_changes = []
-        for key, calls in by_key.items():
+        for key, given in by_key.items():
             receipts = keys.get(key, {}).get("receipts", [])
-            write_id = sha256(" ".join(call.task_id for call in calls).encode()).hexdigest()[:32]
+            write_id = sha256(" ".join(call.task_id for call in given).encode()).hexdigest()[:32]
             if task_id := dict(receipts).get(write_id):
-                merged |= {call.task_id: task_id for call in calls}
+                merged |= {call.task_id: task_id for call in given}
+                continue
+            calls = [call for call in given if task_key(call.tenant_id, call.task_id) not in existing]
+            if not calls:
                 continue
             # The strictest call decides, because all of them go to one task.
             may_have_started = all(_unique(call).until_finished for call in calls)
@@ -96,17 +102,11 @@ class UniqueWrites(ABC):
         remaining = [task for task in tasks if task.task_id not in merged]
         return [inserts.get(task.task_id, task) for task in remaining], merged
 
-    def _by_key(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> dict[str, list[NewTask]]:
-        """Group the unique calls. One whose id is stored already is a duplicate of that task, so it is left out."""
-        calls = {task_key(task.tenant_id, task.task_id): task for task in tasks if task.unique}
-        if ids := [key for key, call in calls.items() if call.may_exist]:
-            query = {"_id": {"$in": ids}, "tenant_id": self._tenants}
-            for stored in self._find_in(transaction, EFFECTS, query, ["_id"], "_id_"):
-                del calls[stored["_id"]]
-        by_key = defaultdict(list)
-        for call in calls.values():
-            by_key[join_key(call.tenant_id, _unique(call).key)].append(call)
-        return by_key
+    def _existing(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> set[str]:
+        """Return the effect ids of the unique calls that are stored already. No call may be merged into those."""
+        ids = [task_key(task.tenant_id, task.task_id) for task in tasks if task.unique and task.may_exist]
+        query = {"_id": {"$in": ids}, "tenant_id": self._tenants}
+        return {one["_id"] for one in self._find_in(transaction, EFFECTS, query, ["_id"])} if ids else set()
 
     def _unfinished(
         self, by_key: Mapping[str, Sequence[NewTask]], transaction: Transaction | None
@@ -118,7 +118,7 @@ class UniqueWrites(ABC):
             "state": {"$in": [state.value for state in UNFINISHED]},
             "revoked": {"$ne": True},
         }
-        found = self._find_in(transaction, EFFECTS, query, [*_FIELDS, *_STARTED], UNIQUE_INDEX)
+        found = self._find_in(transaction, EFFECTS, query, [*_FIELDS, *_STARTED])
         unfinished = defaultdict(list)
         for task in sorted(found, key=lambda task: task["created_at"], reverse=True):
             unfinished[join_key(task["tenant_id"], task["unique_key"])].append(task)

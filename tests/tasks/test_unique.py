@@ -129,13 +129,12 @@ def test_only_finished_extends_the_window_to_a_run_and_its_retry(site, until, me
             site.outbox.revoke(*[one.id for one in during if not one.duplicate])
             raise task.retry(countdown=600)
 
-    sync = site.task(during=retry_later, unique_until=until, transactional=True)
-    plain = site.task("plain", during=retry_later, unique_until=until)
-    first = plain.delay("a", 1)
+    sync = site.task(during=retry_later, unique_until=until)
+    first = sync.delay("a", 1)
     site.work()
     assert (site.row(first)["retries"], during[0].duplicate) == (1, merged)
-    assert plain.delay("a", 3).duplicate is merged
-    assert sync.delay("a", 4).duplicate is False
+    assert sync.delay("a", 3).duplicate is merged
+    assert "merged_calls" not in site.row(first)
 
 
 @pytest.mark.parametrize("end", ["done", "dead", "replayed", "revoked", "cancelled"])
@@ -150,7 +149,7 @@ def test_a_task_that_has_ended_frees_its_key(site, end):
     else:
         site.work()
     if end == "replayed":
-        site.outbox.replay(key, **OPERATOR)
+        site.outbox.replay_letters(key, **OPERATOR)
         assert site.row(first)["state"] == "pending"
     second = sync.delay("a", 2)
     site.work()
@@ -310,8 +309,12 @@ def test_a_write_that_is_repeated_after_a_lost_response_adds_no_run(site, monkey
         monkeypatch.setattr(OutboxTransaction, "commit", lose_response)
         result = sync.delay(*args)
         assert (result.duplicate, result.id == first.id) == (duplicate, duplicate)
+    monkeypatch.setattr(OutboxTransaction, "commit", lose_response)
+    with site.outbox.batch():
+        results = [sync.delay("c", number) for number in (4, 5)]
     site.work()
-    assert site.runs == [("a", 1), ("b", 3)]
+    assert [result.get(1) for result in results] == [4, 4]
+    assert site.runs == [("a", 1), ("b", 3), ("c", 4)]
 
 
 @pytest.mark.parametrize("rival", ["call", "claim"])
@@ -395,6 +398,8 @@ def test_a_real_worker_runs_the_last_call_while_a_sender_holds_another_key(deplo
     shop = deploy()
     shop.use_default_limits()
     held = shop.exclaim.apply_async(("held",), unique_key="held")
+    assert shop.exclaim.apply_async(("before the schema",), unique_key="held").duplicate
+    shop.app.outbox.ensure_schema()
     with shop.database.client.start_session() as session:
         session.start_transaction()
         shop.exclaim.apply_async(("aborted",), unique_key="held", debounce=1, session=session)

@@ -96,10 +96,10 @@ class EffectCollections(BaseEffectStore):
         collection: str,
         query: Mapping[str, Any],
         fields: Sequence[str],
-        index: str,
     ) -> Sequence[Mapping[str, Any]]:
+        hint = BY_ID if "_id" in query else None  # Other indexes are missing until the schema is applied.
         with translated():
-            return list(_of(transaction, collection).find(query, fields, hint=index, session=session_of(transaction)))
+            return list(_of(transaction, collection).find(query, fields, hint=hint, session=session_of(transaction)))
 
     def _set_in(self, transaction: Transaction | None, collection: str, changes: Sequence[Mapping[str, Any]]) -> None:
         writes = [
