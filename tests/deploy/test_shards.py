@@ -1,6 +1,7 @@
 """Events and tasks through mongos on two shards."""
 
 import re
+from datetime import timedelta
 
 import pytest
 from pymongo import MongoClient
@@ -110,3 +111,20 @@ def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
     assert len(touched(own)) > 8
     assert [one["command"] for one in touched(own) if one.get("planSummary") == "IXSCAN { tenant_id: 1 }"] == []
     assert [one["command"] for one in touched(other)] == []
+
+
+def test_unique_calls_merge_on_another_shard_and_an_open_one_holds_back_only_its_task(site, shards):
+    site.run("outbox", "schema", "--shard")
+    site.database.client.admin.command("split", "outbox.trigger_effects", middle={"tenant_id": "m"})
+    site.database.client.admin.command("moveChunk", "outbox.trigger_effects", find={"tenant_id": "z"}, to="two")
+
+    def call(tenant, **options):
+        return site.tally.apply_async(tenant=tenant, unique_key="key", **options)
+
+    held, free = call("z"), call("a")
+    assert call("z").id == held.id
+    with site.database.client.start_session() as session, session.start_transaction():
+        assert call("z", session=session).id == held.id
+        claim = site.outbox.store.group(["a", "z"]).effects.claim_due(5, worker="w", lease=timedelta(seconds=30))
+    assert [effect.event_id for effect in claim.effects] == [free.id]
+    assert shards[1].trigger_effects.distinct("merged_calls") == [2]
