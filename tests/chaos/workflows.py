@@ -12,7 +12,7 @@ from tests.chaos.tasks import COMMITTED, TENANT
 from tests.oracle.step_checks import signal_violations, step_violations
 
 STEPS = ("charge", "ship")
-SIGNALS = ("direct", "in a transaction", "direct again")
+SIGNALS = ("direct", "in-transaction", "direct-again")
 _JOURNAL = "steps"
 _PACE_S = 0.5
 
@@ -56,7 +56,7 @@ class Workflows:
     def _signal(self, order_id, value):
         outbox = self._app.outbox
         send = partial(outbox.signal, order_id, "item", value, signal_id=value)
-        if value == "in a transaction":
+        if value == "in-transaction":
             outbox.run_in_transaction(TENANT, lambda _: send())
         else:
             send()
