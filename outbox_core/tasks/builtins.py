@@ -34,7 +34,6 @@ from outbox_core.tasks.signalling import DELIVER, deliver_signal
 from outbox_core.tasks.signatures import chord_mark
 from outbox_core.tasks.step_calls import RESUME, end_call
 from outbox_core.tasks.step_values import decode_error
-from outbox_core.tasks.steps import extend_tasks
 from outbox_core.tasks.task import DurableTask, current_attempt
 
 if TYPE_CHECKING:
@@ -71,7 +70,6 @@ class _OwnTask(DurableTask):
 
 def register_builtins(app: Any) -> None:
     """Register the tasks without finalizing the app."""
-    extend_tasks()
     shared = {"base": _OwnTask, "bind": True, "shared": False}
     quiet = {**shared, "ignore_result": True, "send_events": False, "max_retries": None, "retry_backoff": True}
     app.task(name=CHECK, serializer="json", autoretry_for=(TransientError,), **quiet)(_check_chord)

@@ -21,6 +21,7 @@ from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.selection import is_selected
 from outbox_core.tasks.serialization import read_headers
 from outbox_core.tasks.signatures import FOLLOW_ON_OPTIONS, with_tenant
+from outbox_core.tasks.steps import extend_tasks
 from outbox_core.tasks.task import calling_task, current_attempt, is_durable, outbox_of, remote_task
 from outbox_core.tasks.unique import expect_merge, refuse_unique
 
@@ -43,6 +44,7 @@ def extend_sending(app: Any) -> None:
     if app._backend is not None:  # noqa: SLF001 - `backend` would create it, and load the configuration
         extend_backend(app.backend)
     extend_canvas()
+    extend_tasks()
     register_builtins(app)
 
 

@@ -66,7 +66,6 @@ def test_a_replacement_starts_without_the_steps_of_the_task_that_it_replaces(flo
     assert (flows.result(result), flows.ran("value")) == ("end", [0, 1, 2])
 
 
-@pytest.mark.xfail(strict=True, reason="a replacement overwrites the effect, including its acknowledged signals")
 def test_a_replacement_receives_the_signals_that_no_wait_has_taken(flows):
     def flow(self, taken):
         taken = [*taken, self.step.wait_for("item")]

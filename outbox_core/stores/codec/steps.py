@@ -65,6 +65,20 @@ def delivery_update(recipient: Recipient, position: int, item: Step | Signal) ->
     return [{"$set": {**fields, **dict.fromkeys(entry, "$$REMOVE")}}, {"$set": entry}]
 
 
+def untaken_signals(replaced: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields that pass a replaced task's remaining signals to the task that takes over its id."""
+    try:
+        workflow = decode_workflow(replaced)
+    except ValueError:
+        return {}
+    if workflow is None or not workflow.received:
+        return {}
+    taken = {step.signal for step in workflow.steps.values()}
+    remaining = [signal for position, signal in sorted(workflow.signals.items()) if position not in taken]
+    signals = {str(position): dict(vars(signal)) for position, signal in enumerate(remaining)}
+    return {"signals": signals, "received": workflow.received + 1}  # A sender that read the old positions reads again.
+
+
 def _step_document(step: Step) -> dict[str, Any]:
     document = {name: value for name, value in vars(step).items() if value}
     document["kind"] = step.kind.value

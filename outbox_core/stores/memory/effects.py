@@ -38,6 +38,7 @@ from outbox_core.stores.codec.effects import (
     run_filter,
     task_document,
 )
+from outbox_core.stores.codec.steps import untaken_signals
 from outbox_core.stores.codec.transitions import edge_filter, edge_update, revoke_update
 from outbox_core.stores.effects import CLAIM_ORDER, BaseEffectStore, ids_of
 from outbox_core.stores.memory.audit import MemoryAuditLog
@@ -110,7 +111,7 @@ class MemoryEffectStore(BaseEffectStore):
                 old = self._own(EFFECTS, document["_id"], opened)
                 if old is None or (task.takes_over and old.get("outcome") == DropReason.REPLACED):
                     self._pass_on_flag(old, opened)
-                    self._database.put(EFFECTS, document, opened)
+                    self._database.put(EFFECTS, document | untaken_signals(old or {}), opened)
                 else:
                     duplicates.add(task.task_id)
         if parts := self._parts_of_duplicates(tasks, duplicates):

@@ -17,6 +17,7 @@ from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
 from outbox_core.stores.codec.chords import CHORDS, chord_updates
 from outbox_core.stores.codec.effects import EFFECTS, effect_document, task_document
+from outbox_core.stores.codec.steps import WORKFLOW_FIELDS, untaken_signals
 from outbox_core.stores.codec.transitions import revoke_update
 from outbox_core.stores.effects import BY_ID
 from outbox_core.stores.mongo.client import TOLERANT, database_of, estimated_now
@@ -99,7 +100,7 @@ class MongoEffectStore(Claiming, Settling, Ordering, Operations):
         """Store documents in place of the replaced tasks that have their ids, and return those task ids."""
         by_id = {document["_id"]: document for document in documents}
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
-        fields = ["tenant_id", "ordering_key", "key_changed"]
+        fields = ["tenant_id", "ordering_key", "key_changed", *WORKFLOW_FIELDS]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:
@@ -107,7 +108,8 @@ class MongoEffectStore(Claiming, Settling, Ordering, Operations):
                 if old.get("key_changed"):  # The next effect of its key carries the flag instead.
                     blocked = {**own, "ordering_key": old.get("ordering_key"), "state": State.BLOCKED.value}
                     effects.update_one(blocked, {"$set": {"key_changed": True}}, session=session, hint="ordered")
-                effects.replace_one({**replaced, **own, "_id": old["_id"]}, by_id[old["_id"]], session=session)
+                successor = by_id[old["_id"]] | untaken_signals(old)
+                effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)
         return {by_id[old["_id"]]["event_id"] for old in found}
 
     def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
