@@ -23,6 +23,8 @@ from celery import Celery, chord
 from benchmarks.ledger import FOLDER
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from pymongo import MongoClient
 
     from outbox_core import Run
@@ -52,17 +54,17 @@ class Job(NamedTuple):
     copies: int
 
 
-def _record(name: str, number: int, at: float | None = None) -> None:
+def record(name: str, number: int, at: float | None = None) -> None:
     """Write at once, so that kill -9 loses no record."""
     with Path(os.environ[FOLDER], name).open("ab", buffering=0) as file:
         file.write(f"{number} {at or time.time():.6f}\n".encode())
 
 
 def work(number: int, seconds: float) -> None:
-    _record("started", number)
+    record("started", number)
     if seconds:
         time.sleep(seconds)
-    _record("finished", number)
+    record("finished", number)
 
 
 task = app.task(name="everyday.work", shared=False, base=base)(work)
@@ -83,7 +85,7 @@ if "OUTBOX_BOTS" in os.environ:
     bot(BOT)(sleep)
 
 
-def _send(system: str, mode: str, jobs: list[Job]) -> None:
+def send_jobs(system: str, mode: str, jobs: list[Job]) -> None:
     if system == "outbox":
         from tasks import outbox  # noqa: PLC0415 - it reads the outbox's settings on import
 
@@ -102,19 +104,19 @@ def _send(system: str, mode: str, jobs: list[Job]) -> None:
 
 
 @cache
-def _client() -> MongoClient[Any]:
+def client() -> MongoClient[Any]:
     from pymongo import MongoClient  # noqa: PLC0415 - plain Celery does not need it
 
     return MongoClient(os.environ["OUTBOX_MONGO_URL"])
 
 
 def _send_in_session(job: Job) -> float:
-    with _client().start_session() as session, session.start_transaction():
+    with client().start_session() as session, session.start_transaction():
         task.apply_async((job.number, job.seconds), session=session)
         return time.time()
 
 
-def main() -> None:
+def main(send: Callable[[str, str, list[Job]], None] = send_jobs) -> None:
     for line in sys.stdin:
         began = time.time()
         mode, interval, batches = json.loads(line)
@@ -128,10 +130,10 @@ def main() -> None:
                 due += arrivals.expovariate(1 / interval)
                 time.sleep(max(0, due - time.time()))
                 called = time.time()
-                _send(sys.argv[1], mode, jobs)
-                _record("called", jobs[0].number, called)
+                send(sys.argv[1], mode, jobs)
+                record("called", jobs[0].number, called)
             else:
-                _send(sys.argv[1], mode, jobs)
+                send(sys.argv[1], mode, jobs)
         print(began, flush=True)
 
 

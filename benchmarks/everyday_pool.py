@@ -39,17 +39,17 @@ def _is_ready(log: Path) -> bool:
 class Pool:
     """One system under test. `stack` stops its processes."""
 
-    def __init__(self, system: str, environment: Mapping[str, str], folder: Path, stack: ExitStack) -> None:
+    def __init__(self, system: str, environment: Mapping[str, str], folder: Path, stack: ExitStack, app: str) -> None:
         self.workers: list[Process] = []
         self.servers: list[int] = []
         self.mongo: MongoObserver | None = None
         self.sent = 0
         self.broker_url = environment.get("BENCH_BROKER_URL", "")
-        self._app = "tasks" if system == "outbox" else _APP
+        self._app = "tasks" if system == "outbox" else app
         self._environment = environment
         self._folder = folder
         self._supervisor = stack.enter_context(Supervisor())
-        argv = [sys.executable, "-m", _APP, system]
+        argv = [sys.executable, "-m", app, system]
         self._sender = stack.enter_context(
             subprocess.Popen(argv, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         )
@@ -130,6 +130,7 @@ def pool(
     kind: str = "prefork",
     *,
     results: bool = False,
+    app: str = _APP,
     **limits: str,
 ) -> Iterator[Pool]:
     """Start `outbox`, `durable` or `celery` with default settings. `workers` has each worker's process count."""
@@ -155,7 +156,7 @@ def pool(
             servers = [broker.pid]
         if results:
             environment = {**environment, "BENCH_RESULTS": "1"}
-        started = Pool(system, environment, folder, stack)
+        started = Pool(system, environment, folder, stack, app)
         started.servers = servers
         if stage is not None:
             started.mongo = stage.observer

@@ -78,6 +78,13 @@ TARGETS = (
     Target("chord of 1,000: time against Celery", None, 1.25, _figure("chords", "ratio", "median")),
     Target("chord of 10,000 vs 1,000", None, 12, _figure("chords", "growth", "median")),
     Target("CPU to import and create an app, against Celery", None, 2, _figure("sender", "create", "ratio", "median")),
+    Target("a step vs a bare majority write", None, 1.5, _figure("steps-cost", "ratio", "median")),
+    Target("1,000 steps vs 100", None, 12, _figure("steps-cost", "growth", "median")),
+    Target("worker memory, 100,000 sleeping tasks vs none", None, 1.1, _figure("steps-sleepers", "memory", "median")),
+    Target("another task beside 100,000 sleeping tasks", 0.9, None, _figure("steps-sleepers", "rate", "median")),
+    Target("signal to resumption vs call to start", None, 2, _figure("steps-signals", "signal", "ratio", "median")),
+    Target("five-step workflows against DBOS", 1, None, _figure("steps-dbos", "ratio")),
+    Target("commands that steps add to a task without any", None, 0, _figure("steps-commands", "extra")),
     Target(
         "ms from a caller's commit to the task's start",
         None,

@@ -35,10 +35,10 @@ QUICK_DIVISOR = 4
 _TABLE = "Beside plain Celery"
 
 
-def _call_to_start_ms(system: Pool, workload: Workload) -> float:
+def call_to_start_ms(system: Pool, workload: Workload, mode: str = "") -> float:
     """Send jobs at random intervals, and return their median delay."""
     first = system.sent
-    system.send(workload.jobs, workload.seconds, interval=workload.interval)
+    system.send(workload.jobs, workload.seconds, interval=workload.interval, mode=mode)
     system.wait()
     called = dict(system.records("called"))
     started = dict(system.records("started"))
@@ -61,12 +61,12 @@ TASKS = (
     Workload("tasks-single", "no-op tasks one by one, 2 processes: jobs/s", (2,), rate, jobs=2_000),
     Workload("tasks-tenants", "no-op tasks, 500 tenants, 2 processes: jobs/s", (2,), rate, jobs=2_000, tenants=500),
     replace(BATCH, name="tasks-batch"),
-    Workload("start-idle", "call to start, 8 idle processes: ms", (8,), _call_to_start_ms, jobs=40, interval=0.23),
+    Workload("start-idle", "call to start, 8 idle processes: ms", (8,), call_to_start_ms, jobs=40, interval=0.23),
     Workload(
         "start-loaded",
         "call to start, 60 tasks/s of 50 ms, 8 processes: ms",
         (8,),
-        _call_to_start_ms,
+        call_to_start_ms,
         seconds=0.05,
         jobs=600,
         interval=1 / 60,

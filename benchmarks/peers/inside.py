@@ -29,6 +29,9 @@ ADDRESS = "BENCH_ADDRESS"
 CHUNK = 1_000
 """How many jobs are put in at once, by who can: as many as for the outbox."""
 
+STEPS = 5
+"""The number of steps in a workflow."""
+
 
 def url() -> str:
     """Returns where the peer's server is."""
