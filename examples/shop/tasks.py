@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from celery import Celery
+from pymongo import MongoClient
 
 from outbox_core import DurableTask, install
 
 if TYPE_CHECKING:
     from bson import ObjectId
 
+    from outbox_core import OutboxTransaction
+
 app = Celery("shop", broker="redis://localhost:6379/0")
 outbox = install(app)
+gateway = MongoClient[Any](outbox.settings.mongo_url.get_secret_value(), w="majority", connect=False)
 
 
 @app.task(base=DurableTask, autoretry_for=(OSError,), retry_backoff=True)
@@ -26,3 +30,33 @@ def count_receipt(self: DurableTask, order_id: ObjectId) -> None:
     """Commits exactly once, so the counter is never too high."""
     orders = self.transaction.database["orders"]
     orders.update_one({"_id": order_id}, {"$inc": {"receipts": 1}}, session=self.transaction.session)
+
+
+@app.task(base=DurableTask, bind=True)
+def fulfil(self: DurableTask, order_id: ObjectId, total: int) -> str:
+    """Continues after its last finished step. A crash can repeat the charge, so the gateway gets a key."""
+    charge = self.step.run("charge", lambda: charge_card(total, self.step.idempotency_key))
+    self.step.transaction("reserve", lambda transaction: reserve(transaction, order_id, charge))
+    approver = self.step.wait_for("approved")
+    return str(self.step.call("ship", ship.s(order_id, approver)))
+
+
+def charge_card(amount: int, idempotency_key: str) -> str:
+    """A fake gateway. Like a real one, it is outside the shop's transactions, and charges once for each key."""
+    charges = gateway[outbox.settings.mongo_db]["gateway_charges"]
+    charges.update_one({"_id": idempotency_key}, {"$setOnInsert": {"amount": amount}}, upsert=True)
+    return idempotency_key
+
+
+def reserve(transaction: OutboxTransaction, order_id: ObjectId, charge: str) -> None:
+    database, session = transaction.database, transaction.session
+    database["reservations"].insert_one({"order": order_id, "charge": charge}, session=session)
+    database["orders"].update_one({"_id": order_id}, {"$set": {"status": "reserved"}}, session=session)
+
+
+@app.task(base=DurableTask, bind=True, transactional=True)
+def ship(self: DurableTask, order_id: ObjectId, approver: str) -> str:
+    database, session = self.transaction.database, self.transaction.session
+    shipment = database["shipments"].insert_one({"order": order_id, "approved_by": approver}, session=session)
+    database["orders"].update_one({"_id": order_id}, {"$set": {"status": "shipped"}}, session=session)
+    return str(shipment.inserted_id)

@@ -10,7 +10,8 @@ from pydantic import BaseModel, Field
 from pymongo import AsyncMongoClient
 from pymongo.asynchronous.client_session import AsyncClientSession
 
-from tasks import count_receipt, outbox, send_receipt  # The tasks.py in this folder.
+from outbox_core import EffectNotFoundError, InvalidInputError
+from tasks import count_receipt, fulfil, outbox, send_receipt  # The tasks.py in this folder.
 
 
 class NewOrder(BaseModel):
@@ -18,8 +19,13 @@ class NewOrder(BaseModel):
     total: int = Field(gt=0, lt=10**9)
 
 
+class Approval(BaseModel):
+    by: str = Field(min_length=1, max_length=100)
+
+
 class Order(Document, NewOrder):
     receipts: int = 0
+    status: str = "placed"
 
     class Settings:
         name = "orders"
@@ -43,6 +49,7 @@ async def place_order(new: NewOrder) -> Order:
     async def save(session: AsyncClientSession) -> None:  # The order and its tasks commit together.
         await order.insert(session=session)
         await send_receipt.aapply_async((order.id, order.email), link=count_receipt.si(order.id), session=session)
+        await fulfil.aapply_async((order.id, order.total), task_id=f"fulfil-{order.id}", session=session)
 
     async with api.state.client.start_session() as session:
         await session.with_transaction(save)
@@ -54,3 +61,14 @@ async def show_order(order_id: PydanticObjectId) -> Order:
     if order := await Order.get(order_id):
         return order
     raise HTTPException(404, "no such order")
+
+
+@api.post("/orders/{order_id}/approval", status_code=202)
+async def approve_order(order_id: PydanticObjectId, approval: Approval) -> None:
+    """The approval may arrive before the task waits for it. Only the first one counts."""
+    try:
+        await outbox.asignal(f"fulfil-{order_id}", "approved", approval.by, signal_id="approval")
+    except EffectNotFoundError:
+        raise HTTPException(404, "no such order") from None
+    except InvalidInputError:
+        raise HTTPException(409, "this order can no longer be approved") from None
