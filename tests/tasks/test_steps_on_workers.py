@@ -1,0 +1,125 @@
+"""Steps on real workers with default settings, and without beat."""
+
+import threading
+from contextlib import contextmanager
+
+import pytest
+from celery.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
+
+from tests.tasks.deployment import pids
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.promise("T12"), pytest.mark.timeout(240)]
+
+
+@pytest.fixture
+def shop(deploy):
+    shop = deploy(imports=["tests.tasks.stepping"])
+    shop.use_default_limits()
+    return shop
+
+
+def send(shop, name, *args, **options):
+    return shop.app.send_task(name, args, durable=True, **options)
+
+
+def await_wait(shop, result, name):
+    wait_until(lambda: name in (shop.row(result).get("waits_for") or ""))
+
+
+@contextmanager
+def captured_events(app):
+    events = []
+    consuming = threading.Event()
+    with app.connection_for_read() as connection:
+        receiver = app.events.Receiver(connection, handlers={"*": events.append})
+        receiver.on_consume_ready = lambda *_, **__: consuming.set()
+        thread = threading.Thread(target=receiver.capture, daemon=True)
+        thread.start()
+        try:
+            assert consuming.wait(30)
+            yield events
+        finally:
+            receiver.should_stop = True
+            thread.join(30)
+
+
+def test_time_limits_apply_to_each_run_and_not_to_waits(shop):
+    shop.worker("--soft-time-limit=2", "--time-limit=3")
+    within, beyond = send(shop, "slow_runs", 1.1, 1.1, 1.1), send(shop, "slow_runs", 0, 60)
+    assert within.get(90) == "finished"
+    with pytest.raises(SoftTimeLimitExceeded):
+        beyond.get(30)
+    assert [shop.row(result)["claims"] for result in (within, beyond)] == [3, 2]
+
+
+def test_the_hard_time_limit_ends_a_resumed_run(shop):
+    shop.worker()
+    result = send(shop, "slow_runs", 0, 60, time_limit=2)
+    with pytest.raises(TimeLimitExceeded):
+        result.get(60)
+    assert shop.row(result)["claims"] == 2
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+@pytest.mark.parametrize("name", ["every_step", "every_step_awaited"])
+def test_more_tasks_than_the_pool_holds_take_every_kind_of_step(shop, name, pool):
+    shop.worker(f"--pool={pool}")
+    results = [send(shop, name) for _ in range(6)]
+    for result in results:
+        await_wait(shop, result, "go")
+    for number, result in enumerate(results):
+        shop.app.outbox.signal(result.id, "go", number)
+    assert [result.get(60) for result in results] == [["first", "second", number + 1] for number in range(6)]
+    assert [shop.notes(result).count("first") for result in results] == [1] * 6
+    assert sorted(one["task"] for one in shop.database["written"].find()) == sorted(result.id for result in results)
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_suspension_is_neither_a_failure_nor_a_retry_in_events_and_signals(shop, pool):
+    worker = shop.worker("--task-events", f"--pool={pool}")
+    with captured_events(shop.app) as events:
+        result = send(shop, "every_step")
+
+        def kinds():
+            return [event["type"] for event in events if event.get("uuid") == result.id]
+
+        await_wait(shop, result, "go")
+        assert not result.ready()
+        shop.app.outbox.signal(result.id, "go", 1)
+        wait_until(lambda: "task-succeeded" in kinds())
+    assert [kind for kind in kinds() if kind not in {"task-received", "task-started"}] == ["task-succeeded"]
+    assert [note for note in shop.notes(result) if note.startswith("task_") and "run" not in note] == ["task_success"]
+    assert "Traceback" not in worker.log.read_text()
+
+
+@pytest.mark.promise("T13")
+@pytest.mark.parametrize("child_state", ["scheduled", "waiting"])
+def test_revoking_a_waiting_parent_revokes_its_child(shop, child_state):
+    shop.worker()
+    child = shop.add.s(1, 2).set(countdown=3600) if child_state == "scheduled" else shop.app.signature("every_step")
+    result = send(shop, "parent", child)
+    await_wait(shop, result, "child")
+    row = shop.database["trigger_effects"].find_one({"bot_id": child.task})
+    child_result = shop.app.AsyncResult(row["event_id"])
+    if child_state == "waiting":
+        await_wait(shop, child_result, "go")
+    result.revoke()
+    for one in (result, child_result):
+        with pytest.raises(TaskRevokedError):
+            one.get(30)
+        wait_until(lambda one=one: shop.row(one).get("outcome") == "revoked")
+    assert "resumed" not in shop.notes(result)
+
+
+@pytest.mark.promise("T13")
+def test_a_parent_stays_revoked_when_its_running_child_ends(shop):
+    shop.worker()
+    result = send(shop, "parent", shop.sleep.s(3))
+    await_wait(shop, result, "child")
+    child = shop.app.AsyncResult(shop.database["trigger_effects"].find_one({"bot_id": "sleep"})["event_id"])
+    wait_until(lambda: pids(shop, child))
+    result.revoke()
+    wait_until(lambda: not shop.database["trigger_effects"].count_documents({"state": {"$ne": "done"}}))
+    assert (shop.row(result)["outcome"], result.state) == ("revoked", "REVOKED")
+    assert "resumed" not in shop.notes(result)
