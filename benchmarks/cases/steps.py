@@ -35,6 +35,7 @@ GROUP = "steps"
 BASELINE_COMMANDS = 6
 """The commands of a lone task, counted in the same way in the last version that had no steps."""
 
+_APP = "benchmarks.steps_app"
 _LIVE = {"state": {"$in": [state.value for state in LIVE]}}
 _WAITING = {"waits_for": {"$type": "string"}}
 _TIMEOUT_S = 180
@@ -148,13 +149,18 @@ def _delay_ms(system: Pool, workload: Workload, mode: str) -> float:
 def beside_dbos(bench: Bench) -> Outcome:
     """Run a backlog of workflows on two processes, until the store reports that all are done."""
     jobs = bench.size(1_000, 100)
-    with _deployment(bench, 2) as system, Field(bench, VARIANTS, 2) as peers:
-        work: dict[str, Callable[[int], float]] = {"outbox": partial(_workflow_rate, system)}
+    with (
+        _deployment(bench, 2) as prefork,
+        _deployment(bench, 16, 16, kind="threads") as threads,
+        Field(bench, VARIANTS, 2) as peers,
+    ):
+        ours = {"outbox": prefork, "outbox-threads": threads}
+        work: dict[str, Callable[[int], float]] = {name: partial(_workflow_rate, one) for name, one in ours.items()}
         work |= {name: partial(_peer_rate, one) for name, one in peers.running.items()}
         for warm_up in work.values():
             warm_up(100)
         found = interleaved(bench, [(name, partial(measure, jobs)) for name, measure in work.items()])
-        if len(system.records("finished")) != system.sent:
+        if any(len(one.records("finished")) != one.sent for one in ours.values()):
             raise RuntimeError("a workflow was repeated without a crash")
         peers.check()
     against = {name: ratios(found["outbox"], values) for name, values in found.items() if name not in peers.failed}
@@ -215,8 +221,8 @@ def _commands(system: Pool, jobs: int, mode: str) -> dict[str, int]:
 
 
 @contextmanager
-def _deployment(bench: Bench, *workers: int) -> Iterator[Pool]:
-    with bench.folder(GROUP) as folder, pool("durable", folder, workers, app="benchmarks.steps_app") as system:
+def _deployment(bench: Bench, *workers: int, kind: str = "prefork") -> Iterator[Pool]:
+    with bench.folder(GROUP) as folder, pool("durable", folder, workers, kind=kind, app=_APP) as system:
         yield system
 
 
