@@ -1,0 +1,17 @@
+"""The benchmark counts the commands of tasks with and without steps."""
+
+import pytest
+
+from benchmarks.bench import Bench
+from benchmarks.cases.steps import commands
+from benchmarks.peers.inside import STEPS
+from outbox_core.handlers import registry
+
+
+@pytest.mark.long
+@pytest.mark.alone
+def test_a_step_costs_one_update_and_a_task_without_steps_pays_nothing(tmp_path, monkeypatch):
+    monkeypatch.setattr(registry, "_handlers", dict(registry._handlers))
+    figures = commands(Bench(quick=True, rounds=1, cache=tmp_path, scratch=tmp_path)).figures
+    assert figures["extra"] <= 0, figures
+    assert [round(figures["by_name"][kind]["update"]) for kind in ("plain", "steps")] == [1, 1 + STEPS], figures
