@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 from dataclasses import replace
 from datetime import timedelta
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
+_logger = logging.getLogger("outbox.run")
 _FOREVER = timedelta(days=36_500)
 _DELIVERY_CHECK = timedelta(seconds=1)
 
@@ -116,6 +118,7 @@ class StoredStepLog(StepLog):
             except ClaimLostError as error:
                 self._lose(error)
             except TransientError as error:  # It may have committed. The next claim reads whether it did.
+                _logger.warning("task %s: step %r will be tried again: %s", self.task.name, step.label, error)
                 self._stop(contended(run.runtime, run.effect, run.now(), error))
             except SoftTimeLimitExceeded as error:
                 if committing:  # As above.
