@@ -301,11 +301,11 @@ def task_bot_id(name: str) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unique:
-    """How a call is merged into a stored task with the same `key`. A zero duration turns its option off."""
+    """How a call is merged into a stored task with the same `key`. A zero `debounce_max` sets no limit."""
 
     key: str
     until_finished: bool = False
-    debounce: timedelta = timedelta(0)
+    debounce: timedelta | None = None
     debounce_max: timedelta = timedelta(0)
 
 
@@ -341,7 +341,7 @@ class NewTask:
 
     def delay(self, now: datetime) -> timedelta:
         """Return how long after `now` the task is due."""
-        least = self.unique.debounce if self.unique else timedelta(0)
+        least = (self.unique and self.unique.debounce) or timedelta(0)
         return max(least, self.due if isinstance(self.due, timedelta) else self.due - now)
 
     @property

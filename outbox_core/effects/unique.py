@@ -20,17 +20,26 @@ if TYPE_CHECKING:
 def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> dict[str, Any]:
     """Return the fields of a waiting task that a further call changes. The count makes it always a write."""
     fields: dict[str, Any] = {"merged_calls": waiting.get("merged_calls", 0) + 1, "updated_at": now}
-    expires = _expiry(call.message, now)
-    if unique.debounce:
-        quiet = now + unique.debounce
-        if unique.debounce_max:
-            quiet = min(quiet, waiting["created_at"] + unique.debounce_max)
-        requested = now + replace(call, unique=None).delay(now)
-        fields["not_before"] = max(waiting["not_before"], quiet, requested)
-        fields["message"] = _expiring(call.message, expires) if expires else call.message
-    elif (earlier := _expiry(waiting["message"], waiting["created_at"])) and (expires is None or expires > earlier):
+    own = _expiry(call.message, now)
+    earlier = _expiry(waiting["message"], waiting["created_at"])
+    expires = max(own, earlier) if own and earlier else None
+    if unique.debounce is not None:
+        fields["not_before"] = _debounced_start(waiting, call, unique, now)
+        fields["message"] = _expiring(call.message, expires) if own else call.message
+    elif expires != earlier:
         fields["message"] = _expiring(waiting["message"], expires)
     return fields
+
+
+def _debounced_start(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> datetime:
+    requested = now + replace(call, unique=None).delay(now)
+    if not unique.debounce:
+        return requested
+    quiet = now + unique.debounce
+    if unique.debounce_max:
+        quiet = min(quiet, waiting["created_at"] + unique.debounce_max)
+    start: datetime = max(waiting["not_before"], quiet, requested)
+    return start
 
 
 def _expiry(message: str, created_at: datetime) -> datetime | None:

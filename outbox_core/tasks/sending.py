@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery import signals
+from celery.result import AsyncResult
 from kombu.utils.uuid import uuid
 
 from outbox_core.effects.flow import broker_queue
@@ -45,6 +46,7 @@ def extend_sending(app: Any) -> None:
         extend_backend(app.backend)
     extend_canvas()
     extend_tasks()
+    AsyncResult.duplicate = None  # For the results that Celery itself creates, as in a canvas or an eager call.
     register_builtins(app)
 
 

@@ -47,9 +47,11 @@ class UniqueOptions:
             raise InvalidInputError(f'unique_until: {self.unique_until!r:.80} must be "started" or "finished"')
         debounce = _duration(self.debounce, "debounce")
         longest = _duration(self.debounce_max, "debounce_max")
-        if self.debounce_max is not None and (self.debounce is None or longest < debounce):
-            raise InvalidInputError("debounce_max: needs debounce, and must not be shorter than it")
-        if debounce and self.unique_until == "finished":
+        if self.debounce_max is not None and self.debounce is None:
+            raise InvalidInputError("debounce_max: needs debounce")
+        if self.debounce_max is not None and longest < debounce:
+            raise InvalidInputError(f"debounce_max: {longest}, of the task or the call, is below debounce, {debounce}")
+        if self.debounce is not None and self.unique_until == "finished":
             raise InvalidInputError('debounce: unique_until="finished" would drop the latest arguments; remove one')
 
     def for_call(self, options: Mapping[str, Any], *, chosen_id: bool) -> UniqueOptions | None:
@@ -69,25 +71,33 @@ class UniqueOptions:
 
     def unique(self, name: str, args: Any, kwargs: Any, ordering_key: OrderingKey | None) -> Unique | None:
         """Return how a call of the named task is merged, or None if it has no key."""
-        if self.unique_key is None and not self.debounce:
+        if self.unique_key is None and self.debounce is None:
             return None
-        key = _key_text(self.unique_key(*args, **kwargs) if callable(self.unique_key) else self.unique_key)
-        debounce = _duration(self.debounce, "debounce")
-        if not key and (self.unique_key is not None or not debounce):
+        key = _key_text(_called(self.unique_key, args, kwargs) if callable(self.unique_key) else self.unique_key)
+        if not key and self.unique_key is not None:
             return None
         scoped = json.dumps([name, key, ordering_key.name if ordering_key else None])
         return Unique(
             key=sha256(scoped.encode()).hexdigest()[:32],
             until_finished=self.unique_until == "finished",
-            debounce=debounce,
+            debounce=None if self.debounce is None else _duration(self.debounce, "debounce"),
             debounce_max=_duration(self.debounce_max, "debounce_max"),
         )
 
 
+def _called(function: Any, args: Any, kwargs: Any) -> object:
+    try:
+        return function(*args, **kwargs)
+    except TypeError as error:
+        raise InvalidInputError(f"unique_key: it takes the task's arguments, without self: {error}") from error
+
+
 def _key_text(value: object) -> str:
+    if isinstance(value, tuple):
+        return json.dumps([_key_text(part) for part in value])
     text = as_id(value)
     if not isinstance(text, str | None):
-        raise InvalidInputError(f"unique_key: a key must be a string, int, UUID or ObjectId, not {value!r:.80}")
+        raise InvalidInputError(f"unique_key: a key must be a string, int, UUID, ObjectId or tuple, not {value!r:.80}")
     return text or ""
 
 

@@ -452,3 +452,20 @@ def test_the_rpc_backend_needs_the_result_to_be_ignored():
         with pytest.raises(InvalidInputError, match="rpc"):
             sync.delay("a")
         assert [sync.apply_async(("a",), ignore_result=True).duplicate for _ in range(2)] == [False, True]
+
+
+def test_debounce_zero_starts_the_waiting_task_now_with_the_new_arguments(app, kit):
+    reindex = app.task(name="reindex", unique_key=lambda *key, **_: key, debounce=30)(lambda *_, text: text)
+    first = reindex.delay("page", 1, text="old")
+    other = reindex.delay("page", 2, text="other")
+    assert reindex.apply_async(("page", 1), {"text": "new"}, debounce=0).duplicate
+    kit.drain_and_run_all()
+    assert (first.result, other.state) == ("new", "PENDING")
+
+
+def test_a_later_calls_expiry_does_not_cancel_an_earlier_call(app, kit):
+    reindex = app.task(name="reindex", debounce=30)(lambda text: text)
+    first = reindex.delay("old")
+    reindex.apply_async(("new",), expires=1)
+    kit.run_to_the_end()
+    assert (first.result, reindex.apply(("eager",)).duplicate) == ("new", None)

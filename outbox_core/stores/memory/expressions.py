@@ -90,9 +90,9 @@ def _satisfies(value: Any, condition: Mapping[str, Any]) -> bool:  # noqa: ANN40
 
 
 def updated(document: Document, update: Mapping[str, Any] | Sequence[Mapping[str, Any]], now: datetime) -> Document:
-    """Return a copy of a document after a pipeline of `$set` stages, or after the operators `$set` and `$unset`."""
+    """Return a copy of a document after a pipeline of `$set` stages, or after the operator `$set`."""
     if isinstance(update, Mapping):
-        return _changed(document, {**update.get("$set", {}), **dict.fromkeys(update.get("$unset", ()), _MISSING)})
+        return _changed(document, update["$set"])
     for stage in update:
         changes = {name: _evaluate(expression, document, now) for name, expression in stage["$set"].items()}
         document = _changed(document, changes)
