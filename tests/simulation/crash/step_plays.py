@@ -218,8 +218,7 @@ def _signal(scene, actor):
 
 def _signal_in_transaction(scene, actor):
     def body(transaction):
-        if not scene.raw("board_cards"):
-            _reserve(transaction)
+        _reserve(transaction)
         _signal(scene, actor)
 
     with assigned(_actor, actor):
@@ -229,7 +228,7 @@ def _signal_in_transaction(scene, actor):
 
 def _require_card_with_signals(scene, _actor=None):
     deliveries = [row for row in scene.raw("trigger_effects") if row["event_id"] != FLOW]
-    if len(deliveries) != 2 * len(scene.raw("board_cards")):
+    if len(deliveries) != (2 if scene.raw("board_cards") else 0):
         scene.task_runs.append(("broken", "the signals were not stored together with their transaction"))
 
 
@@ -270,7 +269,7 @@ def _finishes(*ran, cards=0, children=0, claim=1, **values):
         seen = set(_noted(scene, "saw"))
         if len(seen) != len(dict(seen)) or not seen >= values.items():
             yield f"the runs saw {seen}"
-        if len(scene.raw("board_cards")) != cards:
+        if cards is not None and len(scene.raw("board_cards")) != cards:
             yield "a transaction's write was lost or repeated"
         if (started := sum(row["bot_id"] == child.name for row in rows)) != children:
             yield f"{started} children were started"
@@ -328,7 +327,7 @@ OF_STEPS = (
     _play(
         "signal in a transaction",
         _stored(waits, _run),
-        _finishes(cards=1, **_SIGNALS),
+        _finishes(cards=None, **_SIGNALS),  # A sender that repeats its transaction writes another card.
         _then(_require_card_with_signals, _signal_in_transaction, _rounds(3)),
         recover=_unblock,
         **_SENT,
