@@ -85,9 +85,9 @@ class Workflows:
             found.violations += [f"the workflow {order_id}: {violation}" for violation in violations]
         if not self._signalled:
             found.violations.append("no workflow was started")
-        found.figures["workflows"] = len(self._signalled)
-        found.figures["workflow signals"] = sum(map(len, self._signalled.values()))
-        found.figures["workflow steps repeated"] = sum(len(runs) - 1 for key, runs in noted.items() if key[0] == "ran")
+        found.figures["tasks with steps"] = len(self._signalled)
+        found.figures["tasks signalled, times"] = sum(map(len, self._signalled.values()))
+        found.figures["tasks repeated a step"] = sum(len(runs) > 1 for key, runs in noted.items() if key[0] == "ran")
 
     def _violations(self, order_id, row, noted, committed):
         if row.get("outcome") != "delivered":
