@@ -10,6 +10,7 @@ from outbox_core import DurableTask, install
 from outbox_core.tasks.task import current_attempt
 from tests.chaos.journal import TRANSACTIONAL_LIMIT, first_time, note
 from tests.chaos.tasks import COMMITTED, TENANT
+from tests.chaos.unique import note_run
 from tests.chaos.workflows import SIGNALS, STEPS, note_step
 
 app = Celery("chaos", broker=os.environ["CHAOS_BROKER_URL"])
@@ -74,3 +75,15 @@ def order(self):
     note_step("saw", order_id, "signals", [self.step.wait_for("item") for _ in SIGNALS])
     note_step("saw", order_id, "label", self.step.call("label", label.s(order_id)))
     note_step("saw", order_id, last, self.step.run(last, work, last))
+
+
+@app.task(name="reindex", base=DurableTask, unique_key=lambda document, *_: document, debounce=1, debounce_max=2)
+def reindex(document, version, token):
+    note_run("reindex", document, [version, token])
+    time.sleep(0.05)
+
+
+@app.task(name="refresh", base=DurableTask, bind=True, unique_key=lambda key: key)
+def refresh(self, key):
+    note_run("refresh", key, self.request.id)
+    time.sleep(0.05)

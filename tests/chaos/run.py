@@ -25,6 +25,7 @@ from tests.chaos.observed import cursors_of, head_of
 from tests.chaos.onlookers import Onlookers
 from tests.chaos.plan import BEAT_LANES, DATABASE, WATCHER, WORKER_LANES, Fault, make_plan
 from tests.chaos.tasks import TaskCalls
+from tests.chaos.unique import UniqueCalls
 from tests.chaos.workflows import Workflows
 from tests.chaos.world import PRODUCER, World, now
 from tests.cluster.replica_set import ReplicaSet
@@ -144,6 +145,8 @@ class _Driver:
         with outbox.tenant(SHOPS[0]).transactions.begin() as transaction:
             self._database: Database[dict[str, Any]] = transaction.database
         self._callers = [TaskCalls(app, self._database), Workflows(app, self._database, run.folder)] if app else []
+        if app:
+            self._callers.append(UniqueCalls(app, self._database, run.folder))
 
     def drive(self) -> Ledger:
         """Return the ledger; what goes wrong on the way is in it."""
