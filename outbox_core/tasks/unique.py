@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import logging
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from functools import cache
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
@@ -108,15 +110,23 @@ def _duration(value: Any, name: str) -> timedelta:
 
 
 def refuse_unique(name: str, task: object, options: Mapping[str, Any]) -> None:
-    """Raise InvalidInputError if an ordinary task, or its call, has one of the options.
+    """Raise InvalidInputError if the call of an ordinary task has one of the options.
 
-    An attribute that one of its base classes declares belongs to the application.
+    An attribute of the task may be the application's own, so it only causes a warning, unless a base class declares it.
     """
     cls = type(task)
     for option in UNIQUE_OPTIONS:
-        declared = vars(cls).get(option) is not None and not any(hasattr(base, option) for base in cls.__bases__)
-        if declared or options.get(option) is not None:
+        if options.get(option) is not None:
             raise InvalidInputError(f"task {name} cannot have {option}, because it is not durable")
+        if vars(cls).get(option) is not None and not any(hasattr(base, option) for base in cls.__bases__):
+            _warn_of_attribute(name, option)
+
+
+@cache
+def _warn_of_attribute(name: str, option: str) -> None:
+    logging.getLogger("outbox.run").warning(
+        "task %s: %s does not merge its calls, because it is not durable", name, option
+    )
 
 
 def expect_merge(result: Any) -> None:

@@ -5,6 +5,7 @@ import time
 from types import SimpleNamespace
 
 from celery import Celery
+from celery.exceptions import TimeLimitExceeded
 
 from outbox_core import DurableTask, install
 from outbox_core.tasks.task import current_attempt
@@ -38,7 +39,15 @@ def retry(self):
     note("end", _run(self))
 
 
-@app.task(name="commit", base=DurableTask, bind=True, transactional=True, time_limit=TRANSACTIONAL_LIMIT.seconds)
+class RetriedAtItsLimit(DurableTask):
+    """A process that is paused for longer than the time limit fails its task, as in Celery."""
+
+    def on_failure(self, error, *_):
+        if isinstance(error, TimeLimitExceeded):
+            self.retry(countdown=0, throw=False)
+
+
+@app.task(name="commit", base=RetriedAtItsLimit, bind=True, transactional=True, time_limit=TRANSACTIONAL_LIMIT.seconds)
 def commit(self):
     note("start", _run(self))
     self.transaction.database[COMMITTED].insert_one({"task_id": self.request.id}, session=self.transaction.session)
@@ -51,9 +60,9 @@ def _commit_once(transaction, what):
     time.sleep(0.03)
 
 
-@app.task(name="label", base=DurableTask, bind=True, transactional=True, time_limit=TRANSACTIONAL_LIMIT.seconds)
+@app.task(name="label", base=DurableTask, bind=True)
 def label(self, order_id):
-    _commit_once(self.transaction, f"{order_id}:label")
+    self.step.transaction("print", lambda transaction: _commit_once(transaction, f"{order_id}:label"))
     return order_id
 
 

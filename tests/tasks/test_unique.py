@@ -434,14 +434,14 @@ def test_an_invalid_option_is_refused_at_the_call_and_in_the_definition(app, kit
     assert kit.effects() == []
 
 
-def test_an_ordinary_task_refuses_the_options_unless_its_base_class_has_them(app):
+def test_an_ordinary_task_refuses_the_options_of_a_call_and_warns_of_its_own(app, caplog):
     site = Site(app)
     with pytest.raises(InvalidInputError, match="cannot have debounce, because it is not durable"):
         site.task("call", base=Task, unique_key=None).apply_async(debounce=1)
-    with pytest.raises(InvalidInputError, match="cannot have unique_key, because it is not durable"):
-        site.task("defined", base=Task).delay("a")
+    assert site.task("defined", base=Task).delay("a").id
     own = type("Own", (Task,), {"unique_key": None})
     assert site.task("own", base=own).delay("a").id
+    assert caplog.messages == ["task defined: unique_key does not merge its calls, because it is not durable"]
 
 
 def test_the_rpc_backend_needs_the_result_to_be_ignored():
