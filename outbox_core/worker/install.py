@@ -10,11 +10,10 @@ import sys
 from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
 from importlib import import_module
-from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import billiard
-from celery import Celery, _state, signals
+from celery import Celery, _state, bootsteps, signals
 from celery.utils.imports import symbol_by_name
 
 from outbox_core.common.terminal import report_error
@@ -69,15 +68,12 @@ def install(app: Celery, settings: Settings | None = None, *, durable: str | Ite
 
 
 def _has_running_worker(app: Celery) -> bool:
-    """Return whether a thread of this process is inside the `start` of one of the app's workers."""
+    """Return whether one of the app's workers is running in this process. Celery keeps no list of them."""
     controller = getattr(sys.modules.get("celery.worker.worker"), "WorkController", None)
     if controller is None:
         return False
-    for top in sys._current_frames().values():  # noqa: SLF001 - Celery keeps no list of its workers
-        for frame, _line in walk_stack(top):
-            if frame.f_code is controller.start.__code__ and frame.f_locals["self"].app is app:
-                return True
-    return False
+    workers = [one for one in gc.get_objects() if issubclass(type(one), controller)]
+    return any(one.app is app and getattr(one.blueprint, "state", None) == bootsteps.RUN for one in workers)
 
 
 class DutyQueues(NamedTuple):
