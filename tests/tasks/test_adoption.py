@@ -10,7 +10,7 @@ from decimal import Decimal
 from fractions import Fraction
 
 import pytest
-from celery import Celery, Task, chord
+from celery import Celery, Task, bootsteps, chord
 from celery.worker.worker import WorkController
 from click.testing import CliRunner
 from kombu import Exchange, Queue, binding, serialization
@@ -110,7 +110,8 @@ def test_install_beside_a_running_worker_raises(plain_app):
     started, finish = threading.Event(), threading.Event()
     worker = WorkController.__new__(WorkController)
     worker.app = plain_app
-    worker.blueprint = type("Blueprint", (), {"start": lambda *_: (started.set(), finish.wait(30))})()
+    worker.blueprint = bootsteps.Blueprint(on_start=lambda: (started.set(), finish.wait(30)))
+    worker.steps = []
     thread = threading.Thread(target=worker.start)
     thread.start()
     try:
@@ -120,6 +121,7 @@ def test_install_beside_a_running_worker_raises(plain_app):
     finally:
         finish.set()
         thread.join()
+    worker.blueprint.stop(worker)
     install(plain_app)
 
 
