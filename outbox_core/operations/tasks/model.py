@@ -1,0 +1,114 @@
+"""A stored task as operators see it."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.payload import stored_text
+from outbox_core.common.redaction import redact_value
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.tasks.display import for_display, one_line, read_message, waits_forever
+from outbox_core.tasks.states import TaskState, task_state
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredTask:
+    """One call. `arguments`, `error` and `progress` are short lines without secrets.
+
+    `queue` is "" for the default queue. `retries` counts the runs that failed or asked for a retry. `worker` and
+    `started_at` belong to the latest run, and `run_time` is how long that run took or has taken so far. `due_at` is
+    set while the task waits for a time. `progress` is what a running task last passed to `update_state`, or its steps.
+    """
+
+    task_id: str
+    tenant_id: str
+    effect_id: str
+    name: str
+    queue: str
+    state: TaskState
+    arguments: str
+    retries: int
+    error: str
+    worker: str
+    progress: str
+    created_at: datetime | None
+    due_at: datetime | None
+    started_at: datetime | None
+    finished_at: datetime | None
+    run_time: timedelta | None
+
+
+@dataclass(frozen=True, slots=True)
+class TaskPage:
+    """A page of tasks, read at server time `now`. `next_after` is the next page's cursor, or "" at the end.
+
+    `looked` is the number of stored tasks that were examined. A page that `stopped_early` is short because that number
+    reached its limit.
+    """
+
+    tasks: Sequence[StoredTask]
+    next_after: str
+    looked: int
+    stopped_early: bool
+    now: datetime
+
+
+def stored_task(effect: Mapping[str, Any], now: datetime, progress: str = "") -> StoredTask:
+    """Describe a task from its stored effect, which may be malformed."""
+    state = task_state(effect, now)
+    unfinished = effect.get("state") in UNFINISHED
+    running = state is TaskState.RUNNING
+    started_at = _time(effect, "claimed_at")
+    finished_at = None if unfinished else _time(effect, "done_at") or _time(effect, "updated_at")
+    ran_to_end = state is TaskState.SUCCEEDED or effect.get("state") == State.FAILED
+    ended_at = now if running else finished_at if ran_to_end else None
+    has_error = state in {TaskState.FAILED, TaskState.RETRYING}
+    return StoredTask(
+        task_id=stored_text(effect, "event_id"),
+        tenant_id=stored_text(effect, "tenant_id"),
+        effect_id=str(effect.get("_id")),
+        name=stored_text(effect, "bot_id"),
+        queue=broker_queue(stored_text(effect, "queue")),
+        state=state,
+        arguments=one_line(arguments_text(effect)),
+        retries=_count(effect, "retries") + max(0, _count(effect, "attempts") - (state is TaskState.FAILED)),
+        error=one_line(stored_text(effect, "last_error")) if has_error else "",
+        worker=stored_text(effect, "claimed_by"),
+        progress=progress,
+        created_at=_time(effect, "created_at"),
+        due_at=_time(effect, "not_before") if unfinished and not running and not waits_forever(effect) else None,
+        started_at=started_at,
+        finished_at=finished_at,
+        run_time=ended_at - started_at if started_at and ended_at else None,
+    )
+
+
+def arguments_text(effect: Mapping[str, Any]) -> str:
+    """Return a call's arguments as they would stand between its parentheses, without secrets."""
+    call = read_message(for_display(effect).get("message"))
+    args = redact_value(call.get("args") or [])
+    kwargs = redact_value(call.get("kwargs") or {})
+    positional = [_value_text(value) for value in args] if isinstance(args, list) else [str(args)]
+    named = [f"{name}={_value_text(value)}" for name, value in kwargs.items()] if isinstance(kwargs, dict) else [kwargs]
+    return ", ".join(dict.fromkeys(map(str, named)) if positional == named else map(str, [*positional, *named]))
+
+
+def _value_text(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False, default=str)
+
+
+def _count(effect: Mapping[str, Any], name: str) -> int:
+    value = effect.get(name)
+    return value if isinstance(value, int) else 0
+
+
+def _time(effect: Mapping[str, Any], name: str) -> datetime | None:
+    value = effect.get(name)
+    return value if isinstance(value, datetime) else None

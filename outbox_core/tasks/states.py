@@ -1,0 +1,61 @@
+"""The states of a task as operators see them. Each is derived from a stored effect."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.effects.outcomes import CANCELLED, DISCARDED, DropReason
+from outbox_core.effects.states import State
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class TaskState(StrEnum):
+    """What a task is doing."""
+
+    WAITING = "waiting"
+    """It has not started, and waits for a worker, a limit or its ordering key."""
+
+    SCHEDULED = "scheduled"
+    """It has not started, and its ETA is in the future."""
+
+    RUNNING = "running"
+    RETRYING = "retrying"
+    """A run failed or asked for a retry, and the next one has not started."""
+
+    SUSPENDED = "suspended"
+    """It waits in a step, for a time, a signal or another task."""
+
+    PAUSED = "paused"
+    FAILED = "failed"
+    SUCCEEDED = "succeeded"
+    CANCELLED = "cancelled"
+    """It was cancelled, terminated, revoked or discarded, or it expired."""
+
+
+CANCELLED_OUTCOMES = (CANCELLED, DISCARDED, DropReason.REVOKED.value, DropReason.EXPIRED.value)
+
+_BY_STORED_STATE = {
+    State.CLAIMED.value: TaskState.RUNNING,
+    State.PAUSED.value: TaskState.PAUSED,
+    State.FAILED.value: TaskState.FAILED,
+    State.BLOCKED.value: TaskState.WAITING,
+}
+
+
+def task_state(effect: Mapping[str, Any], now: datetime) -> TaskState:
+    """Return the state of a stored task."""
+    stored = effect.get("state")
+    if stored == State.DONE:
+        return TaskState.CANCELLED if effect.get("outcome") in CANCELLED_OUTCOMES else TaskState.SUCCEEDED
+    if stored != State.PENDING:
+        return _BY_STORED_STATE.get(str(stored), TaskState.WAITING)
+    if effect.get("waits_for"):
+        return TaskState.SUSPENDED
+    if effect.get("attempts") or effect.get("retries"):
+        return TaskState.RETRYING
+    due = effect.get("not_before")
+    return TaskState.SCHEDULED if isinstance(due, datetime) and due > now else TaskState.WAITING
