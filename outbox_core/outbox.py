@@ -13,6 +13,7 @@ from outbox_core.events.api import EventMethods
 from outbox_core.events.append import append_events
 from outbox_core.lifecycle.listeners import ProcessListeners
 from outbox_core.operations.api import OperatorMethods, PauseMethods
+from outbox_core.operations.tasks.api import TaskOperatorMethods
 from outbox_core.runtime import RunScope, no_scope
 from outbox_core.settings import Settings, load_settings
 from outbox_core.tasks.api import TaskMethods
@@ -34,7 +35,16 @@ if TYPE_CHECKING:
     from outbox_core.sources.ingest import Ingested
 
 
-class Outbox(TaskMethods, SignalMethods, EventMethods, OperatorMethods, PauseMethods, FormerMethods, WorkerMethods):
+class Outbox(
+    TaskMethods,
+    SignalMethods,
+    EventMethods,
+    OperatorMethods,
+    TaskOperatorMethods,
+    PauseMethods,
+    FormerMethods,
+    WorkerMethods,
+):
     """An outbox on one database.
 
     Thread-safe and fork-safe: each process connects on first use, and again after a monkey patch. Any method that uses

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
+    from outbox_core.tasks.scan import Stretch, TaskScan
     from outbox_core.telemetry.metrics import MetricsStore
 
 
@@ -174,7 +175,16 @@ class FirstEffect(NamedTuple):
 
 
 class Search(Protocol):
-    """Every call reads about one index key per tenant, and may raise TransientError."""
+    """Every call may raise TransientError. Except for tasks, a call reads about one index key per tenant."""
+
+    def stretch(self, scan: TaskScan, size: int) -> Stretch:
+        """Return how far the first `size` tasks of a scan reach, so that a caller can bound each command."""
+
+    def tasks(self, scan: TaskScan, limit: int) -> Sequence[Mapping[str, Any]]:
+        """Return the first tasks that match."""
+
+    def count_tasks(self, scan: TaskScan) -> int:
+        """Count the tasks that match."""
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
         """Return the heads of one tenant's listings, or of all, within an inclusive time range."""

@@ -15,27 +15,28 @@ from outbox_core.common.terminal import report_error
 from outbox_core.errors import OutboxError
 
 _COMMANDS = {
+    "tasks": "outbox_core.cli.tasks:tasks",
     "dev": "outbox_core.cli.dev:dev",
+    "doctor": "outbox_core.cli.deployment:doctor",
     "schema": "outbox_core.cli.deployment:schema",
-    "ingest": "outbox_core.cli.ingest:ingest",
-    "subscriptions": "outbox_core.cli.subscriptions:subscriptions",
-    "schedules": "outbox_core.cli.schedules:schedules",
-    "boards": "outbox_core.cli.boards:boards",
-    "cards": "outbox_core.cli.boards:cards",
-    "effects": "outbox_core.cli.effects:effects",
-    "explain": "outbox_core.cli.explain:explain",
-    "signal": "outbox_core.cli.signal:signal",
-    "consumers": "outbox_core.cli.consumers:consumers",
     "pause": "outbox_core.cli.pausing:pause",
     "resume": "outbox_core.cli.pausing:resume",
     "paused": "outbox_core.cli.pausing:paused",
-    "dead": "outbox_core.cli.dead:dead",
-    "audit": "outbox_core.cli.audit:audit",
-    "doctor": "outbox_core.cli.deployment:doctor",
+    "metrics": "outbox_core.cli.monitoring:metrics",
     "probe": "outbox_core.cli.probe:probe",
     "restored": "outbox_core.cli.deployment:restored",
+    "signal": "outbox_core.cli.signal:signal",
+    "dead": "outbox_core.cli.dead:dead",
+    "explain": "outbox_core.cli.explain:explain",
+    "effects": "outbox_core.cli.effects:effects",
     "stats": "outbox_core.cli.monitoring:stats",
-    "metrics": "outbox_core.cli.monitoring:metrics",
+    "ingest": "outbox_core.cli.ingest:ingest",
+    "subscriptions": "outbox_core.cli.subscriptions:subscriptions",
+    "schedules": "outbox_core.cli.schedules:schedules",
+    "audit": "outbox_core.cli.audit:audit",
+    "boards": "outbox_core.cli.boards:boards",
+    "cards": "outbox_core.cli.boards:cards",
+    "consumers": "outbox_core.cli.consumers:consumers",
 }
 
 
@@ -83,17 +84,23 @@ class LazyGroup(click.Group):
 @click.version_option(package_name="effect-outbox", prog_name="outbox", message="%(prog)s %(version)s")
 @click.group(cls=LazyGroup, epilog=EXIT_CODES, context_settings={"help_option_names": ["-h", "--help"]})
 def outbox() -> None:
-    """Manage a durable outbox for Celery on MongoDB.
+    """Operate durable Celery tasks, which are stored in MongoDB.
 
-    Your application appends events to a tenant's log. Each event that matches a subscription creates an effect: a
-    stored job that runs a bot (your handler function) on a Celery worker.
+    \b
+    outbox tasks                        what is failing, slow or backed up
+    outbox tasks list --state running   what is running, and where
+    outbox tasks list --search 17       the tasks with this argument
+    outbox tasks show TASK_ID           why a task or its chain is waiting
+    outbox tasks retry --since 1h --why 'mail server is back'
 
-    Settings come from OUTBOX_MONGO_URL, OUTBOX_MONGO_DB, OUTBOX_BROKER_URL, OUTBOX_BOTS and other OUTBOX_* environment
-    variables.
+    The commands from `ingest` to `consumers` are for events: each one that matches a subscription creates an effect, a
+    stored job that runs a bot (your handler function).
+
+    Settings come from OUTBOX_MONGO_URL, OUTBOX_MONGO_DB and other OUTBOX_* environment variables.
 
     With --json, stdout contains only JSON. Messages go to stderr. An error prints one line on stderr and nothing on
     stdout, except that `ingest` still reports invalid lines in its JSON.
-    """
+    """  # noqa: D301 - click's no-wrap marker
 
 
 def main() -> None:

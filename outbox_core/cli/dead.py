@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import re
-import signal
-import sys
 from collections import Counter
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -14,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from outbox_core.cli.bulk import ctrl_c, parse_rate, progress_bar
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import (
     by_or_login_option,
@@ -37,20 +34,18 @@ from outbox_core.cli.output import (
 )
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.terminal import Exit, say
-from outbox_core.effects.dead_letters import MAX_RATE, LetterKind, SettleReport, Settling
+from outbox_core.effects.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.operations.dead_letters import dead_filter
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Iterator, Mapping
 
     from outbox_core.cli.options import Decorator
     from outbox_core.operations.dead_letters import DeadLetters, WholeLetter
     from outbox_core.outbox import Outbox
 
-
-_RATE = re.compile(r"([0-9]{1,6})(?:/s)?", re.ASCII)
 
 _DONE = {Settling.REPLAY: "replayed", Settling.DISCARD: "discarded"}
 
@@ -322,7 +317,7 @@ def _add_settling_command(settling: Settling, *own_options: Decorator) -> None:
         **terms: Any,  # noqa: ANN401 - filter options
     ) -> None:
         filters = _Filter(**terms)
-        per_second = _rate(rate)
+        per_second = parse_rate(rate)
         _require_selection(settling, letter_ids, filters, every=every)
         if not dry_run:
             require_why(why)
@@ -362,7 +357,7 @@ def _settle_by_id(
 ) -> tuple[SettleReport, _Found | None]:
     if not dry_run:
         settle = outbox.replay_letters if settling is Settling.REPLAY else outbox.discard_letters
-        with _ctrl_c() as stopping:
+        with ctrl_c() as stopping:
             report = settle(*letter_ids, **options, stopping=stopping)
         if not report.ended:
             say(f"stopped after {counted(report.seen, 'dead letter')}; run the same command to continue")
@@ -398,7 +393,11 @@ def _settle_by_filter(
     settle = letters.replay if settling is Settling.REPLAY else letters.discard
     resume_command = fixed.command(settling.value, **options)
     reports = [SettleReport(until=letters.until)]
-    with _bar(letters, settling, hidden=hidden) as progress, _ctrl_c() as stopping:
+
+    def total() -> int:
+        return sum(sum(groups.values()) for groups in letters.count().values())
+
+    with progress_bar(settling.value, total, hidden=hidden) as progress, ctrl_c() as stopping:
 
         def on_progress(report: SettleReport) -> None:
             reports.append(report)
@@ -412,24 +411,6 @@ def _settle_by_filter(
     if not report.ended:
         say(f"stopped after {counted(report.seen, 'dead letter')}; to continue, run: {resume_command}")
     return report, None
-
-
-@contextlib.contextmanager
-def _ctrl_c() -> Iterator[Callable[[], bool]]:
-    """Yield a function that returns whether a stop was requested. A second signal interrupts immediately."""
-    received: list[int] = []
-
-    def on_signal(number: int, _frame: object) -> None:
-        if received:
-            raise KeyboardInterrupt
-        received.append(number)
-
-    previous = {number: signal.signal(number, on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
-    try:
-        yield lambda: bool(received)
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
 
 
 def _print_report(settling: Settling, report: SettleReport, found: _Found | None, *, as_json: bool) -> None:
@@ -458,26 +439,3 @@ def _print_report(settling: Settling, report: SettleReport, found: _Found | None
 
 def _group(tenant: str, kind: str, name: str, error_class: str, *, letters: int) -> dict[str, Any]:
     return {"tenant_id": tenant, "kind": str(kind), "name": name, "error_class": error_class, "letters": letters}
-
-
-def _rate(text: str) -> int:
-    read = _RATE.fullmatch(text.strip())
-    if read is None or not 1 <= int(read[1]) <= MAX_RATE:
-        raise InvalidInputError(f"--rate: {text[:40]!r} must be from 1 to {MAX_RATE} per second, such as 50 or 50/s")
-    return int(read[1])
-
-
-@contextlib.contextmanager
-def _bar(letters: DeadLetters, settling: Settling, *, hidden: bool) -> Iterator[Callable[[SettleReport], None]]:
-    """Show a progress bar if stderr is a terminal."""
-    if hidden or not sys.stderr.isatty():
-        yield lambda _report: None
-        return
-    from rich.console import Console  # noqa: PLC0415 - keep Celery startup fast
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
-
-    total = sum(sum(groups.values()) for groups in letters.count().values())
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
-        task = progress.add_task(settling.value, total=total)
-        yield lambda report: progress.update(task, completed=report.seen)

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Settlement
 
 REVOKE_CHILDREN = "outbox.revoke"
+STORE_REVOKED = "outbox.store_revoked"
 
 
 def calls_after_outcome(
@@ -48,6 +49,12 @@ def calls_after_operator(entropy: Entropy, effect: Mapping[str, Any], reason: st
     queue = stored_text(effect, "queue")
     parts = failed_parts(entropy, tenant_id, queue, stored_members(effect.get("members")), reason)
     return [*parts, *_revoking(entropy, tenant_id, queue, _stored_children(effect.get("steps")))]
+
+
+def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequence[Sequence[str]]) -> NewTask:
+    """Return the call that tells the result backend of cancelled tasks. Operators' tools have no backend."""
+    message = plain_message(*tasks)
+    return NewTask(tenant_id=tenant_id, task_id=entropy.token(), bot_id=STORE_REVOKED, message=message, queue=queue)
 
 
 def _stored_children(steps: object) -> list[str]:

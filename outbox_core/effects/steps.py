@@ -15,6 +15,9 @@ from outbox_core.errors import InvalidInputError
 
 MAX_STEPS = 2_000
 MAX_STEP_BYTES = 4 * 1024 * 1024
+DELIVER = "outbox.signal"
+"""The task that passes on a signal that was sent in a transaction."""
+
 MAX_SIGNALS = 1_000
 MAX_SIGNAL_BYTES = 2 * 1024 * 1024
 """The limits of one task. With its call and its result, they fit in a document of 16 MiB."""

@@ -275,6 +275,16 @@ class EffectStore(EffectWriter, Protocol):
     def cancel(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         """Settle a pending or paused effect without running it. Otherwise like `rematched`."""
 
+    def cancel_many(
+        self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        """Like `cancel`. Returns the ids that this operation has changed."""
+
+    def run_many_now(
+        self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        """Like `run_now`. Returns the ids that this operation has changed."""
+
     def run_now(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         """Make a pending effect due, unless it already is. Otherwise like `rematched`."""
 

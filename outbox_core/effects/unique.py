@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> dict[str, Any]:
     """Return the fields of a waiting task that a further call changes. The count makes it always a write."""
     fields: dict[str, Any] = {"merged_calls": waiting.get("merged_calls", 0) + 1, "updated_at": now}
-    own = _expiry(call.message, now)
-    earlier = _expiry(waiting["message"], waiting["created_at"])
+    own = expiry(now, json.loads(call.message).get("expires"))
+    earlier = expiry(waiting["created_at"], json.loads(waiting["message"]).get("expires"))
     expires = max(own, earlier) if own and earlier else None
     if unique.debounce is not None:
         fields["not_before"] = _debounced_start(waiting, call, unique, now)
@@ -42,8 +42,8 @@ def _debounced_start(waiting: Mapping[str, Any], call: NewTask, unique: Unique, 
     return start
 
 
-def _expiry(message: str, created_at: datetime) -> datetime | None:
-    stored = json.loads(message).get("expires")
+def expiry(created_at: datetime, stored: Any) -> datetime | None:  # noqa: ANN401 - a JSON value
+    """Read a call's `expires`, which is a time, or the seconds from its creation."""
     if isinstance(stored, float):
         return created_at + timedelta(seconds=stored)
     return datetime.fromisoformat(stored) if stored else None

@@ -10,13 +10,9 @@ from typing import TYPE_CHECKING, Any, cast
 from outbox_core.common.ids import Id, as_id, is_event_id, is_text, split_key, task_key
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
-from outbox_core.effects.ending import calls_after_operator
-from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.outcomes import CANCELLED
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
-from outbox_core.events.transaction import retry_transaction
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.tasks.display import is_suspended
 from outbox_core.wiring import Wiring
@@ -30,7 +26,6 @@ if TYPE_CHECKING:
     from outbox_core.effects.pausing import Resumed
     from outbox_core.effects.store import EffectPage
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.audit import AuditProgress
     from outbox_core.operations.audit.report import AuditReport
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
@@ -143,25 +138,16 @@ class OperatorMethods(Wiring):
         return self._intervene(effect_id, by, why, cancel=False)
 
     def _intervene(self, effect_id: str, by: str, why: str, *, cancel: bool) -> bool:
+        from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
+
         forbid_in_observer("change an effect")
         store = self._store_of(effect_id)
         request = _operator_request(self.runtime, by, why)
         effect = store.effects.get(effect_id)
         if not cancel and is_suspended(effect):
             return False
-        change = store.effects.cancel if cancel else store.effects.run_now
-        parts = calls_after_operator(self.runtime.entropy, effect, CANCELLED) if cancel else []
-
-        def write(opened: OutboxTransaction) -> bool:
-            changed = change(opened.transaction, effect_id, request)
-            if changed and parts:
-                store.effects.enqueue(parts, opened.transaction)
-            return changed
-
-        changed = retry_transaction(store, self.runtime, write)
-        if changed and (parts or not cancel):
-            hint_queue(self.runtime, store.tenant_id, parts[0].queue if parts else effect.get("queue") or "")
-        return changed
+        changer = TaskChanger(self.store, self.runtime, TaskAction.CANCEL if cancel else TaskAction.RUN, request)
+        return changer.change_unfinished(store, [effect]).settled == 1
 
     def _store_of(self, effect_id: object) -> TenantStore:
         if not isinstance(effect_id, str) or not is_text(effect_id) or len(split_key(effect_id)) == 1:

@@ -137,7 +137,7 @@ class DeadLetters:
 
     def page(self, *, after: str = "", limit: int = 100) -> ListedLetters:
         """Return up to `limit` dead letters (at most 10,000). `after` is the previous page's `next_after`."""
-        _require_limit(limit)
+        require_limit(limit)
         first, cursor = _parse_cursor(after)
         found: list[DeadLetter] = []
         for tenant in self._tenants(first):
@@ -217,7 +217,7 @@ class DeadLetters:
         valid_rate = require_rate(rate)
         forbid_in_observer(f"{settling.value} dead letters")
         criteria = self._bounded()
-        runtime = _stopped_by(stopping, self._runtime)
+        runtime = stopped_by(stopping, self._runtime)
         report = SettleReport(until=criteria.until)
         limiter = RateLimiter(runtime, valid_rate)
         for tenant in self._tenants(""):
@@ -265,7 +265,7 @@ class DeadLetters:
             after = page[-1]
 
 
-def _stopped_by(stopping: Callable[[], bool] | None, runtime: Runtime) -> Runtime:
+def stopped_by(stopping: Callable[[], bool] | None, runtime: Runtime) -> Runtime:
     """Return a runtime that also stops when `stopping` returns True."""
     require_callbacks(stopping=stopping)
     return runtime if stopping is None else replace(runtime, stopping=lambda: stopping() or runtime.stopping())
@@ -365,7 +365,7 @@ def settle_letters(  # noqa: PLR0913 - as DeadLetters.replay
     Raises LetterNotFoundError before writing anything.
     """
     request = replace(operator_request(by, why, runtime.entropy.token()), from_start=from_start)
-    runtime = _stopped_by(stopping, runtime)
+    runtime = stopped_by(stopping, runtime)
     limiter = RateLimiter(runtime, require_rate(rate))
     forbid_in_observer(f"{settling.value} dead letters")
     found = [whole_letter(store, letter_id).letter for letter_id in letter_ids]
@@ -492,7 +492,8 @@ def _kinds(kind: object) -> frozenset[LetterKind]:
     return frozenset(LetterKind(value) for value in kinds)
 
 
-def _require_limit(limit: object) -> None:
+def require_limit(limit: object) -> None:
+    """Raise InvalidInputError unless this is a valid page size."""
     if isinstance(limit, bool) or not isinstance(limit, int) or not 1 <= limit <= _MAX_LISTED:
         raise InvalidInputError(f"limit: {limit!r:.40} must be a whole number from 1 to {_MAX_LISTED}")
 

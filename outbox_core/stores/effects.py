@@ -26,6 +26,7 @@ from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, Transi
 from outbox_core.effects.states import LIVE, State
 from outbox_core.effects.store import MAX_SCANNED, EffectPage
 from outbox_core.store import FINISHED_AT
+from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.chords import CHORDS, chord_key, decode_chord
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_created
 from outbox_core.stores.codec.transitions import DUE, FIRST_DATE, LAST_DATE, MALFORMED, NOW
@@ -235,12 +236,21 @@ class BaseEffectStore(StepWrites, UniqueWrites):
         return effect_id in self._audited(transaction, [effect_id], change)
 
     def cancel(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
-        change = AuditedChange(states.CANCEL, AUDIT_CANCELLED, request, CANCELLED)
-        return bool(self._audited(transaction, [effect_id], change))
+        return bool(self.cancel_many(transaction, [effect_id], request))
+
+    def cancel_many(
+        self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        return self._audited(transaction, effect_ids, AuditedChange(states.CANCEL, AUDIT_CANCELLED, request, CANCELLED))
 
     def run_now(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
+        return bool(self.run_many_now(transaction, [effect_id], request))
+
+    def run_many_now(
+        self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
+    ) -> frozenset[str]:
         change = AuditedChange(states.RUN_NOW, AUDIT_MADE_DUE, request, only={"$expr": {"$gt": ["$not_before", NOW]}})
-        return bool(self._audited(transaction, [effect_id], change))
+        return self._audited(transaction, effect_ids, change)
 
     def _dead_filter(self, filters: DeadFilter) -> dict[str, Any] | None:
         """Build the filter for dead letters, without its time range. Return None if no effect can match."""
@@ -420,11 +430,6 @@ class BaseEffectStore(StepWrites, UniqueWrites):
         if state is State.PAUSED:
             sort.insert(0, ("sub_id", 1))
         return self._find(EFFECTS, query, hint=STATE_INDEX[state], sort=sort, skip=skip, limit=limit, batch_size=limit)
-
-
-def prefix_range(prefix: str) -> dict[str, Any]:
-    """Return the range of the keys that begin with a prefix."""
-    return {"_id": {"$gt": prefix, "$lt": prefix + "\U0010ffff"}}
 
 
 def ids_of(documents: Iterable[Mapping[str, Any]]) -> list[Any]:

@@ -11,7 +11,7 @@ from outbox_core.effects import states
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.steps import Recipient, Workflow
 from outbox_core.errors import ClaimLostError, InvalidInputError
-from outbox_core.stores.codec.base import why_invalid
+from outbox_core.stores.codec.base import prefix_range, why_invalid
 from outbox_core.stores.codec.steps import WORKFLOW_FIELDS, decode_workflow, delivery_update, step_update
 from outbox_core.stores.codec.transitions import edge_filter
 
@@ -73,9 +73,8 @@ class StepWrites(ABC):
         return self._update({**self._task(recipient.task_id), **unchanged}, delivery_update(recipient, position, item))
 
     def count_unfinished(self, id_prefix: str) -> int:
-        prefix = task_key(self._tenant, id_prefix)
         query = {
-            "_id": {"$gt": prefix, "$lt": prefix + "\U0010ffff"},
+            **prefix_range(task_key(self._tenant, id_prefix)),
             "tenant_id": self._tenant,
             "state": {"$in": [state.value for state in UNFINISHED]},
         }

@@ -18,22 +18,22 @@ from kombu.exceptions import OperationalError
 
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
 from outbox_core.effects.chords import CHECK, END, ChordEnded, ChordState, check_call, task_ids
-from outbox_core.effects.ending import REVOKE_CHILDREN
+from outbox_core.effects.ending import REVOKE_CHILDREN, STORE_REVOKED
 from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.effects.model import FAIL_CANVAS
 from outbox_core.effects.outcomes import CANCELLED, DropReason
-from outbox_core.effects.steps import Signal
+from outbox_core.effects.steps import DELIVER, Signal
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.backend import EXACT_ERROR
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import PUBLISH
-from outbox_core.tasks.results import STORE_RESULT
+from outbox_core.tasks.results import STORE_RESULT, OutboxBackend
 from outbox_core.tasks.running import UNKNOWN
 from outbox_core.tasks.serialization import decode_message
-from outbox_core.tasks.signalling import DELIVER, deliver_signal
+from outbox_core.tasks.signalling import deliver_signal
 from outbox_core.tasks.signatures import chord_mark
 from outbox_core.tasks.step_calls import RESUME, end_call
-from outbox_core.tasks.step_values import decode_error
+from outbox_core.tasks.step_values import decode_error, decode_value
 from outbox_core.tasks.task import DurableTask, current_attempt
 
 if TYPE_CHECKING:
@@ -72,13 +72,15 @@ def register_builtins(app: Any) -> None:
     """Register the tasks without finalizing the app."""
     shared = {"base": _OwnTask, "bind": True, "shared": False}
     quiet = {**shared, "ignore_result": True, "send_events": False, "max_retries": None, "retry_backoff": True}
-    app.task(name=CHECK, serializer="json", autoretry_for=(TransientError,), **quiet)(_check_chord)
-    app.task(name=END, serializer="json", autoretry_for=(TransientError,), **quiet)(_end_chord)
+    plain = {**quiet, "serializer": "json", "outbox_plain_call": True}
+    app.task(name=CHECK, autoretry_for=(TransientError,), **plain)(_check_chord)
+    app.task(name=END, autoretry_for=(TransientError,), **plain)(_end_chord)
     app.task(name=PUBLISH, autoretry_for=(OperationalError, OSError), retry_backoff_max=30, **quiet)(_publish)
     app.task(name=FAIL_CANVAS, serializer="json", **quiet)(_fail_canvas)
     app.task(name=STORE_RESULT, serializer="json", autoretry_for=(TransientError,), **quiet)(_store_result)
-    app.task(name=DELIVER, serializer="json", autoretry_for=(TransientError,), **quiet)(_deliver)
-    app.task(name=REVOKE_CHILDREN, serializer="json", autoretry_for=(TransientError,), **quiet)(_revoke_children)
+    app.task(name=DELIVER, autoretry_for=(TransientError,), **plain)(_deliver)
+    app.task(name=REVOKE_CHILDREN, autoretry_for=(TransientError,), **plain)(_revoke_children)
+    app.task(name=STORE_REVOKED, autoretry_for=(Exception,), **plain)(_store_revoked)
     app.task(name=UNKNOWN, serializer="json", **shared)(_unknown)
     app.task(name=MAP, **shared)(_map)
     app.task(name=STARMAP, **shared)(_starmap)
@@ -211,7 +213,7 @@ def _results(app: Any, chord: Chord, shape: Shape) -> list[Any]:
 
 
 def _decoded(app: Any, text: str) -> Any:
-    return decode_message(text, app, app.conf.task_serializer)["args"][0]
+    return decode_value(app, app.conf.task_serializer, text)
 
 
 def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[str, Any]) -> None:
@@ -243,6 +245,16 @@ def _revoke_children(self: _OwnTask, *task_ids: str) -> None:
     """Revoke the tasks that a revoked or cancelled one was waiting for."""
     run = self.attempt.run
     self.app.outbox.revoke(*task_ids, tenant=run.effect.tenant_id)
+
+
+def _store_revoked(self: _OwnTask, *tasks: list[str]) -> None:
+    """Store the results of cancelled tasks. The backend "outbox" reads them from their effects."""
+    for task_id, bot_id, reply_to in tasks:
+        handler = self.app.outbox.tasks.get(bot_id)
+        backend = handler.task.backend if handler else self.backend
+        if not isinstance(backend, OutboxBackend):
+            request = Context(id=task_id, task=bot_id, correlation_id=task_id, reply_to=reply_to or None)
+            backend.mark_as_revoked(task_id, CANCELLED, request=request)
 
 
 def _unknown(self: _OwnTask, *_args: Any, **_kwargs: Any) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact, redact_value
 from outbox_core.effects.states import State
-from outbox_core.effects.steps import StepKind
+from outbox_core.effects.steps import DELIVER, StepKind
 
 ENCODED = "outbox_body"
 """The field of a stored call that holds the content type, encoding and Base64 data from another serializer."""
@@ -18,7 +18,7 @@ ENCODED = "outbox_body"
 NEVER_DUE = timedelta(days=90 * 365)
 """A wait without a timeout is stored as due in 100 years. A due time further ahead than this is not shown."""
 
-_DELIVER = "outbox.signal"
+_REPRS = frozenset({"argsrepr", "kwargsrepr"})
 _HIDDEN = "(hidden)"
 _MAX_LINE_CHARS = 200
 
@@ -56,7 +56,7 @@ def one_line(text: str) -> str:
 
 def hides_arguments(effect: Mapping[str, Any]) -> bool:
     """Return whether a stored call has `argsrepr` or `kwargsrepr`."""
-    return not read_message(effect.get("message")).keys().isdisjoint({"argsrepr", "kwargsrepr"})
+    return not read_message(effect.get("message")).keys().isdisjoint(_REPRS)
 
 
 def is_suspended(effect: Mapping[str, Any]) -> bool:
@@ -78,12 +78,12 @@ def for_display(effect: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a stored effect without what `argsrepr` or `kwargsrepr` hide, or the due time of an endless wait."""
     shown = dict(effect)
     request = read_message(effect.get("message"))
-    hidden = hides_arguments(effect)
+    hidden = not request.keys().isdisjoint(_REPRS)
     if hidden:
         shown["message"] = json.dumps(request)
     if hidden and "result" in effect:  # With `result_extended`, a result also contains the arguments.
         shown["result"] = _HIDDEN
-    if effect.get("bot_id") == _DELIVER and isinstance(request.get("args"), list):
+    if effect.get("bot_id") == DELIVER and isinstance(request.get("args"), list):
         # The last argument is a signal's value, and this call does not say whether its recipient hides values.
         shown["message"] = json.dumps({**request, "args": [*request["args"][:-1], _HIDDEN]})
     for field in effect.keys() & {"steps", "signals"}:

@@ -17,17 +17,15 @@ from celery.app.task import Context
 from celery.utils.collections import ConfigurationView
 from celery.utils.functional import maybe_list
 
-from outbox_core.effects.chords import CHECK, END
-from outbox_core.effects.ending import REVOKE_CHILDREN
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW, task_bot_id
 from outbox_core.effects.outcomes import Dropped, DropReason, Failed
+from outbox_core.effects.unique import expiry
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.attempt import Attempt
 from outbox_core.tasks.calls import RESULTS_OF, build_call
-from outbox_core.tasks.running import drop_reason, expiry, has_expired
+from outbox_core.tasks.running import drop_reason, has_expired
 from outbox_core.tasks.serialization import decode_message
-from outbox_core.tasks.signalling import DELIVER
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
@@ -137,7 +135,7 @@ class Handler:
         """Return the call's request, or its outcome if it is unreadable, revoked or expired."""
         try:
             request = self._request(run)
-            expired = has_expired(run.call, expiry(run.effect, request.get("expires")), run.now())
+            expired = has_expired(run.call, expiry(run.effect.created_at, request.get("expires")), run.now())
             revoked = run.call.revoked or (check_stamps and _has_revoked_stamp(request))
         except Exception as error:  # noqa: BLE001 - decoders of registered types are user code
             reason = drop_reason(run.effect, run.now())
@@ -152,7 +150,7 @@ class Handler:
         return trace.build_tracer(self.task.name, self.task, hostname=self._worker.hostname, app=app)
 
     def _decode(self, message: str) -> dict[str, Any]:
-        if self.task.name in {CHECK, END, DELIVER, REVOKE_CHILDREN}:
+        if getattr(self.task, "outbox_plain_call", False):
             # Operators' tools, which have no serializers, also store these. Only their plain arguments are read.
             return {"args": json.loads(message)["args"], "kwargs": {}}
         if self.task.name == FAIL_CANVAS:  # The rest of the message is the discarded call.

@@ -11,6 +11,7 @@ from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import Dropped, DropReason, Hung, PassedOver, Paused, Rerouted
 from outbox_core.effects.pauses import holds
 from outbox_core.effects.running import acting_for, contended, running
+from outbox_core.effects.unique import expiry
 from outbox_core.errors import EventConflictError, TransientError, UnclearCommitError
 from outbox_core.events.transaction import claim_transaction, commit_outcome, extend_lease
 from outbox_core.tasks.display import read_message
@@ -99,7 +100,7 @@ def drop_reason(effect: Effect, now: datetime) -> DropReason | None:
     if call.revoked:
         return DropReason.REVOKED
     try:
-        expires = expiry(effect, read_message(call.message).get("expires"))
+        expires = expiry(effect.created_at, read_message(call.message).get("expires"))
         expired = has_expired(call, expires, now)
     except (TypeError, ValueError, OverflowError):
         return None
@@ -111,15 +112,8 @@ def has_expired(call: StoredCall, expires: datetime | None, now: datetime) -> bo
     return expires is not None and expires <= now and not (call.workflow and call.workflow.steps)
 
 
-def expiry(effect: Effect, stored: Any) -> datetime | None:
-    """Read a call's `expires`, which is a time, or the seconds from its creation."""
-    if isinstance(stored, float):
-        return effect.created_at + timedelta(seconds=stored)
-    return datetime.fromisoformat(stored) if stored else None
-
-
 def _unknown(name: str) -> PassedOver:
-    return PassedOver(f"this worker does not know the task {name!r} as a durable one")
+    return PassedOver(f"this worker has no durable task {name!r}")
 
 
 class ClaimedTask:

@@ -19,7 +19,7 @@ from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.running import current_tenant
 from outbox_core.effects.states import State
-from outbox_core.effects.steps import MAX_SIGNAL_BYTES, MAX_SIGNALS, Signal, plain_message, require_name
+from outbox_core.effects.steps import DELIVER, MAX_SIGNAL_BYTES, MAX_SIGNALS, Signal, plain_message, require_name
 from outbox_core.errors import ContentionError, EffectNotFoundError, InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.api import enqueue_tasks, transaction_of
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
     from outbox_core.effects.steps import Recipient, Workflow
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
-
-DELIVER = "outbox.signal"
 
 
 class SignalMethods(OutboxBase):

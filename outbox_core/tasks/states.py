@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
@@ -37,6 +38,21 @@ class TaskState(StrEnum):
 
 
 CANCELLED_OUTCOMES = (CANCELLED, DISCARDED, DropReason.REVOKED.value, DropReason.EXPIRED.value)
+
+OWN_TASKS = re.compile(r"^outbox\.(?!map$|starmap$)")
+"""The names of the outbox's own tasks, except those that run the application's."""
+
+STORED_STATES = {
+    TaskState.WAITING: (State.PENDING, State.BLOCKED),
+    TaskState.SCHEDULED: (State.PENDING,),
+    TaskState.RUNNING: (State.CLAIMED,),
+    TaskState.RETRYING: (State.PENDING,),
+    TaskState.SUSPENDED: (State.PENDING,),
+    TaskState.PAUSED: (State.PAUSED,),
+    TaskState.FAILED: (State.FAILED,),
+    TaskState.SUCCEEDED: (State.DONE,),
+    TaskState.CANCELLED: (State.DONE,),
+}
 
 _BY_STORED_STATE = {
     State.CLAIMED.value: TaskState.RUNNING,

@@ -160,4 +160,4 @@ def test_an_idle_worker_logs_nothing_and_names_an_unknown_task(deploy):
     time.sleep(4)
     assert worker.log.read_text() == logged
     shop.app.task(name="newer", shared=False)(has_ended).delay(1)
-    wait_until(lambda: "does not know the task 'newer'" in worker.log.read_text())
+    wait_until(lambda: "has no durable task 'newer'" in worker.log.read_text())

@@ -90,3 +90,8 @@ def document_id(document: Mapping[str, Any]) -> str:
     """Return the document's `_id` as a string."""
     identity = document.get("_id")
     return identity if isinstance(identity, str) else repr(identity)
+
+
+def prefix_range(prefix: str) -> dict[str, Any]:
+    """Return the range of the keys that begin with a prefix."""
+    return {"_id": {"$gt": prefix, "$lt": prefix + "\U0010ffff"}}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping
 from datetime import datetime, timedelta
@@ -79,6 +80,8 @@ def _satisfies(value: Any, condition: Mapping[str, Any]) -> bool:  # noqa: ANN40
                 holds = value != operand
             case "$not":
                 holds = not _satisfies(value, operand)
+            case "$regex":
+                holds = isinstance(value, str) and re.search(operand, value) is not None
             case "$type" if operand == "date":
                 holds = isinstance(value, datetime)
             case _:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.effects.states import State
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
+from outbox_core.stores.codec.tasks import scan_filter, scan_order, scan_range
 from outbox_core.stores.memory.expressions import select
+from outbox_core.tasks.scan import Stretch
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.stores.memory.database import MemoryDatabase
+    from outbox_core.tasks.scan import TaskScan
 
 
 class MemorySearch:
@@ -21,6 +25,20 @@ class MemorySearch:
 
     def __init__(self, database: MemoryDatabase) -> None:
         self._database = database
+
+    def stretch(self, scan: TaskScan, size: int) -> Stretch:
+        found = self._select(scan, scan_range(scan))
+        return Stretch(len(found), None) if len(found) < size else Stretch(size, found[size - 1]["updated_at"])
+
+    def tasks(self, scan: TaskScan, limit: int) -> Sequence[Mapping[str, Any]]:
+        return deepcopy(self._select(scan, scan_filter(scan))[:limit])
+
+    def count_tasks(self, scan: TaskScan) -> int:
+        return len(self._select(scan, scan_filter(scan)))
+
+    def _select(self, scan: TaskScan, query: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
+        with self._database.lock:
+            return select(self._database.documents("trigger_effects"), query, scan.now, scan_order(scan))
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
         time = FINISHED_AT.get(state, "not_before")

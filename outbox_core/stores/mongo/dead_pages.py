@@ -26,6 +26,17 @@ _SCOPE = frozenset({"tenant_id", "state"})
 INDEX = "dead"
 """The index name in both collections. Its keys cover all filters."""
 
+_NARROWER = {"bot_id": "dead_by_name", "error_class": "dead_by_error"}
+"""The indexes that begin with a field that only the filters of effects have."""
+
+
+def _plan(query: dict[str, Any]) -> tuple[str, frozenset[str]]:
+    """Return the index for a filter, and the fields that bound it."""
+    for field, index in _NARROWER.items():
+        if field in query:
+            return index, _SCOPE | {field}
+    return INDEX, _SCOPE
+
 
 def dead_page(
     collection: Collection[dict[str, Any]],
@@ -41,10 +52,11 @@ def dead_page(
     Takes one command, or two when continuing within a timestamp. A selective filter takes that many per STRETCH
     documents scanned.
     """
+    index, bounds = _plan(query)
 
     def read(times: dict[str, Any], most: int) -> list[RawBSONDocument]:
         with translated():
-            found = raw(collection).find({**query, **times}).sort([(time, 1), ("_id", 1)]).hint(INDEX)
+            found = raw(collection).find({**query, **times}).sort([(time, 1), ("_id", 1)]).hint(index)
             return list(found.limit(most).batch_size(most))
 
     times = window(filters)
@@ -56,7 +68,7 @@ def dead_page(
         found = read({time: after.parked_at, "$expr": {"$gt": ["$_id", {"$literal": after.key}]}}, limit)
         times = {"$gt": after.parked_at, **{bound: at for bound, at in times.items() if bound != "$gte"}}
     chunks = time_chunks(collection, query, time, times, first=_FIRST_LOOK * limit)
-    for chunk in chunks if query.keys() - _SCOPE else (times,):
+    for chunk in chunks if query.keys() - bounds else (times,):
         if len(found) == limit:
             break
         found += read({time: chunk}, limit - len(found))
@@ -76,12 +88,13 @@ def time_chunks(
     A single command over a million documents would time out on every attempt.
     """
     size = STRETCH if first is None else min(first, STRETCH)
-    scope = {name: query[name] for name in _SCOPE}
+    index, bounds = _plan(query)
+    scope = {name: query[name] for name in bounds}
     upper = {bound: at for bound, at in times.items() if bound in {"$lt", "$lte"}}
     lower = {bound: at for bound, at in times.items() if bound not in upper}
     while True:
         with translated():
-            found = collection.find({**scope, time: {**lower, **upper}}, {"_id": 0, time: 1}).hint(INDEX)
+            found = collection.find({**scope, time: {**lower, **upper}}, {"_id": 0, time: 1}).hint(index)
             ends = list(found.sort([(time, 1), ("_id", 1)]).skip(size).limit(1))
         if not ends:
             yield {**lower, **upper}
@@ -101,7 +114,7 @@ def dead_groups(
             {"$group": {"_id": group, "letters": {"$sum": 1}}},
         ]
         with translated():
-            found = list(collection.aggregate(pipeline, hint=INDEX))
+            found = list(collection.aggregate(pipeline, hint=_plan(query)[0]))
         yield from ((one["_id"], one["letters"]) for one in found)
 
 

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import dead_event_key, is_id, join_key, split_key
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.effects.states import State
+from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import NOW
-from outbox_core.stores.effects import BY_ID, prefix_range
+from outbox_core.stores.effects import BY_ID
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.subscriptions import SubscriptionHistory

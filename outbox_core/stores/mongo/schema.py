@@ -381,6 +381,42 @@ _UNIQUE = (
     ),
 )
 
+_DEAD: dict[str, Any] = {"partialFilterExpression": {"state": State.FAILED.value}}
+_OPERATING = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # Lists and searches of tasks across tenants. The keys also cover the name and the tenant.
+            _index("tasks", "state", "updated_at", "_id", "bot_id", "kind", partialFilterExpression={"kind": TASK}),
+            # Dead letters of one bot or task, and of one error class. The keys also cover the other filters.
+            _index(
+                "dead_by_name",
+                "bot_id",
+                "tenant_id",
+                "updated_at",
+                "_id",
+                "kind",
+                "sub_id",
+                "error_class",
+                "state",
+                **_DEAD,
+            ),
+            _index(
+                "dead_by_error",
+                "error_class",
+                "tenant_id",
+                "updated_at",
+                "_id",
+                "kind",
+                "sub_id",
+                "bot_id",
+                "state",
+                **_DEAD,
+            ),
+        ),
+    ),
+)
+
 STEPS = (
     Step(number=1, name="log", collections=_LOG),
     Step(number=2, name="drain", collections=_DRAIN),
@@ -396,6 +432,7 @@ STEPS = (
     Step(number=12, name="chords", collections=_CHORDS),
     Step(number=13, name="results", collections=_RESULTS),
     Step(number=14, name="unique", collections=_UNIQUE),
+    Step(number=15, name="operating", collections=_OPERATING),
 )
 
 

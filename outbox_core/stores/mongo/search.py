@@ -8,14 +8,22 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import TASKS, is_id, join_key, task_key
 from outbox_core.effects.states import State
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.tasks import scan_filter, scan_order, scan_range
 from outbox_core.stores.effects import STATE_INDEX
 from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.documents import raw, readable
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.tasks.scan import Stretch
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from pymongo.database import Database
+
+    from outbox_core.tasks.scan import TaskScan
+
+_TASKS = "tasks"
 
 
 class MongoSearch:
@@ -23,6 +31,24 @@ class MongoSearch:
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
         self._database = database.with_options(codec_options=TOLERANT)
+
+    def stretch(self, scan: TaskScan, size: int) -> Stretch:
+        effects = self._database[EFFECTS]
+        query = scan_range(scan)
+        with translated():
+            keys = effects.find(query, {"_id": 0, "updated_at": 1}, sort=scan_order(scan), hint=_TASKS)
+            for last in keys.skip(size - 1).limit(1):
+                return Stretch(size, last["updated_at"])
+            return Stretch(effects.count_documents(query, hint=_TASKS), None)
+
+    def tasks(self, scan: TaskScan, limit: int) -> Sequence[Mapping[str, Any]]:
+        with translated():
+            found = raw(self._database[EFFECTS]).find(scan_filter(scan), sort=scan_order(scan), hint=_TASKS)
+            return [readable(document) for document in found.limit(limit).batch_size(limit)]
+
+    def count_tasks(self, scan: TaskScan) -> int:
+        with translated():
+            return self._database[EFFECTS].count_documents(scan_filter(scan), hint=_TASKS)
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
         time = FINISHED_AT.get(state, "not_before")
@@ -38,7 +64,7 @@ class MongoSearch:
             group = {"_id": f"${field}", "at": {"$first": f"${time}"}}
             pipeline: list[dict[str, Any]] = [{"$match": {**query, **narrowed}}, {"$sort": order}, {"$group": group}]
             with translated():
-                found = list(self._database["trigger_effects"].aggregate(pipeline, hint=STATE_INDEX[state]))
+                found = list(self._database[EFFECTS].aggregate(pipeline, hint=STATE_INDEX[state]))
             valid = (one for one in found if is_id(one["_id"]) or (field, one["_id"]) == ("sub_id", TASKS))
             return [(one["_id"], one["at"]) for one in valid if isinstance(one["at"], datetime)]
 
@@ -54,7 +80,7 @@ class MongoSearch:
     def locate(self, tenant_ids: Sequence[str], item_id: str) -> Sequence[str]:
         found = set()
         with translated():
-            for collection, key in (("board_events", join_key), ("trigger_effects", task_key)):
+            for collection, key in (("board_events", join_key), (EFFECTS, task_key)):
                 keys = {key(tenant, item_id): tenant for tenant in tenant_ids}
                 found |= {keys[one] for one in self._database[collection].distinct("_id", {"_id": {"$in": list(keys)}})}
         return sorted(found)

@@ -21,7 +21,7 @@ from outbox_core.events.subscriptions import (
     name_of_set,
     require_readable,
 )
-from outbox_core.stores.codec.base import document_id, why_invalid
+from outbox_core.stores.codec.base import document_id, prefix_range, why_invalid
 from outbox_core.stores.codec.events import (
     encode_horizon,
     encode_subscription,
@@ -29,7 +29,7 @@ from outbox_core.stores.codec.events import (
     subscription_or_error,
 )
 from outbox_core.stores.codec.transitions import NOW
-from outbox_core.stores.effects import BY_ID, prefix_range
+from outbox_core.stores.effects import BY_ID
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 

@@ -1,0 +1,151 @@
+"""`outbox tasks retry`, `run`, `cancel` and `terminate`."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from outbox_core.cli.bulk import ctrl_c, parse_rate, progress_bar
+from outbox_core.cli.opening import opened
+from outbox_core.cli.options import by_or_login_option, json_option, require_why, stacked
+from outbox_core.cli.output import counted, echo, fields_of, print_json
+from outbox_core.cli.task_filter import TaskFilter, filter_options, suggest_name
+from outbox_core.common.limits import DEFAULT_RATE
+from outbox_core.common.terminal import Exit, say
+from outbox_core.errors import InvalidInputError
+from outbox_core.operations.tasks.changes import TaskAction, states_for
+from outbox_core.tasks.states import TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.cli.options import Decorator
+    from outbox_core.effects.dead_letters import SettleReport
+    from outbox_core.operations.tasks.model import StoredTask
+
+_HELP = {
+    TaskAction.RETRY: "Run failed tasks again.\n\nThey get a fresh set of retries, and keep their finished steps.",
+    TaskAction.RUN: "Run scheduled and retrying tasks now.\n\nThey still wait for a pause, a limit or an ordering key.",
+    TaskAction.CANCEL: "Cancel tasks that are not running.\n\nTheir results become REVOKED, and the rest of their "
+    "chains never run. Failed tasks are discarded only by id or with --state failed.",
+    TaskAction.TERMINATE: "Stop running tasks, and cancel the others.\n\nAdd --state running to leave the others.",
+}
+_SHARED_HELP = """
+
+Give task ids, a filter or --all. With a filter, the command counts the tasks and asks first. Ctrl-C stops it, and the
+same command continues. Exits with 1 if it was stopped, or if a task that was given by id is unchanged.
+
+\b
+JSON: {"action", "dry_run": BOOL, "changed": N, "unchanged": N,
+  "failures": {ID: WHY}, "ended": BOOL}
+"""
+_DONE = {
+    TaskAction.RETRY: "retried",
+    TaskAction.RUN: "made due",
+    TaskAction.CANCEL: "cancelled",
+    TaskAction.TERMINATE: "terminated",
+}
+_INSTEAD = {
+    TaskState.RUNNING: "; `outbox tasks terminate` stops it",
+    TaskState.FAILED: "; `outbox tasks retry` runs it again",
+    TaskState.SCHEDULED: "; `outbox tasks run` starts it now",
+    TaskState.RETRYING: "; `outbox tasks run` starts it now",
+    TaskState.WAITING: "; `outbox tasks show` says why",
+}
+
+
+def change_commands() -> list[click.Command]:
+    """Return a command for each action."""
+    from_start = click.option("--from-start", is_flag=True, help="Run finished steps again. Signals are kept.")
+    return [_command(action, *[from_start] * (action is TaskAction.RETRY)) for action in TaskAction]
+
+
+def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
+    @click.command(action.value, help=_HELP[action] + _SHARED_HELP)
+    @click.argument("task_ids", metavar="[TASK_ID]...", nargs=-1)
+    @filter_options
+    @click.option("--all", "every", is_flag=True, help="Select every task that this command applies to.")
+    @click.option("--why", default="", metavar="TEXT", help="Reason for the audit log. Required unless --dry-run.")
+    @by_or_login_option
+    @click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+    @click.option("--dry-run", is_flag=True, help="Only count.")
+    @click.option("--rate", default=f"{DEFAULT_RATE}/s", metavar="N/s", show_default=True, help="Tasks per second.")
+    @stacked(*own_options)
+    @json_option
+    @click.pass_context
+    def command(  # noqa: PLR0913 - command options
+        ctx: click.Context,
+        /,
+        *,
+        task_ids: tuple[str, ...],
+        every: bool,
+        why: str,
+        by: str,
+        yes: bool,
+        dry_run: bool,
+        rate: str,
+        as_json: bool,
+        from_start: bool = False,
+        **terms: Any,  # noqa: ANN401 - filter options
+    ) -> None:
+        filters = TaskFilter(**terms)
+        _require_selection(action, task_ids, filters, every=every)
+        if not dry_run:
+            require_why(why)
+        options: dict[str, Any] = {"by": by, "why": why or "count", "rate": parse_rate(rate), "from_start": from_start}
+        with opened() as outbox:
+            query = filters.query(outbox, *task_ids)
+            named = query.page().tasks if task_ids else ()
+            report = counts = query.change(action, **options, dry_run=True)
+            if not counts.settled and filters.name:
+                suggest_name(outbox, filters.name)
+            if counts.settled and not dry_run:
+                if not (task_ids or yes):
+                    _confirm(action, counts.settled)
+                with progress_bar(action, lambda: counts.settled, hidden=as_json) as progress, ctrl_c() as stopping:
+                    report = query.change(action, **options, as_of=counts.until, progress=progress, stopping=stopping)
+        if task_ids:
+            report = replace(report, taken=len(named) - report.settled - report.failed)
+            _explain_unchanged(action, named)
+        _print_report(action, report, dry_run=dry_run, as_json=as_json)
+        ctx.exit(Exit.REFUSED if report.failed or not report.ended or (task_ids and report.taken) else Exit.OK)
+
+    return command
+
+
+def _require_selection(action: TaskAction, task_ids: Sequence[str], filters: TaskFilter, *, every: bool) -> None:
+    if every and (task_ids or filters.given):
+        raise InvalidInputError("--all cannot be combined with ids or a filter")
+    if not (every or task_ids or filters.given):
+        raise InvalidInputError("no tasks selected: give task ids, a filter such as --name, or --all")
+    states = states_for(action, discard=True)
+    if filters.state not in (None, *states):
+        raise InvalidInputError(f"--state: `{action}` applies only to tasks that are {', '.join(states)}")
+
+
+def _confirm(action: TaskAction, count: int) -> None:
+    if not sys.stdin.isatty():
+        raise InvalidInputError(f"{counted(count, 'task')} would be {_DONE[action]}; add --yes to go ahead")
+    click.confirm(f"{action.title()} {counted(count, 'task')}?", abort=True, err=True)
+
+
+def _explain_unchanged(action: TaskAction, tasks: Sequence[StoredTask]) -> None:
+    for task in tasks:
+        if task.state not in states_for(action, discard=True):
+            say(f"{task.task_id} is unchanged, because its state is {task.state}{_INSTEAD.get(task.state, '')}")
+
+
+def _print_report(action: TaskAction, report: SettleReport, *, dry_run: bool, as_json: bool) -> None:
+    if as_json:
+        counts = {"action": action.value, "dry_run": dry_run, "changed": report.settled, "unchanged": report.taken}
+        print_json({**counts, **fields_of(report, ("failures", "ended"))})
+        return
+    line = f"{counted(report.settled, 'task')} {'would be ' if dry_run else ''}{_DONE[action]}"
+    echo(f"{line}; {report.taken} unchanged" if report.taken else line)
+    for effect_id, why in report.failures.items():
+        say(f"{effect_id}: {why}")
+    if not report.ended:
+        say("stopped; run the same command to continue")

@@ -1,0 +1,160 @@
+"""`outbox tasks`: what is running, slow or failing, and where one task is."""
+
+from __future__ import annotations
+
+import dataclasses
+from contextlib import suppress
+from datetime import timedelta
+from math import ceil
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from outbox_core.cli.opening import opened
+from outbox_core.cli.options import json_option, options_text, parse_time
+from outbox_core.cli.output import print_json
+from outbox_core.cli.signal import signal
+from outbox_core.cli.task_changes import change_commands
+from outbox_core.cli.task_filter import TaskFilter, filter_options, suggest_name, tenant_option
+from outbox_core.cli.task_output import print_detail, print_summary, print_tasks, print_workflow
+from outbox_core.common.terminal import say
+from outbox_core.errors import EffectNotFoundError, InvalidInputError
+
+if TYPE_CHECKING:
+    from outbox_core.outbox import Outbox
+
+_MINUTE = timedelta(minutes=1)
+_MAX_MINUTES = 24 * 60
+
+
+@click.group(invoke_without_command=True, short_help="See, search, retry and cancel durable tasks.")
+@click.option("--name", metavar="NAME", help="Show only this task.")
+@click.option("--queue", metavar="QUEUE", help="Show only this queue.")
+@click.option("--since", default="1h", metavar="TIME", show_default=True, help="The period, at most a day.")
+@tenant_option
+@json_option
+@click.pass_context
+def tasks(
+    ctx: click.Context, /, *, name: str | None, queue: str | None, since: str, tenant: str | None, as_json: bool
+) -> None:
+    """Without a command, show which tasks and queues are failing, slow or backed up.
+
+    \b
+    JSON: {"now", "minutes", "exact", "by_name": [FIGURES], "by_queue":
+      [FIGURES], "total": FIGURES}
+    FIGURES has "key", the number of tasks in each unfinished state and
+    "failed", and for the period "succeeded", "errors", "rate" (a minute),
+    "wait_p50", "wait_p95", "run_p50", "run_p95" (seconds) and "chart".
+    """  # noqa: D301 - click's no-wrap marker
+    if ctx.invoked_subcommand is not None:
+        _refuse_options(ctx)
+        return
+    with opened() as outbox:
+        summary = outbox.task_summary(minutes=_minutes(outbox, since), tenant=tenant)
+        default_queue = outbox.default_queue()
+        if name is not None or queue is not None:
+            by_name = [one for one in summary.by_name if one.key == name]
+            by_queue = [one for one in summary.by_queue if (one.key or default_queue) == queue]
+            summary = dataclasses.replace(summary, by_name=by_name, by_queue=by_queue)
+            if name is not None and not by_name:
+                suggest_name(outbox, name)
+        workers = outbox.workers()
+    if as_json:
+        print_json(dataclasses.asdict(summary))
+    else:
+        print_summary(summary, workers, default_queue)
+
+
+def _refuse_options(ctx: click.Context) -> None:
+    """A filter before the command would otherwise be ignored, and the command would change more than was meant."""
+    for option in ctx.command.params:
+        if ctx.get_parameter_source(str(option.name)) is click.core.ParameterSource.COMMANDLINE:
+            raise InvalidInputError(f"put {option.opts[0]} after `{ctx.invoked_subcommand}`")
+
+
+def _minutes(outbox: Outbox, since: str) -> int:
+    now = outbox.store.maintenance.now()
+    minutes = ceil((now - (parse_time("--since", since, now) or now)) / _MINUTE)
+    if not 1 <= minutes <= _MAX_MINUTES:
+        raise InvalidInputError("--since: figures are kept for a day; use for example 15m or 24h")
+    return minutes
+
+
+@tasks.command("list")
+@filter_options
+@click.option("--after", default="", metavar="CURSOR", help="Continue from next_after of the previous page.")
+@click.option("--limit", type=click.IntRange(1, 10_000), default=20, show_default=True, help="Maximum results.")
+@json_option
+def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None:  # noqa: ANN401 - filter options
+    """List tasks with their arguments, the latest change first.
+
+    A search stops after about half a second, says how far it looked, and prints the command that continues it.
+
+    \b
+    JSON: {"tasks": [{"task_id", "tenant_id", "effect_id", "name", "queue",
+      "state", "arguments", "retries", "error", "worker", "progress",
+      "created_at", "due_at", "started_at", "finished_at", "run_time"}],
+      "next_after": CURSOR or null, "looked": N, "stopped_early": BOOL}
+    "run_time" is in seconds, and "queue" is "" for the default queue.
+    """  # noqa: D301 - click's no-wrap marker
+    filters = TaskFilter(**terms)
+    with opened() as outbox:
+        page = filters.query(outbox).page(after=after, limit=limit)
+        if not page.tasks and filters.name:
+            suggest_name(outbox, filters.name)
+    if as_json:
+        document = {"tasks": [dataclasses.asdict(task) for task in page.tasks], "next_after": page.next_after or None}
+        print_json({**document, "looked": page.looked, "stopped_early": page.stopped_early})
+        return
+    print_tasks(page.tasks, page.now)
+    if not page.next_after:
+        if not page.tasks:
+            say("no tasks found")
+        return
+    command = f"outbox tasks list {options_text(**dataclasses.asdict(filters), limit=limit, after=page.next_after)}"
+    if page.stopped_early:
+        say(f"stopped after looking at {page.looked:,} tasks; to continue:\n{command}")
+    else:
+        say(f"there are more:\n{command}")
+
+
+@tasks.command("show")
+@click.argument("task_id")
+@tenant_option
+@json_option
+def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
+    """Show a task, why it has not run, and its chain or chord.
+
+    TASK_ID can also be the id of a group, or of a step that is not stored yet.
+
+    \b
+    JSON: {"detail": {"task", "now", "status", "reasons", "arguments",
+      "result", "traceback", "explanation"} or null,
+      "workflow": {"tenant_id", "root_id", "now", "nodes", "more"} or null}
+    """  # noqa: D301 - click's no-wrap marker
+    detail = None
+    with opened() as outbox:
+        with suppress(EffectNotFoundError):
+            detail = outbox.task(task_id, tenant)
+        if detail is not None:
+            task_id = detail.task.task_id
+            tenant = detail.task.tenant_id
+        workflow = outbox.workflow(task_id, tenant)
+        default_queue = outbox.default_queue()
+    if detail is None and workflow is None:
+        raise EffectNotFoundError(
+            f"no task {task_id!r:.200} is stored: it is not durable, its transaction has not committed, "
+            "or it ended more than seven days ago"
+        )
+    if as_json:
+        parts = {"detail": detail, "workflow": workflow}
+        print_json({name: part and dataclasses.asdict(part) for name, part in parts.items()})
+        return
+    if detail is not None:
+        print_detail(detail, default_queue)
+    if workflow is not None:
+        print_workflow(workflow, task_id, first=detail is None)
+
+
+for _command in (*change_commands(), signal):
+    tasks.add_command(_command)

@@ -1,0 +1,88 @@
+"""The methods of `Outbox` that find stored tasks."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from outbox_core.common.ids import TASKS, Id, as_id, is_event_id, split_key, task_key
+from outbox_core.effects.model import task_bot_id
+from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.wiring import Wiring
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from datetime import datetime
+
+    from outbox_core.operations.tasks.query import TaskQuery
+
+
+class TaskOperatorMethods(Wiring):
+    """They need only the database: no broker, and no Celery app."""
+
+    def find_tasks(
+        self,
+        *task_ids: Id,
+        tenant: Id | None = None,
+        name: str | None = None,
+        state: str | None = None,
+        queue: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        search: str | None = None,
+    ) -> TaskQuery:
+        """Select tasks by id, or by the terms of a filter. Iterate over the result, or call its `page` or `change`.
+
+        `since` and `until` bound the time of a task's last change, inclusively. `search` is words that its
+        arguments contain. Raises InvalidInputError for an invalid term, and EffectNotFoundError for an unknown id.
+        """
+        from outbox_core.operations.dead_letters import dead_filter
+        from outbox_core.operations.tasks.query import TaskQuery
+        from outbox_core.operations.tasks.searching import ArgumentSearch
+        from outbox_core.tasks.scan import TaskScan
+        from outbox_core.tasks.states import TaskState
+
+        if task_ids and any(term is not None for term in (name, queue, since, until, search)):
+            raise InvalidInputError("give either task ids or a filter, not both")
+        if state not in (None, *TaskState):
+            raise InvalidInputError(f"state: {state!r:.40} must be one of {', '.join(TaskState)}")
+        if name is not None and not _is_line(name):
+            raise InvalidInputError(f"name: {name!r:.80} is not a task's name")
+        if queue not in (None, "") and not _is_line(queue):
+            raise InvalidInputError(f"queue: {queue!r:.80} is not a queue's name")
+        times = dead_filter(since=since, until=until)
+        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
+        words = None if search is None else ArgumentSearch(search)
+        ids = [self._effect_id(as_id(task_id), tenant_id) for task_id in task_ids]
+        scan = TaskScan(
+            now=self.store.maintenance.now(),
+            states=tuple(TaskState) if state is None else (TaskState(state),),
+            since=times.since,
+            until=times.until,
+            tenant_id=tenant_id,
+            name=name and task_bot_id(name),
+            queues=() if queue is None else self._queue_names(queue),
+            patterns=words.patterns if words else (),
+        )
+        return TaskQuery(self.store, self.runtime, scan, words, list(dict.fromkeys(ids)))
+
+    def task_names(self) -> Sequence[str]:
+        """Return the names of the tasks that workers know or that ran recently."""
+        return []
+
+    def _queue_names(self, queue: str) -> tuple[str, ...]:
+        """Calls in the default queue are stored without its name."""
+        return ("", queue) if queue == "celery" else (queue,)
+
+    def _effect_id(self, task_id: object, tenant_id: str | None) -> str:
+        if isinstance(task_id, str) and split_key(task_id)[1:2] == (TASKS,):
+            tenant_id, _, task_id = task_id.split("|", 2)
+        found = self.store.results.tasks([str(task_id)], tenant_id) if is_event_id(task_id) else ()
+        if not found:
+            raise EffectNotFoundError(f"no task {task_id!r:.200} is stored")
+        if len(found) > 1:
+            raise InvalidInputError(f"several tenants have a task {task_id}; name the tenant")
+        return task_key(found[0]["tenant_id"], found[0]["event_id"])
+
+
+def _is_line(text: object) -> bool:
+    return isinstance(text, str) and bool(text) and text.isprintable()

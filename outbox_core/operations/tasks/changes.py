@@ -1,0 +1,141 @@
+"""Retry, run, cancel or terminate a page of tasks, in one audited transaction per tenant."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import split_key
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.dead_letters import SettleReport, Settling, letter_of_effect
+from outbox_core.effects.ending import calls_after_operator, storing_revoked
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.model import TASK
+from outbox_core.effects.outcomes import CANCELLED
+from outbox_core.effects.states import State
+from outbox_core.errors import InvalidInputError
+from outbox_core.events.transaction import retry_transaction
+from outbox_core.operations.replay import PageSettler
+from outbox_core.tasks.display import read_message
+from outbox_core.tasks.states import TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.model import NewTask
+    from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store, TenantStore
+
+    Row = Mapping[str, Any]
+
+
+class TaskAction(StrEnum):
+    """What an operator can do to tasks."""
+
+    RETRY = "retry"
+    RUN = "run"
+    CANCEL = "cancel"
+    TERMINATE = "terminate"
+
+
+_NOT_RUNNING = (TaskState.WAITING, TaskState.SCHEDULED, TaskState.RETRYING, TaskState.SUSPENDED, TaskState.PAUSED)
+_STATES = {
+    TaskAction.RETRY: (TaskState.FAILED,),
+    TaskAction.RUN: (TaskState.SCHEDULED, TaskState.RETRYING),
+    TaskAction.CANCEL: _NOT_RUNNING,
+    TaskAction.TERMINATE: (TaskState.RUNNING, *_NOT_RUNNING),
+}
+
+
+def require_action(action: object) -> TaskAction:
+    """Return an action, or raise InvalidInputError."""
+    if action not in tuple(TaskAction):
+        raise InvalidInputError(f"action: {action!r:.40} must be one of {', '.join(TaskAction)}")
+    return TaskAction(str(action))
+
+
+def states_for(action: TaskAction, *, discard: bool) -> tuple[TaskState, ...]:
+    """Return the states that an action changes. With `discard`, cancelling includes failed tasks."""
+    return (*_STATES[action], TaskState.FAILED) if discard and action is TaskAction.CANCEL else _STATES[action]
+
+
+class TaskChanger:
+    """Applies one action under one operation id. Except for terminating, it also works on a bot's effects."""
+
+    def __init__(self, store: Store, runtime: Runtime, action: TaskAction, request: OperatorRequest) -> None:
+        self._store = store
+        self._runtime = runtime
+        self._action = action
+        self._request = request
+        self._terminated: set[str] = set()
+
+    def change(self, rows: Sequence[Row]) -> SettleReport:
+        """Change the tasks that are still in a state that allows it."""
+        by_tenant = defaultdict(list)
+        for row in rows:
+            if row["_id"] not in self._terminated:  # A scan finds it again until its worker has stopped it.
+                by_tenant[split_key(row["_id"])[0]].append(row)
+        report = SettleReport()
+        for tenant_id, of_tenant in by_tenant.items():
+            tenant = self._store.tenant(tenant_id)
+            report += self._settle(tenant, [row for row in of_tenant if row["state"] == State.FAILED])
+            report += self.change_unfinished(tenant, [row for row in of_tenant if row["state"] != State.FAILED])
+        return report
+
+    def _settle(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
+        settling = Settling.REPLAY if self._action is TaskAction.RETRY else Settling.DISCARD
+        settler = PageSettler(tenant, self._runtime, settling, self._request)
+        return settler.settle([letter_of_effect(tenant.tenant_id, row) for row in rows])
+
+    def change_unfinished(self, tenant: TenantStore, rows: Sequence[Row]) -> SettleReport:
+        """Run, cancel or terminate effects of one tenant."""
+        if not rows:
+            return SettleReport()
+        ids = [row["_id"] for row in rows]
+        effects = tenant.effects
+        calls = {} if self._action is TaskAction.RUN else {row["_id"]: self._calls_after(row) for row in rows}
+        queue = "" if self._action is TaskAction.RUN else self._consumed_queue(rows[0])
+
+        def write(opened: OutboxTransaction) -> tuple[frozenset[str], list[NewTask], set[str]]:
+            transaction = opened.transaction
+            if self._action is TaskAction.RUN:
+                return effects.run_many_now(transaction, ids, self._request), [], set()
+            cancelled = effects.cancel_many(transaction, ids, self._request)
+            follow_ons = [call for effect_id in cancelled for call in calls[effect_id]]
+            if results := [_result_of(row) for row in rows if row["_id"] in cancelled and _has_result(row)]:
+                follow_ons.append(storing_revoked(self._runtime.entropy, tenant.tenant_id, queue, results))
+            if follow_ons:
+                effects.enqueue(follow_ons, transaction)
+            running = set(ids) - cancelled if self._action is TaskAction.TERMINATE else set()
+            return cancelled, follow_ons, {one for one in running if effects.terminate(transaction, one, self._request)}
+
+        changed, follow_ons, terminated = retry_transaction(tenant, self._runtime, write)
+        self._terminated |= terminated
+        queues = {call.queue for call in follow_ons}
+        if self._action is TaskAction.RUN:
+            queues = {stored_text(row, "queue") for row in rows if row["_id"] in changed}
+        for name in queues:
+            hint_queue(self._runtime, tenant.tenant_id, name)
+        count = len(changed | terminated)
+        return SettleReport(settled=count, taken=len(rows) - count)
+
+    def _calls_after(self, row: Row) -> list[NewTask]:
+        return calls_after_operator(self._runtime.entropy, row, CANCELLED)
+
+    def _consumed_queue(self, row: Row) -> str:
+        """Return the task's queue, or another if it has no worker, which is a common reason to cancel."""
+        return broker_queue(stored_text(row, "queue"))
+
+
+def _has_result(row: Row) -> bool:
+    return row.get("kind") == TASK and not read_message(row.get("message")).get("ignore_result")
+
+
+def _result_of(row: Row) -> list[str]:
+    """Return what a result backend needs: the task's id and name, and the caller's queue for `rpc`."""
+    reply_to = stored_text(read_message(row.get("message")), "reply_to")
+    return [stored_text(row, "event_id"), stored_text(row, "bot_id"), reply_to]

@@ -1,0 +1,234 @@
+"""Find stored tasks by id or by filter, in any state and tenant."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from outbox_core.common.ids import is_text
+from outbox_core.common.limits import DEFAULT_RATE
+from outbox_core.common.user_code import require_callbacks
+from outbox_core.effects.dead_letters import SettleReport, operator_request, require_rate
+from outbox_core.effects.order import EPOCH, in_ms
+from outbox_core.errors import InvalidInputError
+from outbox_core.lifecycle.observers import forbid_in_observer
+from outbox_core.operations.dead_letters import require_limit, stopped_by
+from outbox_core.operations.replay import RateLimiter, with_retries
+from outbox_core.operations.tasks.changes import TaskAction, TaskChanger, require_action, states_for
+from outbox_core.operations.tasks.model import TaskPage, stored_task
+from outbox_core.operations.tasks.progress import progress_of
+from outbox_core.tasks.scan import TaskPosition
+from outbox_core.tasks.states import TaskState, task_state
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.operations.tasks.model import StoredTask
+    from outbox_core.operations.tasks.searching import ArgumentSearch
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.tasks.scan import TaskScan
+
+    Row = Mapping[str, Any]
+
+SEARCH_S = 0.5
+"""A page ends early once it has taken this long."""
+
+FIRST_STRETCH = 1_000
+MAX_STRETCH = 25_000
+"""Tasks that one command examines."""
+
+_SEARCHED_ROWS = 500
+_CHANGED_ROWS = 100
+_MILLISECOND = timedelta(milliseconds=1)
+_CURSOR = re.compile(r"(-?[0-9]{1,15})@(.*)", re.DOTALL)
+
+
+class _Read(NamedTuple):
+    """What one command found. `after` is where the next one starts, or None at the end."""
+
+    rows: Sequence[Row]
+    looked: int
+    after: TaskPosition | None
+
+
+class TaskQuery:
+    """A lazy query over stored tasks, returned by `Outbox.find_tasks(...)`.
+
+    Any call may raise TransientError and is safe to retry.
+    """
+
+    def __init__(
+        self, store: Store, runtime: Runtime, scan: TaskScan, search: ArgumentSearch | None, ids: Sequence[str]
+    ) -> None:
+        """`ids` are effect ids. If there are any, the scan's other terms are not used."""
+        self._store = store
+        self._runtime = runtime
+        self._scan = scan
+        self._search = search
+        self._ids = ids
+
+    def __iter__(self) -> Iterator[StoredTask]:
+        """Yield all matches. A task that changes meanwhile may be left out."""
+        page = self.page()
+        yield from page.tasks
+        while page.next_after:
+            page = self.page(after=page.next_after)
+            yield from page.tasks
+
+    def page(self, *, after: str = "", limit: int = 50) -> TaskPage:
+        """Return up to `limit` tasks, the latest change first. `after` is the previous page's `next_after`.
+
+        A selective filter ends a page after about half a second, so follow the cursor even if the page is short.
+        """
+        require_limit(limit)
+        scan = replace(self._scan, now=self._store.maintenance.now(), after=_parse_cursor(after))
+        deadline = self._runtime.clock.monotonic() + SEARCH_S
+        rows: list[Row] = []
+        looked = 0
+        position = None
+        for read in self._reads(scan, limit + 1):
+            rows += read.rows
+            looked += read.looked
+            position = read.after
+            if len(rows) > limit or self._runtime.clock.monotonic() >= deadline:
+                break
+        full = len(rows) > limit and not self._ids
+        if full:
+            del rows[limit:]
+            position = _position(rows[-1])
+        progress = progress_of(self._store, rows)
+        tasks = [stored_task(row, scan.now, progress.get(row["_id"], "")) for row in rows]
+        cursor = "" if position is None else f"{in_ms(position.at)}@{position.effect_id}"
+        return TaskPage(tasks, cursor, looked, bool(cursor) and not full, scan.now)
+
+    def change(  # noqa: PLR0913 - as DeadLetters.replay
+        self,
+        action: str,
+        *,
+        by: str,
+        why: str,
+        rate: int = DEFAULT_RATE,
+        from_start: bool = False,
+        dry_run: bool = False,
+        as_of: datetime | None = None,
+        progress: Callable[[SettleReport], object] | None = None,
+        stopping: Callable[[], bool] | None = None,
+    ) -> SettleReport:
+        """Change the matching tasks, at most `rate` per second, and audit each change.
+
+        "retry" replays failed tasks, and "run" makes scheduled and retrying ones due. "cancel" ends tasks that are not
+        running, and discards failed ones if they were selected by id or state. "terminate" also stops running tasks.
+
+        `dry_run` only counts, in `settled`. Pass its report's `until` as `as_of` to leave alone the tasks that were
+        called, or that failed, after the count. The other arguments are as in `DeadLetters.replay`.
+        """
+        wanted = require_action(action)
+        request = replace(operator_request(by, why, self._runtime.entropy.token()), from_start=from_start)
+        require_callbacks(progress=progress)
+        runtime = stopped_by(stopping, self._runtime)
+        limiter = RateLimiter(runtime, require_rate(rate))
+        now = self._store.maintenance.now()
+        report = SettleReport(until=as_of or now + _MILLISECOND)
+        scan = self._scan_for(wanted, now, as_of or now + _MILLISECOND)
+        if dry_run:
+            return replace(report, settled=self._count(scan))
+        forbid_in_observer(f"{wanted} tasks")
+        changer = TaskChanger(self._store, runtime, wanted, request)
+        for rows in self._pages(scan, min(_CHANGED_ROWS, rate)):
+            if not limiter.wait(len(rows)):
+                return replace(report, ended=False)
+            report += changer.change(rows)
+            if progress is not None:
+                progress(report)
+        return report
+
+    def _scan_for(self, action: TaskAction, now: datetime, as_of: datetime) -> TaskScan:
+        """Scan the oldest first, so that a task that changes meanwhile is still ahead."""
+        scan = self._scan
+        chosen = bool(self._ids) or scan.states == (TaskState.FAILED,)
+        states = tuple(state for state in states_for(action, discard=chosen) if state in scan.states)
+        scan = replace(scan, now=now, states=states, oldest_first=True, delayed=action is TaskAction.RUN)
+        if action is TaskAction.RUN or states == (TaskState.FAILED,):
+            # Otherwise a task that fails again would be found again.
+            return replace(scan, until=min(scan.until or as_of, as_of - _MILLISECOND))
+        return replace(scan, called_before=as_of)
+
+    def _count(self, scan: TaskScan) -> int:
+        if self._ids or self._search:
+            return sum(len(read.rows) for read in self._reads(scan, _SEARCHED_ROWS))
+        count = 0
+        while scan.states:
+            last = self._store.search.stretch(scan, MAX_STRETCH).last
+            count += self._store.search.count_tasks(_ending_at(scan, last))
+            if last is None:
+                break
+            scan = replace(scan, after=TaskPosition(last))
+        return count
+
+    def _pages(self, scan: TaskScan, size: int) -> Iterator[Sequence[Row]]:
+        """Yield the matches, and an empty page after each command that found none."""
+        for read in self._reads(scan, size, retry=True):
+            for start in range(0, max(len(read.rows), 1), size):
+                yield read.rows[start : start + size]
+
+    def _reads(self, scan: TaskScan, limit: int, *, retry: bool = False) -> Iterator[_Read]:
+        size = FIRST_STRETCH
+        while scan.states:
+
+            def read_next(scan: TaskScan = scan, size: int = size) -> _Read:
+                return self._by_id(scan) if self._ids else self._read(scan, size, limit)
+
+            read = with_retries(self._runtime, read_next) if retry else read_next()
+            yield read
+            if read.after is None:
+                return
+            scan = replace(scan, after=read.after)
+            size = size if read.after.effect_id else min(4 * size, MAX_STRETCH)
+
+    def _read(self, scan: TaskScan, size: int, limit: int) -> _Read:
+        """Examine the next `size` tasks, or stop at the last match that was asked for."""
+        search = self._store.search
+        most = max(limit, _SEARCHED_ROWS) if self._search else limit
+        stretch = search.stretch(scan, size)
+        rows = search.tasks(_ending_at(scan, stretch.last), most)
+        found = [row for row in rows if self._search is None or self._search.matches(row)]
+        if len(rows) == most:
+            return _Read(found, len(rows), _position(rows[-1]))
+        return _Read(found, stretch.size, None if stretch.last is None else TaskPosition(stretch.last))
+
+    def _by_id(self, scan: TaskScan) -> _Read:
+        by_tenant = defaultdict(list)
+        for effect_id in self._ids:
+            by_tenant[effect_id.partition("|")[0]].append(effect_id)
+        rows = [
+            row for tenant, ids in by_tenant.items() for row in self._store.tenant(tenant).effects.rows(ids).values()
+        ]
+        found = [row for row in rows if task_state(row, scan.now) in scan.states]
+        if scan.delayed:
+            found = [row for row in found if (stored_task(row, scan.now).due_at or scan.now) > scan.now]
+        return _Read(found, len(rows), None)
+
+
+def _ending_at(scan: TaskScan, last: datetime | None) -> TaskScan:
+    if last is None:
+        return scan
+    return replace(scan, until=last) if scan.oldest_first else replace(scan, since=last)
+
+
+def _position(row: Row) -> TaskPosition:
+    return TaskPosition(row["updated_at"], str(row["_id"]))
+
+
+def _parse_cursor(after: object) -> TaskPosition | None:
+    if after == "":
+        return None
+    if isinstance(after, str) and is_text(after) and (found := _CURSOR.fullmatch(after)):
+        with suppress(OverflowError):
+            return TaskPosition(EPOCH + int(found[1]) * _MILLISECOND, found[2])
+    raise InvalidInputError(f"after: {after!r:.80} is not a pagination cursor; use the previous page's next_after")
