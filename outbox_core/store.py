@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.limits import LimiterStore
     from outbox_core.effects.pauses import PauseStore, Scope
     from outbox_core.effects.store import EffectStore, EffectWriter
+    from outbox_core.effects.workers import WorkerStore
     from outbox_core.events.model import Event, LogEntry, Undecodable
     from outbox_core.events.schedules import ScheduleStore
     from outbox_core.events.store import Cursor, DrainProgress, EventLog, JournalEntry, SubscriptionStore
@@ -87,6 +88,10 @@ class Store(Protocol):
     @property
     def schedules(self) -> ScheduleStore:
         """The cron schedules of all tenants."""
+
+    @property
+    def workers(self) -> WorkerStore:
+        """What workers report about themselves."""
 
     def tenant(self, tenant_id: str) -> TenantStore:
         """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""

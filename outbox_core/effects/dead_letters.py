@@ -36,6 +36,7 @@ AUDIT_REMATCHED = "dead-letter:rematched"
 
 AUDIT_CANCELLED = "effect:cancelled"
 AUDIT_MADE_DUE = "effect:made-due"
+AUDIT_TERMINATED = "effect:terminated"
 
 SETTLED_BY_OPERATORS = (AUDIT_CANCELLED, AUDIT_DISCARDED, AUDIT_REMATCHED)
 """Audit codes after which an effect needs no more work."""

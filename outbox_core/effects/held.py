@@ -75,6 +75,12 @@ class HeldJobs:
         with self._lock:
             return list(self._running)
 
+    def unfinished_since(self, moment: float) -> list[Job]:
+        """Return the jobs that have been waiting or running since a time of the monotonic clock."""
+        with self._lock:
+            waiting = [job for job in self._waiting if job.sent_at <= moment]
+            return waiting + [job for job in self._running if job.started_at <= moment]
+
     def add(self, jobs: Iterable[Job]) -> None:
         """Hold newly claimed jobs. Each is released unless it starts within SLICE_TIME."""
         limits = self._runtime.limits
@@ -154,6 +160,14 @@ class HeldJobs:
             for job in jobs:
                 if self._waiting.pop(job, None) is not None or self._forget(job):
                     self._releasing[job] = None
+
+    def give_up_if_waiting(self, job: Job) -> bool:
+        """Give up a job unless it has started, and return whether it was."""
+        with self._lock:
+            waiting = job in self._waiting
+            if waiting:
+                self.give_up([job])
+        return waiting
 
     def give_up_waiting(self, *, only_late: bool = False) -> int:
         """Give up the jobs that have not started, or only those that have waited too long. Returns their number."""

@@ -35,7 +35,7 @@ RESERVED_FOR = CLAIM_ARRIVAL + CLAIM_WRITE_TIME
 
 ROW_FIELDS = ("_id", "tenant_id", "state", "not_before", "claim_id", "runs_alone", "attempts")
 
-_TENANT_LIMIT = "#slots"
+TENANT_LIMIT = "#slots"
 _MAX_STARTS = 32
 _MAX_TENANT_SLOTS = 1_000
 _SPARE_OFFERS = 16
@@ -263,7 +263,7 @@ class Admission:
 
     def _tenant_limit(self, tenant_id: str) -> _Limit:
         flow = Flow(concurrency=min(self._runtime.limits.tenant_slots, _MAX_TENANT_SLOTS), per_tenant=True)
-        return self._read(join_key(tenant_id, _TENANT_LIMIT), flow)
+        return self._read(join_key(tenant_id, TENANT_LIMIT), flow)
 
     def _read(self, key: str, flow: Flow) -> _Limit:
         limiter = self.store.limiters.read(key)

@@ -139,6 +139,7 @@ REMATCH = Edge(name="rematch", sources=_FAILED, target=State.DONE, fence=Fence.N
 DISCARD = Edge(name="discard", sources=_FAILED, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O01")  # noqa: E501
 CANCEL = Edge(name="cancel", sources=_PENDING + _PAUSED + _BLOCKED, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O12")  # noqa: E501
 RUN_NOW = Edge(name="run_now", sources=_PENDING, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.NOW, remembered=True, promise="O12")  # noqa: E501
+TERMINATE = Edge(name="terminate", sources=_CLAIMED, target=State.CLAIMED, fence=Fence.NONE, remembered=True, promise="O12")  # noqa: E501
 BORN_BLOCKED = Edge(name="born_blocked", sources=(), target=State.BLOCKED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="F03")  # noqa: E501
 UNBLOCK = Edge(name="unblock", sources=_BLOCKED, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.AT_LEAST_NOW, promise="F03")  # noqa: E501
 BLOCK = Edge(name="block", sources=_CLAIMED, target=State.BLOCKED, not_before=NotBefore.DUE_AT, promise="F04")

@@ -278,6 +278,12 @@ class EffectStore(EffectWriter, Protocol):
     def run_now(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         """Make a pending effect due, unless it already is. Otherwise like `rematched`."""
 
+    def terminate(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
+        """Revoke a claimed task, and ask its worker, once, to end the run. Otherwise like `rematched`."""
+
+    def next_in_queue(self, queue: str, limit: int) -> Sequence[str]:
+        """Return the ids of the first due effects of a stored queue, in the order of their claims."""
+
     def pause_due(self, sub_ids: Collection[str], limit: int) -> int:
         """Pause these subscriptions' effects among the first `limit` that are due. Return the count.
 

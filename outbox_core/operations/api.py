@@ -15,6 +15,7 @@ from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import CANCELLED
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
 from outbox_core.effects.states import State
+from outbox_core.effects.workers import current_workers
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.lifecycle.observers import forbid_in_observer
@@ -29,12 +30,14 @@ if TYPE_CHECKING:
     from outbox_core.effects.pauses import Pause
     from outbox_core.effects.pausing import Resumed
     from outbox_core.effects.store import EffectPage
+    from outbox_core.effects.workers import Worker
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.operations.audit import AuditProgress
     from outbox_core.operations.audit.report import AuditReport
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
     from outbox_core.operations.explain.model import Explanation
+    from outbox_core.operations.tasks.detail import TaskDetail
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.telemetry.metrics import Activity, Overview
@@ -287,7 +290,22 @@ class OperatorMethods(Wiring):
             before=before,
             limit=limit,
             data=data,
+            deployment=self.store,
         )
+
+    def task(self, task_id: Id, tenant: Id | None = None) -> TaskDetail:
+        """Describe a task and why it has not run, given its task id or effect id.
+
+        Raises EffectNotFoundError if it is not stored, and InvalidInputError if several tenants have the id.
+        """
+        from outbox_core.operations.tasks.detail import task_detail
+
+        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
+        return task_detail(self.store, self.runtime.limits, task_id, tenant_id)
+
+    def workers(self) -> Sequence[Worker]:
+        """Return the workers that have reported in the last day, by name. Those of earlier releases do not report."""
+        return current_workers(self.store.workers.all())
 
     def audit(
         self, tenant: Id, *, first_seq: int = 1, last_seq: int | None = None, tell: AuditProgress | None = None

@@ -17,10 +17,11 @@ from outbox_core.effects.dead_letters import (
     AUDIT_MADE_DUE,
     AUDIT_REMATCHED,
     AUDIT_REPLAYED,
+    AUDIT_TERMINATED,
     LetterKind,
     settled_detail,
 )
-from outbox_core.effects.model import DEAD_EVENT, MALFORMED_ROW, SUSPECT_ATTEMPTS
+from outbox_core.effects.model import DEAD_EVENT, MALFORMED_ROW, SUSPECT_ATTEMPTS, TASK
 from outbox_core.effects.order import EffectPosition, in_ms, parse_position, position_text
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues, bounded
 from outbox_core.effects.states import LIVE, State
@@ -28,7 +29,7 @@ from outbox_core.effects.store import MAX_SCANNED, EffectPage
 from outbox_core.store import FINISHED_AT
 from outbox_core.stores.codec.chords import CHORDS, chord_key, decode_chord
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_created
-from outbox_core.stores.codec.transitions import DUE, FIRST_DATE, LAST_DATE, MALFORMED, NOW
+from outbox_core.stores.codec.transitions import DUE, FIRST_DATE, LAST_DATE, MALFORMED, NOW, terminate_update
 from outbox_core.stores.steps import StepWrites
 from outbox_core.stores.unique import UniqueWrites
 
@@ -162,6 +163,11 @@ class BaseEffectStore(StepWrites, UniqueWrites):
         found = map(self._read_limiter, (bot_id, join_key(self._tenant, bot_id)))
         return max((one for one in found if one.limits), key=lambda one: one.granted_at, default=None)
 
+    def next_in_queue(self, queue: str, limit: int) -> Sequence[str]:
+        query = self._due_filter(queue, suspects=True)
+        found = self._find(EFFECTS, query, ["_id"], hint="queued", sort=CLAIM_ORDER, limit=limit, batch_size=limit + 1)
+        return ids_of(found)
+
     def _due_filter(self, queue: str, *, suspects: bool) -> dict[str, Any]:
         query = {"queue": queue or None, "tenant_id": self._tenants, "state": State.PENDING.value, **DUE}
         if not suspects:
@@ -241,6 +247,15 @@ class BaseEffectStore(StepWrites, UniqueWrites):
     def run_now(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         change = AuditedChange(states.RUN_NOW, AUDIT_MADE_DUE, request, only={"$expr": {"$gt": ["$not_before", NOW]}})
         return bool(self._audited(transaction, [effect_id], change))
+
+    def terminate(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
+        only = {"kind": TASK, "$expr": {"$not": [{"$eq": ["$terminated_claim", "$claim_id"]}]}}
+        query = {"_id": {"$in": [effect_id]}, "tenant_id": self._tenant, "state": State.CLAIMED.value, **only}
+        change = AuditedChange(states.TERMINATE, AUDIT_TERMINATED, request, only=only)
+        changed = bool(self._audited(transaction, [effect_id], change))
+        for task in self._read(query, ["queue"], transaction) if changed else ():
+            self._update(query, terminate_update(stored_text(task, "queue")), transaction)
+        return changed
 
     def _dead_filter(self, filters: DeadFilter) -> dict[str, Any] | None:
         """Build the filter for dead letters, without its time range. Return None if no effect can match."""

@@ -19,6 +19,7 @@ from outbox_core.stores.mongo.finding import Watched
 from outbox_core.worker.claimer import Claimer
 from outbox_core.worker.drainer import Drainer
 from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
+from outbox_core.worker.oversight import Oversight
 from outbox_core.worker.settler import Settler
 from outbox_core.worker.watcher import Watcher
 
@@ -65,6 +66,7 @@ class Dispatcher:
         )
         self.drainer = Drainer(store, finder, runtime, pool, self._poll_now, watch=watch, in_pool=drain_in_pool)
         self.recovery = Recovery(store, finder, runtime, self._poll_now)
+        self._oversight = Oversight(store.workers, finder, runtime, self.held, pool)
         self._find_blocked = True
         self.loops = [
             self.claimer.loop,
@@ -73,6 +75,7 @@ class Dispatcher:
             self._unblocker,
             self.drainer.loop,
             self.recovery.loop,
+            self._oversight.loop,
             self._effects_watcher.loop,
             self.drainer.watcher.loop,
         ]
@@ -137,6 +140,7 @@ class Dispatcher:
         except OutboxError as error:
             _log.warning("the last outcomes could not be stored, so their effects will run again: %s", error)
         self._settler.join_separate_writes(deadline)
+        self._oversight.report_stopped()
 
 
 class Recovery:

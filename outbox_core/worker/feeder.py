@@ -14,7 +14,11 @@ from celery.concurrency import prefork, solo
 from celery.worker import state
 
 from outbox_core.effects.job import Job
+from outbox_core.effects.model import task_bot_id
+from outbox_core.effects.workers import WorkerReport
 from outbox_core.errors import UnreachableError
+from outbox_core.tasks.selection import durable_names
+from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.loop import POLL_S, Loop
 from outbox_core.worker.receiving import Receiver
 from outbox_core.worker.request import OutboxRequest
@@ -68,6 +72,8 @@ class PoolFeeder:
         self._receiver = Receiver(self, installation.outbox, installation.tasks)
         self._queued: deque[Job | PoolCall] = deque()
         self._lost: deque[Job] = deque()
+        self._terminated: deque[Job] = deque()
+        self._task_names: tuple[int, Sequence[str]] = (0, ())
         self._resubmit: deque[OutboxRequest] = deque()
         self._check_released = False
         self._requests: dict[OutboxRequest, None] = {}
@@ -137,6 +143,24 @@ class PoolFeeder:
             return [queue.name for queue in self.consumer.task_consumer.queues]
         return [queue.name for queue in list(self.consumer.app.amqp.queues.consume_from.values())]
 
+    def describe(self, worker_id: str) -> WorkerReport:
+        """Return what the worker reports about itself. One that is stopping consumes nothing."""
+        app = self.consumer.app
+        if self._task_names[0] != len(app.tasks):
+            self._task_names = (len(app.tasks), tuple(map(task_bot_id, durable_names(app))))
+        queues = () if self.is_stopping() else self.duties().queues
+        pool = type(self.consumer.pool).__module__.rpartition(".")[2]
+        return WorkerReport(
+            worker_id=worker_id,
+            name=self.consumer.hostname,
+            queues=tuple(sorted({name for name in queues if name and not name.endswith(TICKS_SUFFIX)})),
+            default_queue=self._installation.duty_queues.effects,
+            tasks=self._task_names[1],
+            pool="threads" if pool == "thread" else pool,
+            concurrency=self._concurrency(),
+            running=len(state.active_requests),
+        )
+
     def is_stopping(self) -> bool:
         """Return whether the worker was asked to stop."""
         return self.closing or is_requested(state.should_stop) or is_requested(state.should_terminate)
@@ -152,8 +176,9 @@ class PoolFeeder:
         return max(size - ordinary, 0)
 
     def _size(self) -> int:
-        if self.is_stopping():
-            return 0
+        return 0 if self.is_stopping() else self._concurrency()
+
+    def _concurrency(self) -> int:
         autoscaler = self.consumer.controller.autoscaler
         if autoscaler:
             return int(autoscaler.max_concurrency)
@@ -180,6 +205,15 @@ class PoolFeeder:
         self._lost.append(job)
         self._wake()
 
+    def terminate(self, job: Job) -> None:
+        """End and revoke a running job, as `revoke(terminate=True)` does, if the pool can."""
+        if not self.has_limits:
+            effect = job.effect
+            _logger.warning("Task %s[%s] will finish: this pool cannot terminate it", effect.bot_id, effect.event_id)
+            return
+        self._terminated.append(job)
+        self._wake()
+
     def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
         """Return the queues that no worker consumes, or nothing if the workers cannot be asked."""
         with suppress(UnreachableError):
@@ -196,7 +230,7 @@ class PoolFeeder:
 
     def _step(self) -> float:
         """Feed a worker without an event loop, and look again while ordinary tasks may be making room."""
-        if not self._queued and not self._lost:
+        if not (self._queued or self._lost or self._terminated):
             return _IDLE_CHECK_S
         if self.consumer.hub is not None:
             self._wake()
@@ -226,6 +260,8 @@ class PoolFeeder:
     def _feed(self) -> None:
         if self._lost or self._check_released:
             self._remove_lost()
+        while self._terminated:
+            self._terminate(self._terminated.popleft())
         while self._resubmit:
             self._execute(self._resubmit.popleft())
         while self._queued and len(self._requests) < self.share():
@@ -247,6 +283,14 @@ class PoolFeeder:
             elif not request.submitted and not self.dispatcher.held.is_waiting(request.work):
                 request.ended = True
                 self.forget(request)
+
+    def _terminate(self, job: Job) -> None:
+        for request in [request for request in list(self._requests) if request.work is job]:
+            _logger.info("Terminating %s[%s] for an operator", request.name, request.id)
+            try:
+                request.terminate(self.consumer.pool)
+            except Exception:  # The result backend's error must not end the event loop.
+                _logger.exception("Task %s[%s]: its termination could not be announced", request.name, request.id)
 
     def _hand_over(self, work: Job | PoolCall) -> None:
         request: OutboxRequest | None

@@ -53,7 +53,7 @@ NOT_UTF8 = "@@not-utf8@@"
 """What is written as bytes that are no text; a shell cannot, but another driver can."""
 
 VALUES = servers_values | st.just(NOT_UTF8)
-SHARED = {"ticks", "schema_versions", "counters", "alarms", "revocations", "activity", "limiters", "results"}
+SHARED = {"ticks", "schema_versions", "counters", "alarms", "revocations", "activity", "limiters", "results", "workers"}
 """Collections that belong to no tenant."""
 
 LENIENT = CodecOptions(

@@ -13,8 +13,10 @@ from outbox_core.effects.dead_letters import (
     AUDIT_MADE_DUE,
     AUDIT_REMATCHED,
     AUDIT_REPLAYED,
+    AUDIT_TERMINATED,
     REPAIRED,
 )
+from outbox_core.effects.model import TASK
 from outbox_core.effects.states import State
 from outbox_core.errors import CardNotFoundError, EffectNotFoundError, InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.matching import MATCHING_SKIPS
@@ -34,7 +36,9 @@ from outbox_core.operations.explain.model import (
     describe_match,
     skip_text,
 )
+from outbox_core.operations.explain.obstacles import obstacles
 from outbox_core.operations.explain.steps import describe_signals, describe_steps, describe_wait
+from outbox_core.operations.explain.task import own_reasons, task_status
 from outbox_core.operations.listing import event_id_of
 
 if TYPE_CHECKING:
@@ -47,7 +51,7 @@ if TYPE_CHECKING:
     from outbox_core.events.store import JournalEntry
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.operations.explain.model import EffectSummary, RunSummary
-    from outbox_core.store import AuditRecord, TenantStore
+    from outbox_core.store import AuditRecord, Store, TenantStore
 
 
 MAX_EVENTS = 1_000
@@ -61,6 +65,7 @@ _AUDITED = {
     AUDIT_REMATCHED: "matched again",
     AUDIT_CANCELLED: "cancelled",
     AUDIT_MADE_DUE: "made due",
+    AUDIT_TERMINATED: "terminated",
     REPAIRED: "made again",
 }
 _RESTARTED = "replayed from the start"
@@ -81,13 +86,14 @@ def explain(  # noqa: PLR0913 - one keyword per target
     before: int | None = None,
     limit: int | None = None,
     data: bool = False,
+    deployment: Store | None = None,
 ) -> Explanation:
     """Explain one target. Raises InvalidInputError unless exactly one is given and `limit` is in range."""
     if sum(item is not None for item in (event, card, subscription, effect, task)) != 1:
         raise InvalidInputError("explain: pass exactly one of event, card, subscription, effect or task")
     if limit is not None and not 1 <= limit <= MAX_EVENTS:
         raise InvalidInputError(f"limit: {limit} is not between 1 and {MAX_EVENTS}")
-    context = ExplainContext(store, limits, pauses)
+    context = ExplainContext(store, limits, pauses, deployment)
     if event is not None:
         return explain_event(context, event, data=data)
     if card is not None:
@@ -95,11 +101,12 @@ def explain(  # noqa: PLR0913 - one keyword per target
     if subscription is not None:
         return _explain_subscription(context, subscription, limit=limit or 100)
     effect_id = str(effect) if task is None else task_key(store.tenant_id, str(task))
-    if task is not None and not store.effects.rows([effect_id]):
+    document = store.effects.rows([effect_id]).get(effect_id)
+    if task is not None and document is None:
         raise EffectNotFoundError(
             f"tenant {store.tenant_id} has no task {task!r:.200}; a chain's step is stored when the previous one ends"
         )
-    return _explain_effect(context, effect_id, data=data)
+    return explain_stored(context, effect_id, document, data=data)
 
 
 def _explain_card(
@@ -138,13 +145,14 @@ def _card_verdict(card: Card | None, verdicts: Sequence[str]) -> str:
     return f"{status}; its newest event {verdicts[0]}" if verdicts else f"{status}; no events found"
 
 
-def _explain_effect(context: ExplainContext, effect_id: str, *, data: bool) -> EffectExplanation:
+def explain_stored(
+    context: ExplainContext, effect_id: str, document: Mapping[str, Any] | None, *, data: bool = False
+) -> EffectExplanation:
     """Explain an effect, or only its run record if the effect has expired.
 
     Raises EffectNotFoundError if neither exists.
     """
     store = context.store
-    document = store.effects.rows([effect_id]).get(effect_id)
     run = store.effects.runs([effect_id]).get(effect_id)
     if document is None and run is None:
         raise EffectNotFoundError(
@@ -164,7 +172,14 @@ def _explain_effect(context: ExplainContext, effect_id: str, *, data: bool) -> E
         if attributes is not None and attributes.concerns_card:
             card = _card(store, attributes.subject)
         event = replace(event, rules=(), rows=(), left=())
-    if effect is None and document is not None:
+    status = ""
+    reasons: tuple[str, ...] = ()
+    if document is not None and document.get("kind") == TASK:
+        outside = obstacles(context, document)
+        effect = describe_effect({**document, "run": run}, context.now, outside)
+        status = task_status(context, document)
+        reasons = (*own_reasons(context, document), *outside)
+    elif effect is None and document is not None:
         paused = context.paused(str(document.get("sub_id")), str(document.get("bot_id")))
         waits = filter(None, (context.flow_wait(document), context.tenant_paused(), paused))
         effect = describe_effect({**document, "run": run}, context.now, waits)
@@ -187,6 +202,8 @@ def _explain_effect(context: ExplainContext, effect_id: str, *, data: bool) -> E
         steps=describe_steps(document or {}, context.now),
         signals=describe_signals(document or {}),
         wait=describe_wait(document or {}),
+        status=status,
+        reasons=reasons,
     )
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.states import State
+from outbox_core.errors import AccessDeniedError
 from outbox_core.events.store import Cursor
 from outbox_core.operations.explain.history import moment
 
@@ -17,10 +18,11 @@ if TYPE_CHECKING:
 
     from outbox_core.common.limits import Limits
     from outbox_core.effects.pauses import Pause
+    from outbox_core.effects.workers import Worker
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import JournalEntry
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import TenantStore
+    from outbox_core.store import Store, TenantStore
 
 _MAX_ENTRIES = 100
 """Maximum batches read per event. An event is drained again if the cursor is rewound."""
@@ -30,11 +32,14 @@ class ExplainContext:
     """A view of one tenant. The head and cursor are read first, everything else on demand.
 
     Effects and journal entries must be read after the cursor, or a concurrent drain could make an event appear drained
-    without its effects. `now` is server time.
+    without its effects. `now` is server time. Workers and permits are read from `deployment`, if it is given.
     """
 
-    def __init__(self, store: TenantStore, limits: Limits, pauses: Sequence[Pause]) -> None:
+    def __init__(
+        self, store: TenantStore, limits: Limits, pauses: Sequence[Pause], deployment: Store | None = None
+    ) -> None:
         self.store = store
+        self.deployment = deployment
         self.limits = limits
         head = store.log.head()
         self.cursor = store.progress.look() or Cursor(seq=0, rev=0, now=head.now)
@@ -60,6 +65,18 @@ class ExplainContext:
     def ahead(self) -> Sequence[LogEntry]:
         """The entries that the next drain batch would read."""
         return self.store.log.read_after(self.cursor.seq, self.limits.event_batch, bare=True)
+
+    @cached_property
+    def workers(self) -> Sequence[Worker] | None:
+        """The workers that have reported, or None if they cannot be read."""
+        try:
+            return None if self.deployment is None else self.deployment.workers.all()
+        except AccessDeniedError:
+            return None
+
+    def worker(self, worker_id: str) -> Worker | None:
+        """Return the worker that stores this id with its claims, if it has reported."""
+        return next((worker for worker in self.workers or () if worker.worker_id == worker_id), None)
 
     def card_exists(self, card_id: str) -> bool:
         """Return whether a card exists and is not deleted."""

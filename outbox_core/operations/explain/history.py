@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects.flow import broker_queue
@@ -46,6 +46,7 @@ _OPERATORS = {
     "rematch": "matched again",
     "cancel": "cancelled",
     "run_now": "made due",
+    "terminate": "terminated",
 }
 _DEFERRALS = {"RetryLater": "deferred by RetryLater", "Unknown": "had no handler for it"}
 _ENDS = {
@@ -111,6 +112,15 @@ def moment(value: datetime | None) -> str:
     return "an unknown time" if value is None else value.strftime("%Y-%m-%d %H:%M:%SZ")
 
 
+def span(duration: timedelta) -> str:
+    """Format a duration roughly: 0.2 s, 45 s, 12 min, 5 h or 3 d."""
+    seconds = max(0.0, duration.total_seconds())
+    for unit, length in (("d", 86_400), ("h", 3_600), ("min", 60), ("s", 1)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f} {unit}"
+    return f"{round(seconds, 3):.2g} s"
+
+
 def _status_text(  # noqa: PLR0911 - one return per state
     document: Mapping[str, Any], now: datetime, waits: Sequence[str]
 ) -> str:
@@ -142,7 +152,7 @@ def _status_text(  # noqa: PLR0911 - one return per state
                 return "it has no due time; the next sweep will dead-letter it"
             wait = describe_wait(document)
             if wait and due > now:
-                return _wait_text(wait) + _because(waits)
+                return wait_text(wait) + _because(waits)
             why = f"; suspended in step {wait.name!r}" if wait else _retry_reason(error, _text(document, "error_class"))
             if due > now:
                 return f"waiting until {moment(due)}{why}" + _because(waits)
@@ -153,7 +163,8 @@ def _status_text(  # noqa: PLR0911 - one return per state
             return f"unknown state: {unknown!r:.80}"
 
 
-def _wait_text(wait: WaitSummary) -> str:
+def wait_text(wait: WaitSummary) -> str:
+    """Describe what a suspended task waits for."""
     match wait.kind:
         case StepKind.SLEEP:
             return f"sleeping in step {wait.name!r} until {moment(wait.until)}"

@@ -285,7 +285,8 @@ class EffectExplanation:
     """An effect with its attempts, subscription, event and card, if any.
 
     `row` is None if the effect was removed; `run` may outlive it. `asked` lists operator actions from the audit log,
-    oldest first. Only a task has `steps`, `signals` and a `wait`.
+    oldest first. Only a task has `steps`, `signals`, a `wait`, a `status` in Celery's words and the `reasons` why it
+    has not run.
     """
 
     tenant_id: str
@@ -300,6 +301,8 @@ class EffectExplanation:
     steps: tuple[StepSummary, ...] = ()
     signals: tuple[SignalSummary, ...] = ()
     wait: WaitSummary | None = None
+    status: str = ""
+    reasons: tuple[str, ...] = ()
 
 
 Explanation: TypeAlias = EventExplanation | CardExplanation | SubscriptionExplanation | EffectExplanation

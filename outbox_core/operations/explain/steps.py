@@ -14,7 +14,7 @@ from outbox_core.operations.explain.model import SignalSummary, StepSummary, Wai
 from outbox_core.tasks.display import hides_arguments, is_suspended, one_line, read_error, read_message, waits_forever
 
 
-def describe_steps(document: Mapping[str, Any], now: datetime) -> tuple[StepSummary, ...]:
+def describe_steps(document: Mapping[str, Any], now: datetime | None) -> tuple[StepSummary, ...]:
     """Return the finished steps, in the order in which they were first stored."""
     hidden = hides_arguments(document)
     signals = _entries(document, "signals")
@@ -24,7 +24,7 @@ def describe_steps(document: Mapping[str, Any], now: datetime) -> tuple[StepSumm
         at = _time(step, "at")
         if step.get("kind") == StepKind.SLEEP:
             at = _time(step, "until")
-            if at is None or at > until:
+            if at is None or not isinstance(until, datetime) or at > until:
                 continue
         elif not step.keys() & {"value", "error", "signal"}:
             continue

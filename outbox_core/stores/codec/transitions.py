@@ -60,6 +60,11 @@ def revoke_update(queue: str) -> list[dict[str, Any]]:
     return [{"$set": fields}]
 
 
+def terminate_update(queue: str) -> list[dict[str, Any]]:
+    """Return the update that revokes a claimed task, and names the claim whose run must end."""
+    return [*revoke_update(queue), {"$set": {"terminated_claim": "$claim_id"}}]
+
+
 def edge_filter(
     edge: Edge, tenant_id: str | dict[str, Any], effect_ids: Iterable[Any], claim_id: str = ""
 ) -> dict[str, Any]:
@@ -106,6 +111,7 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
     fields |= _given(values)
     if edge.attempts is Attempts.RESET:
         fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
+        fields["terminated_claim"] = "$$REMOVE"
     if edge.remembered:
         fields["history"] = _history(edge, values)
     return [{"$set": fields}]

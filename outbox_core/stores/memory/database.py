@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
 from outbox_core.effects.states import State
+from outbox_core.effects.workers import WORKER_TTL
 from outbox_core.errors import ContentionError, InvalidInputError, InvariantError, TransientError
 
 if TYPE_CHECKING:
@@ -43,6 +44,7 @@ TIME_TO_LIVE = {
     "chords": ("expires_at", timedelta(0), None),
     "results": ("expires_at", timedelta(0), None),
     "unique_keys": ("at", DONE_TTL, None),
+    "workers": ("seen_at", WORKER_TTL, None),
 }
 """The timestamp field, retention period and required state of each TTL index."""
 

@@ -21,6 +21,7 @@ from outbox_core.stores.memory.pauses import MemoryPauses
 from outbox_core.stores.memory.results import MemoryResults
 from outbox_core.stores.memory.schedules import MemorySchedules
 from outbox_core.stores.memory.search import MemorySearch
+from outbox_core.stores.memory.workers import MemoryWorkers
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -58,6 +59,7 @@ class MemoryStore:
         self.results = MemoryResults(self.database)
         self.limiters = MemoryLimiters(self.database)
         self.schedules = MemorySchedules(self.database)
+        self.workers = MemoryWorkers(self.database)
         self.maintenance = MemoryMaintenance(self.database, limits, entropy)
         self.metrics = MemoryMetricsStore(self.database)
         self.pauses = MemoryPauses(self.database)

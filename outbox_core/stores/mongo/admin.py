@@ -51,7 +51,7 @@ _WORKER = {
     "remove": "board_events lifecycle_outbox run_audit",
     "insert remove": "drain_journal",
     "insert update": "trigger_cursors tenant_slots runs ticks limiters lifecycle_consumer_cursors "
-    "counters activity alarms",
+    "counters activity alarms workers",
     "insert update remove": "rule_sets rule_versions pauses lifecycle_dead_letters",
 }
 ROLES = {"monitor": (), "application": (_APPLICATION,), "worker": (_APPLICATION, _WORKER)}

@@ -13,6 +13,7 @@ from outbox_core.effects.model import TASK
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.steps import WOKEN
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE, NOW
+from outbox_core.stores.effects import BY_ID
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.maintenance import distinct_values
@@ -91,6 +92,14 @@ class WorkFinder:
         expired = {"$lte": estimated_now(self._database)}
         query = {"tenant_id": {"$gt": ""}, "state": State.CLAIMED.value, "not_before": expired}
         return list(filter(is_id, distinct_values(self._database, "tenant_id", query, "live")))
+
+    def terminated_claims(self, effect_ids: Sequence[str]) -> Mapping[str, str]:
+        """Return, for those of these tasks that an operator has terminated, the claim whose run must end."""
+        tenant_ids = list({split_key(effect_id)[0] for effect_id in effect_ids})
+        query = {"_id": {"$in": list(effect_ids)}, "tenant_id": {"$in": tenant_ids}, "terminated_claim": {"$gt": ""}}
+        with translated():
+            found = self._effects.find(query, ["terminated_claim"], hint=BY_ID)
+            return {one["_id"]: one["terminated_claim"] for one in found}
 
     def is_tick_overdue(self, name: str, margin: timedelta) -> bool:
         """Return whether a tick has been due for `margin`, or has no valid time."""

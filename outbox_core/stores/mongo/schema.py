@@ -21,6 +21,7 @@ from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.effects.limits import LIMITER_TTL
 from outbox_core.effects.model import BOARD, TASK
 from outbox_core.effects.states import LIVE, UNFINISHED, State
+from outbox_core.effects.workers import WORKER_TTL
 from outbox_core.errors import ConfigurationError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.mongo.client import NOT_A_REPLICA_SET
@@ -381,6 +382,15 @@ _UNIQUE = (
     ),
 )
 
+_OPERATING = (
+    # Workers' reports. These few documents are read in full.
+    Collection(
+        name="workers",
+        indexes=(_index("worker_ttl", "seen_at", expireAfterSeconds=int(WORKER_TTL.total_seconds())),),
+        of_tenant=False,
+    ),
+)
+
 STEPS = (
     Step(number=1, name="log", collections=_LOG),
     Step(number=2, name="drain", collections=_DRAIN),
@@ -396,6 +406,7 @@ STEPS = (
     Step(number=12, name="chords", collections=_CHORDS),
     Step(number=13, name="results", collections=_RESULTS),
     Step(number=14, name="unique", collections=_UNIQUE),
+    Step(number=15, name="operating", collections=_OPERATING),
 )
 
 

@@ -24,6 +24,7 @@ from outbox_core.stores.mongo.search import MongoSearch
 from outbox_core.stores.mongo.sessions import CallersSessions
 from outbox_core.stores.mongo.subscriptions import MongoSubscriptions, SubscriptionHistory
 from outbox_core.stores.mongo.transactions import MongoTransactions
+from outbox_core.stores.mongo.workers import MongoWorkers
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -51,6 +52,7 @@ class MongoStore:
         self.results = MongoResults(database)
         self.limiters = MongoLimiters(database)
         self.schedules = MongoSchedules(database)
+        self.workers = MongoWorkers(database)
         self.maintenance = MongoMaintenance(database, limits)
         self.metrics = MongoMetricsStore(database)
         self.pauses = MongoPauses(database, limits, clock, entropy, self._transactions)

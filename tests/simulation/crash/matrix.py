@@ -32,6 +32,8 @@ READS = frozenset(
     {
         "group.read",
         "effects.key_holder",
+        "effects.next_in_queue",
+        "workers.all",
         "effects.limiter",
         "effects.chord_state",
         "effects.chord",

@@ -257,6 +257,11 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.run_now(t, "other|#task|t", said())),
         False,
     ),
+    "effects.terminate": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.terminate(t, "other|#task|t", said())),
+        False,
+    ),
+    "effects.next_in_queue": (lambda acme, _: acme.effects.next_in_queue("", 10), []),
     "effects.unblock": (lambda acme, _: acme.effects.unblock().queues, frozenset()),
     "effects.key_holder": (lambda acme, _: acme.effects.key_holder("held"), None),
     "effects.limiter": (lambda acme, _: acme.effects.limiter("bot"), None),

@@ -26,6 +26,7 @@ from outbox_core.worker.ticks import dispatch_drains, dispatch_slices, repair_un
 from tests.effects.world import use_limiter
 from tests.harness.examples import said, subscription
 from tests.harness.lifecycle import begun, tell_many
+from tests.harness.workers import report
 from tests.simulation.play import append, drain_whole, run_whole
 
 if TYPE_CHECKING:
@@ -238,6 +239,7 @@ def test_running_everything_makes_nothing_that_no_step_made(mongo_harness: Mongo
         store.effects.enqueue([unique], transaction)
         transaction.commit()
     mongo_harness.store.results.put("key", "{}", None)
+    mongo_harness.store.workers.record(report())
     mongo_harness.store.metrics.add({("settled", "done"): 1.0})
     mongo_harness.store.metrics.raised([Raised(alarm="dead_event", subject="acme", text="it broke")])
     written = {name for name in described(mongo_harness.database) if mongo_harness.raw(name)}

@@ -1,0 +1,174 @@
+"""Find what keeps a task waiting: a pause, its ordering key, a limit or the workers. Each text has its remedy."""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime, timedelta
+from difflib import get_close_matches
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import split_key
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.flow import broker_queue, limited_bot
+from outbox_core.effects.limits import TENANT_LIMIT
+from outbox_core.effects.states import State
+from outbox_core.operations.explain.history import span
+from outbox_core.tasks.states import task_state
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+    from outbox_core.effects.limits import Limiter
+    from outbox_core.effects.workers import Worker
+    from outbox_core.operations.explain.context import ExplainContext
+
+_MAX_AHEAD = 1_000
+_MAX_LISTED = 5
+_CONCURRENCY = re.compile(r"concurrency=(\d{1,9})")
+_BUILT_IN = ("celery.", "outbox.")
+_UNLISTED = "workers of an earlier release, or without the privilege to report, are not listed"
+
+
+def obstacles(context: ExplainContext, effect: Mapping[str, Any]) -> list[str]:
+    """Return what keeps a task from starting now, or will when it is due."""
+    state = effect.get("state")
+    if state not in (State.PENDING, State.PAUSED, State.BLOCKED):
+        return []
+    found = list(_pauses(context, effect))
+    if state == State.BLOCKED:
+        found.append(_ordering(context, effect))
+    due = effect.get("not_before")
+    is_due = state == State.PENDING and isinstance(due, datetime) and due <= context.now
+    if is_due and not found:
+        found += _limits(context, effect)
+    if missing := _missing_worker(context, effect):
+        found.append(missing)
+    if is_due and not found:
+        found.append(_turn(context, effect))
+    return found
+
+
+def _pauses(context: ExplainContext, effect: Mapping[str, Any]) -> Iterator[str]:
+    own = "" if effect.get("revoked") else context.paused(stored_text(effect, "sub_id"), stored_text(effect, "bot_id"))
+    pauses = [pause for pause in (context.tenant_paused(), own) if pause]
+    yield from (f"{pause}; lift the pause with `outbox resume`" for pause in pauses)
+    if effect.get("state") == State.PAUSED and not pauses:
+        yield "no pause is active, so the next sweep will resume it"
+
+
+def _ordering(context: ExplainContext, effect: Mapping[str, Any]) -> str:
+    stored = stored_text(effect, "ordering_key")
+    key = f"its ordering key {stored.partition('|')[2]!r}"
+    holder = context.store.effects.key_holder(stored)
+    if holder is None:
+        return f"{key} is free, and a worker will pass it to the first task that waits for it"
+    holder = context.store.effects.rows([holder["_id"]]).get(holder["_id"], holder)
+    task_id = split_key(str(holder["_id"]))[-1]
+    if holder.get("state") == State.FAILED:
+        return f"{key} is held by the failed task {task_id}, a dead letter; retry or cancel that task"
+    return f"{key} is held by task {task_id}, which is {task_state(holder, context.now)} and must finish first"
+
+
+def _limits(context: ExplainContext, effect: Mapping[str, Any]) -> Iterator[str]:
+    effects = context.store.effects
+    name = limited_bot(stored_text(effect, "queue"))
+    limiter = effects.limiter(name) if name else None
+    if limiter is not None and (use := _use(context, limiter)):
+        yield f"it is limited to {limiter.limits}, {use}; {_ahead(context, effect)}; wait, or raise the limit"
+    slots = effects.limiter(TENANT_LIMIT)
+    if slots is not None and (holders := _holders_if_full(context, slots)):
+        yield f"all slots of its tenant are in use by {holders}; wait, or raise OUTBOX_TENANT_SLOTS"
+
+
+def _use(context: ExplainContext, limiter: Limiter) -> str:
+    """Describe how a limit is used up, or return "" if it is not."""
+    if holders := _holders_if_full(context, limiter):
+        return f"in use by {holders}"
+    return f"and the next start is in {span(timedelta(seconds=limiter.wait_s))}" if limiter.owed_now else ""
+
+
+def _holders_if_full(context: ExplainContext, limiter: Limiter) -> str:
+    """Name the tasks that hold a limiter's permits, if none is free. Those of other tenants are only counted."""
+    concurrency = _CONCURRENCY.search(limiter.limits)
+    if concurrency is None or context.deployment is None:
+        return ""
+    rows = {row["_id"]: row for row in context.deployment.limiters.permitted(limiter)}
+    held = [one.effect_id for one in limiter.permits if not one.has_ended(rows.get(one.effect_id), limiter.now)]
+    if len(held) < int(concurrency[1]):
+        return ""
+    own = [key for key in held if split_key(key)[0] == context.store.tenant_id]
+    names = [key.rpartition("|#task|")[2] for key in own]
+    others = [f"{len(held) - len(own)} of other tenants"] if len(own) < len(held) else []
+    return " and ".join(filter(None, [_listed(names), *others]))
+
+
+def _missing_worker(context: ExplainContext, effect: Mapping[str, Any]) -> str:
+    """Describe the lack of a live worker that consumes the task's queue and knows its name."""
+    if context.workers is None:
+        return ""
+    queue = broker_queue(stored_text(effect, "queue"))
+    live = [worker for worker in context.workers if worker.alive]
+    start = f"start one with `celery worker{f' -Q {queue}' if queue else ''}`"
+    if not context.workers:
+        return f"no worker has reported ({_UNLISTED}); {start}"
+    if not live:
+        last = max(context.workers, key=lambda worker: worker.seen_at)
+        ago = f"{'stopped' if last.stopped else 'was last seen'} {span(context.now - last.seen_at)} ago"
+        return f"no worker is running: {last.name} {ago} ({_UNLISTED}); {start}"
+    consumers = [worker for worker in live if worker.consumes(queue)]
+    if not consumers:
+        consumed = _listed(name for worker in live for name in worker.queues) or "nothing"
+        which = f"its queue {queue}" if queue else f"the default queue, {live[0].default_queue}"
+        return f"no live worker consumes {which}; they consume {consumed}; {start}"
+    if effect.get("revoked") or _able(consumers, effect):
+        return ""
+    return _unknown_name(stored_text(effect, "bot_id"), live)
+
+
+def _able(workers: Iterable[Worker], effect: Mapping[str, Any]) -> list[Worker]:
+    name = stored_text(effect, "bot_id")
+    queue = broker_queue(stored_text(effect, "queue"))
+    consumers = [worker for worker in workers if worker.alive and worker.consumes(queue)]
+    return [worker for worker in consumers if name in worker.tasks or name.startswith(_BUILT_IN)]
+
+
+def _unknown_name(name: str, live: Sequence[Worker]) -> str:
+    if elsewhere := _listed(worker.name for worker in live if name in worker.tasks):
+        return f"no worker of its queue has the durable task {name}; add the queue to {elsewhere}, or deploy the task"
+    known = sorted({task for worker in live for task in worker.tasks})
+    same_function = [task for task in known if task.rpartition(".")[2] == name.rpartition(".")[2]]
+    near = same_function or get_close_matches(name, known, n=1, cutoff=0.8)
+    suggestion = f" (did you mean {near[0]}?)" if near else ""
+    return f"no live worker has a durable task named {name}{suggestion}; import it in a worker, and restart that worker"
+
+
+def _turn(context: ExplainContext, effect: Mapping[str, Any]) -> str:
+    """Describe the wait of a due task that nothing else holds back."""
+    ahead = _ahead(context, effect)
+    if context.workers is None:
+        queue = broker_queue(stored_text(effect, "queue"))
+        denied = "; to see the workers, run `outbox schema --roles`" if context.deployment else ""
+        return f"waiting for a worker{f' of queue {queue}' if queue else ''}; {ahead}{denied}"
+    able = _able(context.workers, effect)
+    if able and all(worker.running >= worker.concurrency for worker in able):
+        processes = sum(worker.concurrency for worker in able)
+        names = _listed(worker.name for worker in able)
+        busy = f"the only process of {names} is" if processes == 1 else f"all {processes} processes of {names} are"
+        return f"{busy} busy; {ahead}; wait, add a worker or raise --concurrency"
+    return f"a worker should take it shortly; {ahead}"
+
+
+def _ahead(context: ExplainContext, effect: Mapping[str, Any]) -> str:
+    """Count within the tenant, because tenants take turns."""
+    line = context.store.effects.next_in_queue(stored_text(effect, "queue"), _MAX_AHEAD)
+    count = line.index(effect["_id"]) if effect["_id"] in line else len(line)
+    if not count:
+        return "it is its tenant's next task"
+    amount = f"at least {count:,}" if count == _MAX_AHEAD else str(count)
+    return f"{amount} of its tenant's tasks {'is' if count == 1 else 'are'} ahead of it"
+
+
+def _listed(names: Iterable[str]) -> str:
+    distinct = sorted(set(names))
+    more = f" and {len(distinct) - _MAX_LISTED} more" if len(distinct) > _MAX_LISTED else ""
+    return ", ".join(distinct[:_MAX_LISTED]) + more

@@ -1,0 +1,59 @@
+"""How far running tasks have come."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import join_key
+from outbox_core.common.payload import stored_text
+from outbox_core.common.redaction import redact_value
+from outbox_core.effects.states import State
+from outbox_core.operations.explain.steps import describe_steps
+from outbox_core.tasks.display import hides_arguments, one_line, read_message
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from outbox_core.store import Store, StoredValue
+
+_KEY_PREFIX = "celery-task-meta-"
+
+
+def progress_of(store: Store, effects: Iterable[Mapping[str, Any]]) -> dict[str, str]:
+    """Return a line for each running task that has one, by effect id, with at most one read.
+
+    It is what this run last passed to `update_state` with the result backend "outbox", or else the last finished step.
+    """
+    running = [effect for effect in effects if effect.get("state") == State.CLAIMED]
+    values = store.results.values([_key(effect) for effect in running]) if running else {}
+    lines = {str(one["_id"]): _reported(one, values.get(_key(one))) or _last_step(one) for one in running}
+    return {effect_id: line for effect_id, line in lines.items() if line}
+
+
+def _key(effect: Mapping[str, Any]) -> str:
+    return _KEY_PREFIX + stored_text(effect, "event_id")
+
+
+def _reported(effect: Mapping[str, Any], value: StoredValue | None) -> str:
+    if value is None or value.run != join_key(stored_text(effect, "tenant_id"), stored_text(effect, "claim_id")):
+        return ""
+    meta = read_message(value.text)
+    state = stored_text(meta, "status")
+    info = redact_value(meta.get("result"))
+    if state == "STARTED" and isinstance(info, dict) and info.keys() == {"pid", "hostname"}:  # `task_track_started`
+        return ""
+    if info is None or hides_arguments(effect):
+        return one_line(state)
+    if isinstance(info, dict):
+        return one_line(f"{state} " + ", ".join(f"{name}={_text(item)}" for name, item in info.items()))
+    return one_line(f"{state} {_text(info)}")
+
+
+def _text(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False, default=str)
+
+
+def _last_step(effect: Mapping[str, Any]) -> str:
+    steps = describe_steps(effect, effect.get("claimed_at"))
+    return f"finished step {len(steps)}: {steps[-1].label}" if steps else ""

@@ -1,0 +1,53 @@
+"""The stored form of workers' reports."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.payload import stored_count, stored_text
+from outbox_core.effects.workers import SILENT_AFTER, Worker
+from outbox_core.stores.codec.transitions import NOW
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from outbox_core.effects.workers import WorkerReport
+
+WORKERS = "workers"
+
+
+def report_update(report: WorkerReport) -> list[dict[str, Any]]:
+    """Return the update that stores a report in the document with its `worker_id`."""
+    values = {**asdict(report), "queues": list(report.queues), "tasks": list(report.tasks)}
+    fields = {name: {"$literal": value} for name, value in values.items() if name != "worker_id"}
+    return [{"$set": {**fields, "started_at": {"$ifNull": ["$started_at", NOW]}, "seen_at": NOW}}]
+
+
+def decode_workers(documents: Iterable[Mapping[str, Any]], now: datetime) -> list[Worker]:
+    """Decode and sort the documents that have valid times."""
+    dated = [one for one in documents if all(isinstance(one.get(at), datetime) for at in ("started_at", "seen_at"))]
+    return sorted((_decode(one, now) for one in dated), key=lambda worker: (worker.name, worker.started_at))
+
+
+def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
+    stopped = document.get("stopped") is True
+    return Worker(
+        worker_id=str(document["_id"]),
+        name=stored_text(document, "name"),
+        queues=_names(document.get("queues")),
+        default_queue=stored_text(document, "default_queue"),
+        tasks=_names(document.get("tasks")),
+        pool=stored_text(document, "pool"),
+        concurrency=stored_count(document, "concurrency"),
+        running=stored_count(document, "running"),
+        stopped=stopped,
+        started_at=document["started_at"],
+        seen_at=document["seen_at"],
+        alive=not stopped and now - document["seen_at"] < SILENT_AFTER,
+    )
+
+
+def _names(stored: object) -> tuple[str, ...]:
+    return tuple(name for name in stored if isinstance(name, str)) if isinstance(stored, list) else ()
