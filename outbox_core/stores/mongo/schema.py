@@ -21,6 +21,7 @@ from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.effects.limits import LIMITER_TTL
 from outbox_core.effects.model import BOARD, TASK
 from outbox_core.effects.states import LIVE, UNFINISHED, State
+from outbox_core.effects.workers import WORKER_TTL
 from outbox_core.errors import ConfigurationError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.mongo.client import NOT_A_REPLICA_SET
@@ -414,6 +415,12 @@ _OPERATING = (
                 **_DEAD,
             ),
         ),
+    ),
+    # Workers' reports. These few documents are read in full.
+    Collection(
+        name="workers",
+        indexes=(_index("worker_ttl", "seen_at", expireAfterSeconds=int(WORKER_TTL.total_seconds())),),
+        of_tenant=False,
     ),
 )
 
