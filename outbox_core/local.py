@@ -31,7 +31,9 @@ from outbox_core.wiring import ProcessResources
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from outbox_core.common.ids import Id
     from outbox_core.common.system import Entropy
+    from outbox_core.operations.tasks.summary import TaskSummary
     from outbox_core.tasks.running import Tasks
     from outbox_core.telemetry.metrics import Overview
 
@@ -151,6 +153,11 @@ class LocalOutbox(Outbox):
         """Flush the metrics, then return `Outbox.overview`."""
         self.flush_meters()
         return super().overview(top)
+
+    def task_summary(self, minutes: int = 60, tenant: Id | None = None) -> TaskSummary:
+        """Flush the metrics, then return `Outbox.task_summary`."""
+        self.flush_meters()
+        return super().task_summary(minutes, tenant)
 
 
 class _TurnState:

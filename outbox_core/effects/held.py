@@ -15,6 +15,7 @@ from outbox_core.effects.outcomes import PassedOver, settlement
 from outbox_core.effects.running import report_unknown
 from outbox_core.effects.settling import Finished, OutcomeWriter, by_claim
 from outbox_core.telemetry.meters import Count
+from outbox_core.telemetry.task_runs import Timing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -26,6 +27,9 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
 
 _log = logging.getLogger("outbox.slice")
+
+_KILLED = ("WorkerLostError", "TimeLimitExceeded")
+"""The error classes of a run whose process ended before it could report its time."""
 
 
 class HeldJobs:
@@ -139,7 +143,7 @@ class HeldJobs:
         if result.failed_steps:
             settled = replace(settled, failed_steps=result.failed_steps)
         follow_ons = [*result.follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, result.follow_ons)]
-        return Finished(job, settled, follow_ons, committed=result.committed)
+        return Finished(job, settled, follow_ons, committed=result.committed, timing=_timing(job, result, settled))
 
     def _forget(self, job: Job) -> bool:
         with self._lock:
@@ -218,3 +222,19 @@ class HeldJobs:
         finally:
             with self._lock:
                 self._finished[:0] = [one for one in finished if not one.written]
+
+
+def _timing(job: Job, result: Result, settled: Settlement) -> Timing | None:
+    """Return the times of a task's run, or None if no task ran."""
+    if job.effect.call is None:
+        return None
+    if result.ran is not None:
+        started = result.ran_from
+        seconds = result.ran[1]
+    elif settled.error_class in _KILLED:
+        started = job.started_at
+        seconds = job.clock.monotonic() - started
+    else:
+        return None
+    until_claim = (job.claimed_at - job.effect.due_at).total_seconds()
+    return Timing(max(0.0, until_claim + started - job.sent_at), seconds)

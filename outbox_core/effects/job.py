@@ -32,8 +32,9 @@ class Result:
     """What a run leaves to be recorded.
 
     Without an `outcome`, nothing is written, because the claim was `lost` or a commit was unclear. The outcome and
-    `follow_ons` are already stored if the run's transaction `committed`. `ran` is the handler's name and seconds.
-    `failed_steps` are the positions of the steps to remove with the outcome.
+    `follow_ons` are already stored if the run's transaction `committed`. `ran` is the handler's name and seconds,
+    and `ran_from` is when it started on the monotonic clock. `failed_steps` are the positions of the steps to remove
+    with the outcome.
     """
 
     outcome: Outcome | None = None
@@ -41,6 +42,7 @@ class Result:
     committed: bool = False
     lost: bool = False
     ran: tuple[str, float] | None = None
+    ran_from: float = 0.0
     failed_steps: tuple[int, ...] = ()
 
 

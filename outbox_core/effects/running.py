@@ -90,6 +90,7 @@ def running(
     finally:
         time_limits.reset(token)
         job.result.ran = (bot_id, runtime.clock.monotonic() - started)
+        job.result.ran_from = started
 
 
 def outcome_from_exception(error: BaseException, record: Callable[[str], RunRecord] | None = None) -> Outcome:

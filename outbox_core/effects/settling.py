@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
+    from outbox_core.telemetry.task_runs import Timing
 
 _log = logging.getLogger("outbox.slice")
 
@@ -38,6 +39,7 @@ class Finished:
     follow_ons: Sequence[NewTask]
     committed: bool = False
     written: bool = False
+    timing: Timing | None = None
 
 
 class OutcomeWriter:
@@ -149,7 +151,7 @@ class OutcomeWriter:
     def _note_settled(self, one: Finished) -> None:
         one.written = True
         self.settled += 1
-        self._runtime.meters.settled(one.job.effect, one.settlement)
+        self._runtime.meters.settled(one.job.effect, one.settlement, one.timing)
         if one.settlement.edge.target is State.FAILED:
             _warn(one.job, f"was dead-lettered: {one.settlement.error}")
 

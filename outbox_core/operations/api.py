@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.audit.report import AuditReport
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
     from outbox_core.operations.explain.model import Explanation
+    from outbox_core.operations.tasks.summary import TaskSummary
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.telemetry.metrics import Activity, Overview
@@ -82,6 +83,15 @@ class OperatorMethods(Wiring):
     def activity(self) -> Sequence[Activity]:
         """Return the finished and failed runs of each minute that had any in the last day, oldest first."""
         return self.store.metrics.activity()
+
+    def task_summary(self, minutes: int = 60, tenant: Id | None = None) -> TaskSummary:
+        """Return the stored tasks, and the runs of the last `minutes` (at most a day), by name and by queue.
+
+        `tenant` restricts the counts of stored tasks. The figures of runs always cover all tenants.
+        """
+        from outbox_core.operations.tasks.summary import task_summary
+
+        return task_summary(self.store.metrics, minutes, None if tenant is None else self.tenant(tenant).tenant_id)
 
     def effects(
         self,

@@ -11,16 +11,19 @@ from datetime import timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.effects.outcomes import bounded
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.outcomes import DropReason, bounded
 from outbox_core.effects.states import DONE
 from outbox_core.errors import OutboxError, UnreachableError
 from outbox_core.telemetry.context import LogThrottle
+from outbox_core.telemetry.task_runs import MAX_SERIES, By, Runs, Series, is_built_in
 
 if TYPE_CHECKING:
     from outbox_core.common.system import Clock
     from outbox_core.effects.model import Effect
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.telemetry.metrics import MetricsStore
+    from outbox_core.telemetry.task_runs import Timing
 
 
 FLUSH_S = 10.0
@@ -30,6 +33,7 @@ MAX_LABELS = 100
 MAX_ALARMS = 100
 MAX_SUBJECT_CHARS = 300
 _ALARM_INTERVAL = timedelta(minutes=1)
+_ENDED_BY_TASK = (DropReason.IGNORED.value, DropReason.REPLACED.value)
 _log = logging.getLogger("outbox.meters")
 
 
@@ -121,8 +125,8 @@ class Meters:
     def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
         """Raise an alarm for a subject such as a tenant or bot. Repeated calls keep it active."""
 
-    def settled(self, effect: Effect, settlement: Settlement) -> None:
-        """Count a settlement that was written."""
+    def settled(self, effect: Effect, settlement: Settlement, timing: Timing | None = None) -> None:
+        """Count a settlement that was written. `timing` is given if a task ran."""
 
 
 class StoredMeters(Meters):
@@ -145,6 +149,8 @@ class StoredMeters(Meters):
         self._alarms: dict[tuple[str, str], Raised] = {}
         self._done = self._failed = 0
         self._failures: deque[Failure] = deque(maxlen=FAILURES_PER_MINUTE)
+        self._runs: dict[tuple[str, str], Runs] = defaultdict(Runs)
+        self._series: dict[By, set[str]] = {by: set() for by in By}
         self._alarm_throttle = LogThrottle(_ALARM_INTERVAL)
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
@@ -160,16 +166,41 @@ class StoredMeters(Meters):
             self._counts[what.value, label] += by
             self._ensure_thread()
 
-    def settled(self, effect: Effect, settlement: Settlement) -> None:
+    def settled(self, effect: Effect, settlement: Settlement, timing: Timing | None = None) -> None:
         """Count the settlement by edge, and in the recent activity."""
         edge = settlement.edge
         self.count(Count.SETTLED, 1, edge.name)
+        failed = edge.remembered and bool(settlement.error)
         with self._lock:
+            if effect.call is not None and (timing or failed):
+                self._count_run(effect, settlement, timing, failed=failed)
             if edge is DONE:
                 self._done += 1
-            elif edge.remembered and settlement.error:
+            elif failed:
                 self._failed += 1
                 self._failures.append(Failure(effect.effect_id, effect.bot_id or effect.kind, settlement.error[:200]))
+
+    def _count_run(self, effect: Effect, settlement: Settlement, timing: Timing | None, *, failed: bool) -> None:
+        """Count a task's run. A built-in task counts only if it fails, because it is no work of the application."""
+        if not failed and is_built_in(effect.bot_id):
+            return
+        runs = self._runs.get((effect.bot_id, effect.queue))
+        if runs is None:
+            name = effect.bot_id if is_built_in(effect.bot_id) else self._label(By.NAME, effect.bot_id)
+            runs = self._runs[name, self._label(By.QUEUE, broker_queue(effect.queue))]
+        if failed:
+            runs.errors += 1
+        elif settlement.edge is DONE or settlement.outcome in _ENDED_BY_TASK:
+            runs.succeeded += 1
+        if timing is not None:
+            runs.wait.observe(timing.wait)
+            runs.run.observe(timing.run)
+
+    def _label(self, by: By, key: str) -> str:
+        known = self._series[by]
+        if len(known) < MAX_SERIES:
+            known.add(key)
+        return key if key in known else REST
 
     def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
         """Buffer an alarm. Each condition is stored at most once a minute."""
@@ -189,6 +220,7 @@ class StoredMeters(Meters):
                 self._flush_alarms()
                 self._flush_counts()
                 self._flush_activity()
+                self._flush_runs()
             except OutboxError as error:
                 _log.info("counts of this process were not stored: %s", error)
 
@@ -226,6 +258,17 @@ class StoredMeters(Meters):
             self._failures.clear()
         if done or failed:
             self._store.add_activity(done, failed, failures)
+
+    def _flush_runs(self) -> None:
+        with self._lock:
+            buffered = self._runs
+            self._runs = defaultdict(Runs)
+        runs: dict[Series, Runs] = defaultdict(Runs)
+        for (name, queue), ended in buffered.items():
+            runs[Series(By.NAME, name)].add(ended)
+            runs[Series(By.QUEUE, queue)].add(ended)
+        if runs:
+            self._store.add_runs(runs)
 
     def close(self) -> None:
         """Flush and stop the thread. Later counts are buffered until the next `flush` or `close`."""

@@ -8,9 +8,12 @@ from math import isfinite
 from typing import TYPE_CHECKING, Protocol, TypeGuard, TypeVar
 
 from outbox_core.telemetry.meters import Failure, Raised
+from outbox_core.telemetry.task_runs import TaskMetrics
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
+
+    from outbox_core.telemetry.task_runs import RecentRuns, Runs, Series, TaskCounts
 
 
 _K = TypeVar("_K")
@@ -37,6 +40,7 @@ class Overview:
     - `lags`, `waiting`: unacknowledged events and the next one's age, by tenant and consumer, ranked separately.
     - `alarms`, `conditions`: the number of active conditions, and the first few of each alarm.
     - `counts`: worker counters by name and label.
+    - `tasks`: figures by task name and queue. Only the exporter reads them.
 
     Paused work is counted, but affects no age except `oldest_pause`. Data beyond the read limits is omitted.
     """
@@ -61,6 +65,7 @@ class Overview:
     alarms: Mapping[str, int] = field(default_factory=dict)
     conditions: Sequence[ActiveAlarm] = ()
     counts: Mapping[tuple[str, str], float] = field(default_factory=dict)
+    tasks: TaskMetrics = field(default_factory=TaskMetrics)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,6 +157,18 @@ class MetricsStore(Protocol):
 
     def activity(self) -> Sequence[Activity]:
         """Return the minutes of the last ACTIVITY_TTL, oldest first."""
+
+    def add_runs(self, runs: Mapping[Series, Runs]) -> None:
+        """Add tasks' runs to the current minute and to the totals. Do not retry after an error."""
+
+    def recent_runs(self, now: datetime, minutes: int) -> Mapping[Series, RecentRuns]:
+        """Return the runs of the last `minutes`, including the one of `now`."""
+
+    def total_runs(self) -> Mapping[Series, Runs]:
+        """Return all runs so far, in the order in which their names and queues were first recorded."""
+
+    def task_counts(self, tenant_id: str | None, *, bounded: bool = True) -> TaskCounts:
+        """Count the unfinished and failed tasks of one or all tenants. A `bounded` count may stop early."""
 
     def raised(self, conditions: Iterable[Raised]) -> None:
         """Record that these conditions are active now. Repeating the call only refreshes their time."""

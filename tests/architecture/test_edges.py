@@ -157,6 +157,10 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "add",  # The counters belong to no tenant.
         "add_activity",  # As above.
         "activity",  # Counts, and recent failures for operators.
+        "add_runs",  # By task name and queue, of no tenant.
+        "recent_runs",  # As above.
+        "total_runs",  # As above.
+        "task_counts",  # Names and numbers alone.
         "raised",  # As above, the alarms.
         "read",  # Numbers alone.
     }

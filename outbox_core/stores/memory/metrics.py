@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from copy import deepcopy
 from dataclasses import asdict
 from datetime import datetime, timedelta
 from itertools import groupby, islice
@@ -10,8 +11,10 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import join_key
+from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import LetterKind, kind_of_effect
 from outbox_core.effects.flow import limited_bot
+from outbox_core.effects.model import TASK
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, SEQUENCES
@@ -26,8 +29,10 @@ from outbox_core.stores.codec.metrics import (
     summarized,
 )
 from outbox_core.stores.codec.pauses import PAUSES
+from outbox_core.stores.codec.task_runs import TOTALS, Period, activity_increments, total_increments, totals_of
 from outbox_core.stores.memory.effects import due_time
 from outbox_core.stores.memory.lifecycle.stream import MemoryLifecycleStream
+from outbox_core.tasks.states import task_state
 from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST
 from outbox_core.telemetry.metrics import (
     ACTIVITY_TTL,
@@ -38,14 +43,17 @@ from outbox_core.telemetry.metrics import (
     longest_of,
     sequence_or_zero,
 )
+from outbox_core.telemetry.task_runs import TaskCount, TaskCounts
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from outbox_core.stores.codec.metrics import ConsumerProgress
+    from outbox_core.stores.codec.task_runs import Increment
     from outbox_core.stores.memory.database import Document, MemoryDatabase
     from outbox_core.telemetry.meters import Failure, Raised
     from outbox_core.telemetry.metrics import ActiveAlarm, Activity
+    from outbox_core.telemetry.task_runs import RecentRuns, Runs, Series
 
 _OPEN_STATES = (*UNFINISHED, State.FAILED)
 
@@ -74,7 +82,47 @@ class MemoryMetricsStore:
     def activity(self) -> Sequence[Activity]:
         with self._database.lock:
             since = self._database.clock.now() - ACTIVITY_TTL
-            return [activity_of(one) for one in self._all("activity") if one["minute"] > since]
+            return [activity_of(one) for one in self._all("activity") if one.get("minute", since) > since]
+
+    def add_runs(self, runs: Mapping[Series, Runs]) -> None:
+        with self._database.lock:
+            now = self._database.clock.now()
+            for increment in total_increments(now, runs):
+                self._increment("counters", increment)
+            for increment in activity_increments(now.replace(second=0, microsecond=0), runs):
+                self._increment("activity", increment)
+
+    def _increment(self, collection: str, increment: Increment) -> None:
+        stored = self._database.get(collection, increment.document_id)
+        document: Document = deepcopy(stored) if stored else {"_id": increment.document_id, **increment.initial}
+        for path, amount in increment.amounts.items():
+            *parents, name = path.split(".")
+            target = document
+            for parent in parents:
+                target = target.setdefault(parent, {})
+            target[name] = target.get(name, 0) + amount
+        self._database.put(collection, document)
+
+    def recent_runs(self, now: datetime, minutes: int) -> Mapping[Series, RecentRuns]:
+        period = Period(now, minutes)
+        with self._database.lock:
+            return period.decode(one for key in period.document_ids if (one := self._database.get("activity", key)))
+
+    def total_runs(self) -> Mapping[Series, Runs]:
+        with self._database.lock:
+            totals = [one for one in self._all("counters") if str(one["_id"]).startswith(TOTALS)]
+            return totals_of(sorted(totals, key=lambda one: (one["since"], one["_id"])))
+
+    def task_counts(self, tenant_id: str | None, *, bounded: bool = True) -> TaskCounts:  # noqa: ARG002 - always exact
+        with self._database.lock:
+            now = self._database.clock.now()
+            counts = Counter(
+                (stored_text(one, "bot_id"), stored_text(one, "queue"), task_state(one, now).value)
+                for one in self._all("trigger_effects")
+                if one.get("kind") == TASK and one.get("state") in _OPEN_STATES
+                if tenant_id in (None, one.get("tenant_id"))
+            )
+        return TaskCounts(now, [TaskCount(*key, tasks) for key, tasks in counts.items()])
 
     def raised(self, conditions: Iterable[Raised]) -> None:
         with self._database.lock:

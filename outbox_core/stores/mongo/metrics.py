@@ -31,12 +31,14 @@ from outbox_core.stores.codec.metrics import (
     summarized,
 )
 from outbox_core.stores.codec.pauses import PAUSES
+from outbox_core.stores.codec.task_runs import TOTALS, Period, activity_increments, total_increments, totals_of
 from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
-from outbox_core.stores.effects import LIVE_STATES, STATE_INDEX
+from outbox_core.stores.effects import LIVE_STATES, STATE_INDEX, prefix_range
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.lifecycle.documents import before_now
 from outbox_core.stores.mongo.schema import pending_steps
+from outbox_core.stores.mongo.task_counts import TaskCounter
 from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST
 from outbox_core.telemetry.metrics import (
     ACTIVITY_TTL,
@@ -55,8 +57,10 @@ if TYPE_CHECKING:
     from pymongo.database import Database
 
     from outbox_core.stores.codec.metrics import ConsumerProgress
+    from outbox_core.stores.codec.task_runs import Increment
     from outbox_core.telemetry.meters import Failure, Raised
     from outbox_core.telemetry.metrics import ActiveAlarm, Activity
+    from outbox_core.telemetry.task_runs import RecentRuns, Runs, Series, TaskCounts
 
 _K = TypeVar("_K")
 _READ_S = 60.0
@@ -98,6 +102,27 @@ class MongoMetricsStore:
         with translated():
             found = self._of("activity").find({"minute": {"$gt": now - ACTIVITY_TTL, "$lte": now}}).sort("minute")
             return [activity_of(one) for one in found if isinstance(one["minute"], datetime)]
+
+    def add_runs(self, runs: Mapping[Series, Runs]) -> None:
+        now = estimated_now(self._database)
+        minute = now.replace(second=0, microsecond=0)
+        _write(self._of("counters"), [_upsert(one) for one in total_increments(now, runs)])
+        _write(self._of("activity"), [_upsert(one) for one in activity_increments(minute, runs)])
+
+    def recent_runs(self, now: datetime, minutes: int) -> Mapping[Series, RecentRuns]:
+        period = Period(now, minutes)
+        ids = period.document_ids
+        with translated():
+            return period.decode(self._of("activity").find({"_id": {"$in": ids}}).batch_size(len(ids) + 1))
+
+    def total_runs(self) -> Mapping[Series, Runs]:
+        with translated():
+            return totals_of(self._of("counters").find(prefix_range(TOTALS)).sort([("since", 1), ("_id", 1)]))
+
+    def task_counts(self, tenant_id: str | None, *, bounded: bool = True) -> TaskCounts:
+        counter = TaskCounter(self._of("trigger_effects"), tenant_id, server_now(self._database))
+        with translated(), pymongo.timeout(_READ_S):
+            return counter.count_bounded() if bounded else counter.count_all()
 
     def raised(self, conditions: Iterable[Raised]) -> None:
         _write(self._of("alarms"), [_alarm_upsert(one) for one in conditions])
@@ -291,6 +316,11 @@ def _first_due(state: State) -> list[dict[str, Any]]:
         {"$group": {"_id": "$tenant_id", "due": {"$first": "$not_before"}}},
         {"$match": {"$expr": {"$and": [{"$gte": ["$due", FIRST_DATE]}, {"$lte": ["$due", NOW]}]}}},
     ]
+
+
+def _upsert(increment: Increment) -> UpdateOne:
+    update = {"$inc": increment.amounts, "$setOnInsert": increment.initial}
+    return UpdateOne({"_id": increment.document_id}, update, upsert=True)
 
 
 def _alarm_upsert(condition: Raised) -> UpdateOne:

@@ -14,7 +14,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import pymongo
-from pymongo import ASCENDING, IndexModel
+from pymongo import ASCENDING, DESCENDING, IndexModel
 from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
@@ -381,6 +381,37 @@ _UNIQUE = (
     ),
 )
 
+_TASK_STATISTICS = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # Counts of tasks by state and name, from the keys alone. Retrying tasks precede a name's backlog.
+            IndexModel(
+                [
+                    ("state", ASCENDING),
+                    ("bot_id", ASCENDING),
+                    ("attempts", DESCENDING),
+                    ("retries", DESCENDING),
+                    *((field, ASCENDING) for field in ("tenant_id", "waits_for", "not_before", "queue", "kind")),
+                ],
+                name="tasks_by_name",
+                partialFilterExpression={
+                    "kind": TASK,
+                    "state": {
+                        "$in": [state.value for state in (State.PENDING, State.BLOCKED, State.PAUSED, State.FAILED)]
+                    },
+                },
+            ),
+        ),
+    ),
+    Collection(
+        name="activity",
+        # Expires the statistics of tasks' runs.
+        indexes=(_index("task_runs_ttl", "expires_at", expireAfterSeconds=0),),
+        of_tenant=False,
+    ),
+)
+
 STEPS = (
     Step(number=1, name="log", collections=_LOG),
     Step(number=2, name="drain", collections=_DRAIN),
@@ -396,6 +427,7 @@ STEPS = (
     Step(number=12, name="chords", collections=_CHORDS),
     Step(number=13, name="results", collections=_RESULTS),
     Step(number=14, name="unique", collections=_UNIQUE),
+    Step(number=15, name="operating", collections=_TASK_STATISTICS),
 )
 
 

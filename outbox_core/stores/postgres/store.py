@@ -17,6 +17,7 @@ from outbox_core.stores.postgres.stream import PostgresStream
 from outbox_core.stores.postgres.table import OBSERVED, ObservedTable, PostgresWriter, TableNames, TableRows
 from outbox_core.telemetry.meters import REST
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR, Overview, first_of, latest_ticks, longest_of
+from outbox_core.telemetry.task_runs import TaskCounts
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from outbox_core.common.limits import Limits
     from outbox_core.telemetry.meters import Failure, Raised
     from outbox_core.telemetry.metrics import Activity
+    from outbox_core.telemetry.task_runs import RecentRuns, Runs, Series
 
 
 _DUE = f"""
@@ -183,6 +185,18 @@ class PostgresMetrics:
 
     def activity(self) -> Sequence[Activity]:
         return ()
+
+    def add_runs(self, runs: Mapping[Series, Runs]) -> None:
+        pass
+
+    def recent_runs(self, now: datetime, minutes: int) -> Mapping[Series, RecentRuns]:  # noqa: ARG002 - the port's
+        return {}
+
+    def total_runs(self) -> Mapping[Series, Runs]:
+        return {}
+
+    def task_counts(self, tenant_id: str | None, *, bounded: bool = True) -> TaskCounts:  # noqa: ARG002 - the port's
+        return TaskCounts(self._query("SELECT now()")[0]["now"], ())
 
     def raised(self, conditions: Iterable[Raised]) -> None:
         self._query("DELETE FROM OUTBOX.alarms WHERE last_at < now() - %(age)s", age=ALARM_ACTIVE_FOR)

@@ -1,0 +1,114 @@
+"""Count the unfinished and failed tasks by name, queue and state."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.effects.model import TASK
+from outbox_core.effects.states import State
+from outbox_core.tasks.states import TaskState, task_state
+from outbox_core.telemetry.task_runs import TaskCount, TaskCounts
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from pymongo.collection import Collection
+
+_INDEXED_STATES = (State.PENDING, State.BLOCKED, State.PAUSED, State.FAILED)
+"""The states in the index `tasks_by_name`. It omits running tasks, which halves the writes to it."""
+
+PAGE_KEYS = 500
+MAX_PAGES = 100
+"""For each state. Each page covers at least one name."""
+
+SHARED_KEYS = 100_000
+"""The keys that are shared among the names that did not fit in their page."""
+
+MAX_RUNNING = 20_000
+
+
+class TaskCounter:
+    """One count. It reads only index keys, except for running tasks."""
+
+    def __init__(self, effects: Collection[dict[str, Any]], tenant_id: str | None, now: datetime) -> None:
+        self._effects = effects
+        self._tenant_id = tenant_id
+        self._now = now
+
+    def count_all(self) -> TaskCounts:
+        """Count every task, however long it takes."""
+        counts = [one for state in (State.CLAIMED, *_INDEXED_STATES) for one in self._count(state, {"$gte": ""})]
+        return TaskCounts(self._now, counts)
+
+    def count_bounded(self) -> TaskCounts:
+        """Count with a bounded number of reads.
+
+        Each state is read in pages. The next page skips the rest of the last name, so a backlog hides no other name.
+        The skipped names are counted again at the end, with equal shares of SHARED_KEYS.
+        """
+        counts = self._count(State.CLAIMED, {"$gte": ""}, MAX_RUNNING)
+        complete = _total(counts) < MAX_RUNNING
+        skipped: list[tuple[State, list[TaskCount]]] = []
+        for state in _INDEXED_STATES:
+            names = {"$gte": ""}
+            for _ in range(MAX_PAGES):
+                page = self._count(state, names, PAGE_KEYS)
+                if _total(page) < PAGE_KEYS:
+                    counts += page
+                    break
+                last = max(one.name for one in page)
+                counts += [one for one in page if one.name != last]
+                skipped.append((state, [one for one in page if one.name == last]))
+                names = {"$gt": last}
+            else:
+                complete = False
+        return TaskCounts(self._now, counts + self._count_again(skipped), complete)
+
+    def _count_again(self, skipped: list[tuple[State, list[TaskCount]]]) -> list[TaskCount]:
+        counts: list[TaskCount] = []
+        keys = SHARED_KEYS
+        for position, (state, first_page) in enumerate(skipped):
+            share = max(1, keys // (len(skipped) - position))
+            found = self._count(state, {"$eq": first_page[0].name}, share)
+            keys -= _total(found)
+            exact = _total(found) < share
+            counts += [one._replace(exact=exact) for one in found]
+        return counts
+
+    def _count(self, state: State, names: dict[str, str], limit: int | None = None) -> list[TaskCount]:
+        query: dict[str, Any] = {"state": state.value, "kind": TASK, "bot_id": names}
+        if self._tenant_id is not None:
+            query["tenant_id"] = self._tenant_id
+        pipeline: list[dict[str, Any]]
+        if state is State.CLAIMED:
+            index = "live"
+            pipeline = [{"$match": {"tenant_id": {"$gt": ""}, **query}}]
+        else:
+            index = "tasks_by_name"
+            pipeline = [{"$match": query}, {"$sort": {"bot_id": 1}}]
+        if limit is not None:
+            pipeline.append({"$limit": limit})
+        group: dict[str, Any] = {"name": "$bot_id", "queue": "$queue"}
+        if state is State.PENDING:
+            group["state"] = self._pending_state()
+        pipeline.append({"$group": {"_id": group, "tasks": {"$sum": 1}}})
+        default = task_state({"state": state.value}, self._now).value
+        counts = []
+        for found in self._effects.aggregate(pipeline, hint=index, batchSize=MAX_RUNNING):
+            key = found["_id"]
+            queue = str(key.get("queue") or "")
+            counts.append(TaskCount(str(key["name"]), queue, key.get("state", default), found["tasks"]))
+        return counts
+
+    def _pending_state(self) -> dict[str, Any]:
+        """Return `task_state` of a pending task as an expression."""
+        branches = [
+            {"case": {"$gt": ["$waits_for", ""]}, "then": TaskState.SUSPENDED.value},
+            {"case": {"$or": ["$attempts", "$retries"]}, "then": TaskState.RETRYING.value},
+            {"case": {"$gt": ["$not_before", self._now]}, "then": TaskState.SCHEDULED.value},
+        ]
+        return {"$switch": {"branches": branches, "default": TaskState.WAITING.value}}
+
+
+def _total(counts: list[TaskCount]) -> int:
+    return sum(one.tasks for one in counts)
