@@ -9,6 +9,7 @@ from outbox_core.effects.states import State
 from outbox_core.lifecycle.store import CardEntities, LifecycleMaintenance
 
 if TYPE_CHECKING:
+    from outbox_core.effects.dead_letters import OperatorRequest
     from collections.abc import Collection, Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
@@ -249,6 +250,9 @@ class AuditLog(Protocol):
 
         Raises ContentionError if another writer has already recorded the event.
         """
+
+    def note(self, code: str, subject: str, request: OperatorRequest, transaction: Transaction) -> None:
+        """Record an operator's request in the transaction, unless that operation has been recorded."""
 
     def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRecord]:
         """Return audit records, newest first."""

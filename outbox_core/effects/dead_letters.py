@@ -35,6 +35,7 @@ AUDIT_REMATCHED = "dead-letter:rematched"
 """Audit codes for operator actions on failed effects."""
 
 AUDIT_CANCELLED = "effect:cancelled"
+AUDIT_SIGNALLED = "effect:signalled"
 AUDIT_MADE_DUE = "effect:made-due"
 AUDIT_TERMINATED = "effect:terminated"
 

@@ -53,6 +53,9 @@ class TaskOperatorMethods(Wiring):
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
         words = None if search is None else ArgumentSearch(search)
         ids = [self._effect_id(as_id(task_id), tenant_id) for task_id in task_ids]
+        queues: tuple[str, ...] = () if queue is None else (queue,)
+        if queue and queue == self.default_queue():
+            queues = ("", queue)
         scan = TaskScan(
             now=self.store.maintenance.now(),
             states=tuple(TaskState) if state is None else (TaskState(state),),
@@ -60,18 +63,23 @@ class TaskOperatorMethods(Wiring):
             until=times.until,
             tenant_id=tenant_id,
             name=name and task_bot_id(name),
-            queues=() if queue is None else self._queue_names(queue),
+            queues=queues,
             patterns=words.patterns if words else (),
         )
         return TaskQuery(self.store, self.runtime, scan, words, list(dict.fromkeys(ids)))
 
     def task_names(self) -> Sequence[str]:
-        """Return the names of the tasks that workers know or that ran recently."""
-        return []
+        """Return the names of the application's tasks that workers know, or that are unfinished or failed."""
+        from outbox_core.tasks.states import OWN_TASKS
 
-    def _queue_names(self, queue: str) -> tuple[str, ...]:
-        """Calls in the default queue are stored without its name."""
-        return ("", queue) if queue == "celery" else (queue,)
+        known = {name for worker in self.store.workers.all() for name in worker.tasks}
+        stored = {one.name for one in self.store.metrics.task_counts(None).counts}
+        return sorted(name for name in known | stored if not OWN_TASKS.match(name))
+
+    def default_queue(self) -> str:
+        """Return the name of the queue whose tasks are stored without one, as workers last reported it."""
+        workers = sorted(self.store.workers.all(), key=lambda worker: worker.seen_at)
+        return workers[-1].default_queue if workers else "celery"
 
     def _effect_id(self, task_id: object, tenant_id: str | None) -> str:
         if isinstance(task_id, str) and split_key(task_id)[1:2] == (TASKS,):

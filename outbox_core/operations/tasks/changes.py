@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from enum import StrEnum
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import SettleReport, Settling, letter_of_effect
-from outbox_core.effects.ending import calls_after_operator, storing_revoked
+from outbox_core.effects.ending import STORE_REVOKED, calls_after_operator, storing_revoked
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.model import TASK
@@ -17,7 +18,7 @@ from outbox_core.effects.outcomes import CANCELLED
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
-from outbox_core.operations.replay import PageSettler
+from outbox_core.operations.replay import PageSettler, with_retries
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.states import TaskState
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.model import NewTask
     from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.effects.workers import Worker
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
@@ -128,7 +130,18 @@ class TaskChanger:
 
     def _consumed_queue(self, row: Row) -> str:
         """Return the task's queue, or another if it has no worker, which is a common reason to cancel."""
-        return broker_queue(stored_text(row, "queue"))
+        own = broker_queue(stored_text(row, "queue"))
+        workers = [worker for worker in self._workers if worker.alive and STORE_REVOKED in worker.tasks]
+        if any(worker.consumes(own) for worker in workers):
+            return own
+        for worker in workers:
+            for queue in worker.queues:
+                return "" if queue == worker.default_queue else queue
+        return own
+
+    @cached_property
+    def _workers(self) -> Sequence[Worker]:
+        return with_retries(self._runtime, self._store.workers.all)
 
 
 def _has_result(row: Row) -> bool:

@@ -10,12 +10,14 @@ from bson import ObjectId
 from outbox_core.common.ids import join_key, require_own
 from outbox_core.errors import ContentionError, InvalidInputError
 from outbox_core.stores.codec.audit import audit_document, decode_audit
+from outbox_core.stores.mongo.client import server_now
 from outbox_core.stores.mongo.documents import decode, raw
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
+    from outbox_core.effects.dead_letters import OperatorRequest
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
@@ -51,6 +53,17 @@ class MongoAuditLog:
             detail=detail,
         ):
             raise ContentionError(f"lifecycle event {event.event_id} already has an audit record")
+
+    def note(self, code: str, subject: str, request: OperatorRequest, transaction: Transaction) -> None:
+        key = join_key(code, request.operation)
+        if audited(transaction, self._tenant, [key]):
+            return
+        now = server_now(self._audit.database)
+        record = audit_document(
+            self._tenant, key=key, code=code, subject=subject, at=now, by=request.by, why=request.why, detail={}
+        )
+        if not write_audits(transaction, [record]):
+            raise ContentionError(f"the audit record of {subject} was written concurrently")
 
     def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRecord]:
         """Malformed documents are skipped."""
