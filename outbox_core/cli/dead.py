@@ -29,10 +29,12 @@ from outbox_core.cli.output import (
     echo,
     fields_of,
     format_time,
+    on_terminal,
     print_fields,
     print_json,
     print_table,
     print_traceback,
+    readable_effect,
     with_step_counts,
 )
 from outbox_core.common.limits import DEFAULT_RATE
@@ -242,6 +244,8 @@ def show(*, letter_id: str, as_json: bool) -> None:
         document = {"letter": fields_of(found.letter, _FIELDS), "dead": found.dead, "state": found.state}
         print_json({**document, "row": effect, "delivery": delivery})
         return
+    if effect and on_terminal():
+        effect = readable_effect(effect)
     fields = {
         **fields_of(found.letter, _FIELDS),
         "state": found.state,

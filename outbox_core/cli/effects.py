@@ -7,25 +7,36 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.opening import opened, warn_if_unknown_tenant
-from outbox_core.cli.options import options_text, page_options, required_audit_options, tenant_command
+from outbox_core.cli.options import (
+    default_tenant_option,
+    options_text,
+    page_options,
+    required_audit_options,
+    tenant_command,
+)
 from outbox_core.cli.output import (
+    on_terminal,
     print_fields,
     print_json,
     print_result,
     print_table,
     print_traceback,
+    readable_effect,
     value_text,
     with_step_counts,
 )
+from outbox_core.common.ids import TASKS, split_key, task_key
 from outbox_core.common.terminal import say
 from outbox_core.effects.outcomes import DELIVERED
 from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.errors import DefinitiveError
+from outbox_core.errors import DefinitiveError, EffectNotFoundError, InvalidInputError
 from outbox_core.operations.listing import list_effects
 from outbox_core.tasks.display import for_display, is_suspended, waits_forever
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from outbox_core.outbox import Outbox
 
 _LISTED = (
     "effect_id",
@@ -46,13 +57,15 @@ _LISTED = (
     "waits_for",
 )
 
+_owner_option = click.option("--tenant", metavar="TENANT", help="Tenant id.  [default: the effect's or task's tenant]")
+
 
 @click.group(short_help="List, show and cancel effects (queued and finished jobs).")
 def effects() -> None:
     """List and show effects. An effect is a stored job: a durable task's call, or a bot's run for an event."""
 
 
-@tenant_command(effects, "list")
+@tenant_command(effects, "list", default_tenant_option)
 @click.option(
     "--state",
     type=click.Choice([state.value for state in State]),
@@ -99,10 +112,10 @@ def list_command(*, tenant: str, state: str | None, sub_id: str | None, after: s
         say(f"there may be more: outbox effects list {options}")
 
 
-@tenant_command(effects, "show")
+@tenant_command(effects, "show", _owner_option)
 @click.argument("effect_id")
-def show_effect(*, tenant: str, effect_id: str, as_json: bool) -> None:
-    """Show an effect and its bot run.
+def show_effect(*, tenant: str | None, effect_id: str, as_json: bool) -> None:
+    """Show an effect and its bot run. EFFECT_ID can also be a task id.
 
     \b
     JSON: {"effect": {"effect_id", "run", and all other stored fields}}
@@ -110,31 +123,46 @@ def show_effect(*, tenant: str, effect_id: str, as_json: bool) -> None:
     only counted without --json.
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        effect = for_display(outbox.tenant(tenant).effects.get(effect_id))
+        effect = for_display(_find(outbox, tenant, effect_id))
     document = {"effect_id": effect["_id"], **{name: value for name, value in effect.items() if name != "_id"}}
     document.setdefault("run", None)
     if as_json:
         print_json({"effect": document})
         return
+    if on_terminal():
+        document = readable_effect(document)
     traceback = document.pop("traceback", None)
     print_fields((name, value_text(value)) for name, value in _flat(with_step_counts(document)))
     print_traceback(traceback)
 
 
-@tenant_command(effects, "cancel")
+@tenant_command(effects, "cancel", _owner_option)
 @click.argument("effect_id")
 @required_audit_options
-def cancel_effect(*, tenant: str, effect_id: str, why: str, by: str, as_json: bool) -> None:
-    """Settle a pending, paused or blocked effect without running it.
+def cancel_effect(*, tenant: str | None, effect_id: str, why: str, by: str, as_json: bool) -> None:
+    """Settle a pending, paused or blocked effect without running it. EFFECT_ID can also be a task id.
 
     \b
     JSON: {"effect_id", "changed": true}
     """  # noqa: D301 - click's no-wrap marker
     with opened() as outbox:
-        outbox.tenant(tenant).effects.get(effect_id)
+        effect_id = _find(outbox, tenant, effect_id)["_id"]
         if not outbox.cancel(effect_id, by=by, why=why):
             raise DefinitiveError(f"{effect_id} is {outbox.effect(effect_id).get('state')}, so it cannot be cancelled")
     print_result({"effect_id": effect_id, "changed": True}, f"{effect_id} is cancelled", as_json=as_json)
+
+
+def _find(outbox: Outbox, tenant: str | None, given: str) -> Mapping[str, Any]:
+    """Return the stored effect with this effect id or task id."""
+    first, *rest = split_key(given)
+    if rest:
+        return outbox.tenant(first if tenant is None else tenant).effects.get(given)
+    owners = [task["tenant_id"] for task in outbox.store.results.tasks([given])] if tenant is None else [tenant]
+    if len(owners) > 1:
+        raise InvalidInputError(f"several tenants have a task {given}; give --tenant")
+    if not owners:
+        raise EffectNotFoundError(f"there is no effect or task {given!r}")
+    return outbox.tenant(owners[0]).effects.get(task_key(owners[0], given))
 
 
 def _table_row(effect: Mapping[str, Any]) -> tuple[object, ...]:
@@ -142,9 +170,11 @@ def _table_row(effect: Mapping[str, Any]) -> tuple[object, ...]:
     live = effect.get("state") in UNFINISHED
     suspended = is_suspended(effect)
     due = "no timeout" if waits_forever(effect) else effect.get("not_before")
+    # A task has no event or subscription. Without their placeholders, a narrow table has room for its name.
+    placeholders = effect.get("sub_id") == TASKS and on_terminal()
     return (
-        effect.get("seq"),
-        effect.get("sub_id"),
+        None if placeholders else effect.get("seq"),
+        None if placeholders else effect.get("sub_id"),
         effect.get("bot_id") or f"({effect.get('kind')})",
         f"pending ({effect['waits_for']})" if suspended else effect.get("state"),
         effect.get("outcome"),

@@ -10,6 +10,7 @@ import click
 
 from outbox_core.common.limits import parse_duration
 from outbox_core.common.terminal import login, say
+from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -31,6 +32,9 @@ def stacked(*options: Decorator) -> Decorator:
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON document on stdout.")
 tenant_option = click.option("--tenant", required=True, metavar="TENANT", help="Tenant id.")
+default_tenant_option = click.option(
+    "--tenant", default=DEFAULT_TENANT, show_default=True, metavar="TENANT", help="Tenant id."
+)
 by_option = click.option("--by", default="", metavar="WHO", help="Your name for the audit log.")
 by_or_login_option = click.option(
     "--by",
@@ -59,9 +63,9 @@ def page_options(cursor: str = "CURSOR") -> Decorator:
     )
 
 
-def tenant_command(group: click.Group, name: str) -> Decorator:
+def tenant_command(group: click.Group, name: str, tenant: Decorator = tenant_option) -> Decorator:
     """Add a command to a group, with --tenant as its first option and --json as its last."""
-    return stacked(json_option, group.command(name), tenant_option)
+    return stacked(json_option, group.command(name), tenant)
 
 
 def options_text(**options: object) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import io
 import json
@@ -17,8 +18,6 @@ from outbox_core.common.terminal import say as say  # noqa: PLC0414 - a released
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
-
-    from rich.table import Table
 
 
 def echo(text: str) -> None:
@@ -39,6 +38,26 @@ def with_step_counts(effect: Mapping[str, Any]) -> dict[str, Any]:
         if isinstance(effect.get(name), dict)
     }
     return {**effect, **counts}
+
+
+def readable_effect(effect: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an effect for a terminal: each history entry is one field, and the result omits a repeated traceback."""
+    shown = dict(effect)
+    if isinstance(history := effect.get("history"), list):
+        shown["history"] = {str(number): _history_text(entry) for number, entry in enumerate(history, 1)}
+    if effect.get("traceback"):
+        with contextlib.suppress(KeyError, ValueError, TypeError, RecursionError):
+            result = dict(json.loads(effect["result"]))
+            del result["traceback"]
+            shown["result"] = json.dumps(result, ensure_ascii=False)
+    return shown
+
+
+def _history_text(entry: object) -> str:
+    if not isinstance(entry, dict):
+        return str(entry)
+    details = (f"{name}={instant_text(value)}" for name, value in entry.items() if name not in {"at", "edge"})
+    return f"{instant_text(entry.get('at'))} {entry.get('edge', '')}: {', '.join(details)}".removesuffix(": ")
 
 
 def print_traceback(traceback: object) -> None:
@@ -66,26 +85,23 @@ def print_fields(fields: Iterable[tuple[str, object]]) -> None:
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, folds: Sequence[str] = ()) -> None:
-    """Print a table, wrapped to the terminal's width or one line per row in a pipe. Whitespace is collapsed.
+    """Print a table, fitted to the terminal's width or one line per row in a pipe. Whitespace is collapsed.
 
-    Only the columns in `folds` wrap; if it is empty, all do.
+    Only the columns in `folds` wrap; if it is empty, all do. No word is broken or cut (see `layout`).
     """
     click.echo(table_text(columns, rows, folds=folds), nl=False)
 
 
 def table_text(columns: Sequence[str], rows: Iterable[Sequence[object]], *, folds: Sequence[str] = ()) -> str:
     """Return the table that `print_table` prints."""
-    from rich.box import SIMPLE_HEAD  # noqa: PLC0415 - keep Celery startup fast
-    from rich.table import Table  # noqa: PLC0415 - as above
+    cells = [[_cell(value) for value in row] for row in rows]
+    lines = _terminal_lines(columns, cells, folds) if on_terminal() else _piped_lines(columns, cells, folds)
+    return "".join(f"{line.rstrip()}\n" for line in lines)
 
-    table = Table(
-        box=SIMPLE_HEAD if sys.stdout.isatty() else None, pad_edge=False, show_edge=False, show_header=any(columns)
-    )
-    for column in columns:
-        table.add_column(column, overflow="fold", no_wrap=bool(folds) and column not in folds)
-    for row in rows:
-        table.add_row(*(_cell(value) for value in row))
-    return _rendered(table)
+
+def on_terminal() -> bool:
+    """Return whether stdout is a terminal. Piped output keeps a fixed form, because scripts read it."""
+    return sys.stdout.isatty()
 
 
 def instant_text(value: object) -> str:
@@ -112,18 +128,31 @@ def fields_of(value: Any, names: Sequence[str] = ()) -> dict[str, Any]:  # noqa:
     return {name: getattr(value, name) for name in names or (field.name for field in dataclasses.fields(value))}
 
 
-def _rendered(table: Table) -> str:
-    from rich.console import Console  # noqa: PLC0415 - see table_text
+def _terminal_lines(titles: Sequence[str], rows: Sequence[Sequence[str]], folds: Sequence[str]) -> Iterable[str]:
+    from outbox_core.cli.layout import Column, fitted  # noqa: PLC0415 - keep Celery startup fast
 
-    on_terminal = sys.stdout.isatty()
-    width = shutil.get_terminal_size().columns if on_terminal else 100_000
-    # Piped output has no colour, wrapping or truncation.
+    columns = [
+        Column(title, [row[index] if index < len(row) else "" for row in rows], folds=not folds or title in folds)
+        for index, title in enumerate(titles)
+    ]
+    return fitted(columns, shutil.get_terminal_size().columns)
+
+
+def _piped_lines(titles: Sequence[str], rows: Sequence[Sequence[str]], folds: Sequence[str]) -> Iterable[str]:
+    from rich.console import Console  # noqa: PLC0415 - keep Celery startup fast
+    from rich.table import Table  # noqa: PLC0415 - as above
+
+    table = Table(box=None, pad_edge=False, show_edge=False, show_header=any(titles))
+    for title in titles:
+        table.add_column(title, overflow="fold", no_wrap=bool(folds) and title not in folds)
+    for row in rows:
+        table.add_row(*row)
     console = Console(
-        file=io.StringIO(), width=width, force_terminal=on_terminal, legacy_windows=False, markup=False, emoji=False
+        file=io.StringIO(), width=100_000, force_terminal=False, legacy_windows=False, markup=False, emoji=False
     )
     with console.capture() as captured:
         console.print(table, soft_wrap=False)
-    return "".join(f"{line.rstrip()}\n" for line in captured.get().splitlines())
+    return captured.get().splitlines()
 
 
 def _cell(value: object) -> str:

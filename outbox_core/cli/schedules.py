@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.options import tenant_command
+from outbox_core.cli.options import default_tenant_option, tenant_command
 from outbox_core.cli.output import instant_text, print_json, print_result, print_table
 from outbox_core.errors import DefinitiveError, InvalidInputError
 
@@ -45,7 +45,7 @@ def set_schedule(*, data: str, as_json: bool, **given: Any) -> None:  # noqa: AN
     print_result({"schedule": asdict(schedule)}, text, as_json=as_json)
 
 
-@tenant_command(schedules, "list")
+@tenant_command(schedules, "list", default_tenant_option)
 def list_schedules(*, tenant: str, as_json: bool) -> None:
     """List schedules. Times are in UTC.
 
