@@ -9,12 +9,12 @@ from outbox_core.effects.states import State
 from outbox_core.lifecycle.store import CardEntities, LifecycleMaintenance
 
 if TYPE_CHECKING:
-    from outbox_core.effects.dead_letters import OperatorRequest
     from collections.abc import Collection, Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.boards.model import BoardStore, CardStore
     from outbox_core.common.transactions import Transaction, Transactions
+    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.limits import LimiterStore
     from outbox_core.effects.pauses import PauseStore, Scope
     from outbox_core.effects.store import EffectStore, EffectWriter

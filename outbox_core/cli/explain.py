@@ -192,7 +192,7 @@ def _history_lines(effect: EffectSummary) -> Iterator[str]:
         error = f": {item.error}" if item.error else ""
         yield f"    {number}. worker {item.worker or 'unknown'}, {moment(item.claimed_at)}{until}: {item.text}{error}"
     for action in effect.asked:
-        yield f"    {_format_action(action)}"
+        yield f"    {action_text(action)}"
     if effect.run is not None:
         yield f"    {_format_run(effect.run)}"
     if effect.traceback:
@@ -200,7 +200,8 @@ def _history_lines(effect: EffectSummary) -> Iterator[str]:
         yield from (f"      {line}" for line in effect.traceback.splitlines())
 
 
-def _format_action(action: OperatorAction) -> str:
+def action_text(action: OperatorAction) -> str:
+    """Describe what an operator did."""
     return f"{action.what} at {moment(action.at)} by {action.by or 'unknown'}: {action.why}"
 
 
@@ -239,8 +240,8 @@ def _effect_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
     elif found.run is not None:
         yield f"  {_format_run(found.run)}"
     printed = {action.operation for action in found.row.asked} if found.row is not None else set()
-    yield from (f"  {_format_action(action)} (audit log)" for action in found.asked if action.operation not in printed)
-    yield from _step_lines(found, shown)
+    yield from (f"  {action_text(action)} (audit log)" for action in found.asked if action.operation not in printed)
+    yield from step_lines(found, shown)
     if found.rule is not None:
         yield f"subscription {_format_match(found.rule)}"
     if found.row is not None and found.row.kind == TASK:
@@ -255,7 +256,7 @@ def _effect_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
         yield f"card {found.card.card_id} is in {found.card.state or 'no column'}{gone}"
 
 
-def _step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
+def step_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
     """Yield the last finished steps, and the signals that will be taken first."""
     if found.steps:
         yield f"finished steps ({len(found.steps)}):"

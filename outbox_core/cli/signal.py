@@ -38,7 +38,16 @@ if TYPE_CHECKING:
 @click.option("--yes", "-y", is_flag=True, help="Send it even if the task waits for a similar name.")
 @json_option
 def signal(  # noqa: PLR0913 - command options
-    *, task_id: str, name: str, value: str, signal_id: str | None, tenant: str | None, why: str, by: str, yes: bool, as_json: bool
+    *,
+    task_id: str,
+    name: str,
+    value: str,
+    signal_id: str | None,
+    tenant: str | None,
+    why: str,
+    by: str,
+    yes: bool,
+    as_json: bool,
 ) -> None:
     """Send a signal to a task's `self.step.wait_for(NAME)`. It is kept until a wait takes it.
 
@@ -68,7 +77,12 @@ def signal(  # noqa: PLR0913 - command options
 def _check_name(detail: TaskDetail, name: str) -> None:
     """A signal with a misspelt name would be kept, and the task would go on waiting."""
     wait = detail.explanation.wait
-    if wait and wait.kind == StepKind.WAIT_FOR and wait.name != name and get_close_matches(name, [wait.name], cutoff=0.8):
+    if (
+        wait
+        and wait.kind == StepKind.WAIT_FOR
+        and wait.name != name
+        and get_close_matches(name, [wait.name], cutoff=0.8)
+    ):
         raise InvalidInputError(f"the task waits for {wait.name!r}; did you mean that? --yes sends {name!r} anyway")
 
 

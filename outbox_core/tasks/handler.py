@@ -160,7 +160,7 @@ class Handler:
     def _request(self, run: ClaimedTask) -> dict[str, Any]:
         stored = self._decode(run.call.message)
         task_id = run.effect.event_id
-        if expires := expiry(run.effect, stored.get("expires")):
+        if expires := expiry(run.effect.created_at, stored.get("expires")):
             stored["expires"] = expires.isoformat()
         return {
             "root_id": task_id,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
@@ -19,6 +18,7 @@ from outbox_core.tasks.display import read_message
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from contextlib import AbstractContextManager
+    from datetime import datetime, timedelta
 
     from outbox_core.common.system import SoftLimit
     from outbox_core.effects.flow import Flow

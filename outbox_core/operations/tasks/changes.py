@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import split_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import SettleReport, Settling, letter_of_effect
-from outbox_core.effects.ending import STORE_REVOKED, calls_after_operator, storing_revoked
+from outbox_core.effects.ending import calls_after_operator, storing_revoked
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.model import TASK
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.model import NewTask
-    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.effects.workers import Worker
+    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
@@ -131,7 +131,7 @@ class TaskChanger:
     def _consumed_queue(self, row: Row) -> str:
         """Return the task's queue, or another if it has no worker, which is a common reason to cancel."""
         own = broker_queue(stored_text(row, "queue"))
-        workers = [worker for worker in self._workers if worker.alive and STORE_REVOKED in worker.tasks]
+        workers = [worker for worker in self._workers if worker.alive]
         if any(worker.consumes(own) for worker in workers):
             return own
         for worker in workers:

@@ -10,10 +10,10 @@ from outbox_core.stores.codec.audit import audit_document, decode_audit
 from outbox_core.stores.memory.database import inside, storable_document
 
 if TYPE_CHECKING:
-    from outbox_core.effects.dead_letters import OperatorRequest
     from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.store import AuditRecord
     from outbox_core.stores.memory.database import MemoryDatabase, MemoryTransaction

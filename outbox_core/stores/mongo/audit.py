@@ -17,13 +17,13 @@ from outbox_core.stores.mongo.inserts import insert_all
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
-    from outbox_core.effects.dead_letters import OperatorRequest
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
     from pymongo.database import Database
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.store import AuditRecord
 

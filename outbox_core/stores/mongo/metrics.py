@@ -18,6 +18,7 @@ from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.states import LIVE, State
 from outbox_core.lifecycle.consumers import LetterState
+from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
 from outbox_core.stores.codec.metrics import (
     DeadCount,
@@ -33,7 +34,7 @@ from outbox_core.stores.codec.metrics import (
 from outbox_core.stores.codec.pauses import PAUSES
 from outbox_core.stores.codec.task_runs import TOTALS, Period, activity_increments, total_increments, totals_of
 from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
-from outbox_core.stores.effects import LIVE_STATES, STATE_INDEX, prefix_range
+from outbox_core.stores.effects import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.lifecycle.documents import before_now

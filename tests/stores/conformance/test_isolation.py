@@ -253,6 +253,20 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel(t, "other|#task|t", said())),
         False,
     ),
+    "effects.cancel_many": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel_many(t, ["other|#task|t"], said())),
+        frozenset(),
+    ),
+    "effects.run_many_now": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.run_many_now(t, ["other|#task|t"], said())),
+        frozenset(),
+    ),
+    "audit.note": (
+        lambda acme, _: _in_transaction(
+            acme, lambda t: acme.audit.note("effect:signalled", "other|#task|t", said(), t)
+        ),
+        None,
+    ),
     "effects.run_now": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.run_now(t, "other|#task|t", said())),
         False,

@@ -1,0 +1,162 @@
+"""The text that `outbox tasks` prints."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from math import ceil
+from typing import TYPE_CHECKING
+
+import click
+
+from outbox_core.cli.explain import action_text, step_lines
+from outbox_core.cli.output import counted, echo, print_table
+from outbox_core.cli.workflow import workflow_lines
+from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.operations.explain.history import span
+from outbox_core.tasks.states import OWN_TASKS, TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from datetime import datetime
+
+    from outbox_core.effects.workers import Worker
+    from outbox_core.operations.tasks.detail import TaskDetail
+    from outbox_core.operations.tasks.model import StoredTask
+    from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
+    from outbox_core.operations.tasks.workflow import WorkflowView
+
+_ALWAYS_COUNTED = (TaskState.WAITING, TaskState.RUNNING, TaskState.RETRYING, TaskState.FAILED)
+_ALSO_COUNTED = (TaskState.SCHEDULED, TaskState.SUSPENDED, TaskState.PAUSED)
+_BARS = "▁▂▃▄▅▆▇█"
+_CHART_WIDTH = 10
+_STEPS_SHOWN = 20
+_WHOLE_FROM = 10
+
+
+def print_summary(summary: TaskSummary, workers: Sequence[Worker], default_queue: str) -> None:
+    """Print the stored tasks and the recent runs of each name and queue."""
+    names = [(one.key, one) for one in summary.by_name if one.failed or not OWN_TASKS.match(one.key)]
+    queues = [(f"queue {one.key or default_queue}", one) for one in summary.by_queue]
+    rows = [*names, *queues]
+    alive = [worker for worker in workers if worker.alive]
+    if not rows:
+        echo("No task is unfinished or failed, and none ran in this period.")
+    else:
+        states = [*_ALWAYS_COUNTED, *(state for state in _ALSO_COUNTED if getattr(summary.total, state))]
+        print_table(("now", *states), ((key, *(_count(one, state) for state in states)) for key, one in rows))
+    if ran := [(key, one) for key, one in rows if one.succeeded or one.errors or one.run_p50 is not None]:
+        echo("")
+        period = f"last {span(timedelta(minutes=summary.minutes))}"
+        print_table((period, "/min", "errors", "wait", "run", "chart"), ((key, *_runs(one)) for key, one in ran))
+        echo("Wait and run times are the median and the 95th percentile.")
+    if not summary.exact:
+        echo("Counting stopped early where a number ends in +.")
+    processes = sum(worker.concurrency for worker in alive)
+    echo(f"\n{counted(len(alive), 'live worker')}" + (f", running up to {processes} tasks." if alive else "."))
+    for one in summary.by_queue:
+        if one.waiting and alive and not any(worker.consumes(one.key) for worker in alive):
+            echo(f"No worker consumes the queue {one.key or default_queue}.")
+
+
+def _count(figures: TaskFigures, state: TaskState) -> str:
+    count = getattr(figures, state)
+    return f"{count:,}{'' if figures.exact else '+'}" if count else "-"
+
+
+def _runs(figures: TaskFigures) -> tuple[str, ...]:
+    rate = f"{figures.rate:,.0f}" if figures.rate >= _WHOLE_FROM else f"{figures.rate:.2f}"
+    wait = _percentiles(figures.wait_p50, figures.wait_p95)
+    run = _percentiles(figures.run_p50, figures.run_p95)
+    return rate, f"{figures.errors:,}" if figures.errors else "-", wait, run, _chart(figures.chart)
+
+
+def _percentiles(median: float | None, high: float | None) -> str:
+    return "-" if median is None or high is None else f"{_short(median)}/{_short(high)}"
+
+
+def _short(seconds: float) -> str:
+    return f"{1_000 * seconds:.0f}ms" if seconds < 1 else span(timedelta(seconds=seconds)).replace(" ", "")
+
+
+def _chart(periods: Sequence[tuple[int, int]]) -> str:
+    """Draw the ended runs, oldest first. A dot means none."""
+    width = len(periods) // _CHART_WIDTH
+    runs = [sum(map(sum, periods[start : start + width])) for start in range(0, len(periods), width)]
+    return "".join(_BARS[ceil(len(_BARS) * count / max(runs)) - 1] if count else "·" for count in runs)
+
+
+def print_tasks(tasks: Sequence[StoredTask], now: datetime) -> None:
+    """Print a list of tasks. A column that no task needs is left out."""
+    has_tenants = any(task.tenant_id != DEFAULT_TENANT for task in tasks)
+    columns: dict[str, Sequence[object]] = {
+        "id": [task.task_id for task in tasks],
+        "state": [task.state.value for task in tasks],
+        "when": [_when(task, now) for task in tasks],
+        "retries": [task.retries or "" for task in tasks],
+        "tenant": [task.tenant_id if has_tenants else "" for task in tasks],
+        "queue": [task.queue for task in tasks],
+        "call": [f"{task.name}({task.arguments})" for task in tasks],
+        "worker": [task.worker if task.state is TaskState.RUNNING else "" for task in tasks],
+        "progress": [task.progress for task in tasks],
+        "error": [task.error for task in tasks],
+    }
+    used = {title: cells for title, cells in columns.items() if any(cells)}
+    if tasks:
+        print_table(list(used), zip(*used.values(), strict=True), folds=("call", "worker", "progress", "error"))
+
+
+def _when(task: StoredTask, now: datetime) -> str:
+    if task.finished_at:
+        return f"{span(now - task.finished_at)} ago"
+    if task.state is TaskState.RUNNING:
+        return f"for {span(task.run_time or timedelta(0))}"
+    if task.due_at is None:
+        return "no timeout"
+    return f"in {span(task.due_at - now)}" if task.due_at > now else f"for {span(now - task.due_at)}"
+
+
+def print_detail(detail: TaskDetail, default_queue: str) -> None:
+    """Print a task's state, the reasons for it, and its history."""
+    task = detail.task
+    explanation = detail.explanation
+    fields = [
+        ("id", task.task_id),
+        ("call", f"{task.name}({detail.arguments})"),
+        ("state", detail.status),
+        *(("because", reason) for reason in detail.reasons),
+        ("progress", task.progress),
+        ("result", detail.result),
+        ("queue", task.queue or default_queue),
+        ("tenant", "" if task.tenant_id == DEFAULT_TENANT else task.tenant_id),
+        ("called", _moment(task.created_at, detail.now)),
+        *(("operator", action_text(action)) for action in explanation.asked),
+    ]
+    print_table(("", ""), ((name, value) for name, value in fields if value))
+    if explanation.row and explanation.row.tries:
+        echo("")
+        runs = (
+            (
+                f"{span(detail.now - run.claimed_at)} ago" if run.claimed_at else "",
+                span((run.ended_at or detail.now) - run.claimed_at) if run.claimed_at else "",
+                run.worker,
+                f"{run.text}: {run.error}" if run.error else run.text,
+            )
+            for run in explanation.row.tries
+        )
+        print_table(("run", "took", "worker", "outcome"), runs, folds=("outcome",))
+    if steps := list(step_lines(explanation, _STEPS_SHOWN)):
+        echo("\n" + "\n".join(steps))
+    if detail.traceback:
+        echo(f"\n{detail.traceback.rstrip()}")
+
+
+def _moment(at: datetime | None, now: datetime) -> str:
+    return "" if at is None else f"{span(now - at)} ago, at {at:%Y-%m-%d %H:%M:%SZ}"
+
+
+def print_workflow(workflow: WorkflowView, task_id: str, *, first: bool) -> None:
+    """Print the chain, chord or workflow that an id belongs to."""
+    if not first:
+        click.echo()
+    for line in workflow_lines(workflow, task_id):
+        echo(line)
