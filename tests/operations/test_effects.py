@@ -80,7 +80,8 @@ def test_only_a_waiting_effect_is_cancelled_or_made_due(harness, outbox):
         outbox.cancel(never, by="me", why="")
     assert [outbox.run_now(now, **OPERATOR) for _ in range(2)] == [True, False]
     assert [outbox.cancel(never, **OPERATOR) for _ in range(2)] == [True, False]
-    assert [effect.effect_id for effect in claim(harness.acme, 9, timedelta(minutes=1)).effects] == [now]
+    claimed = {effect.bot_id: effect for effect in claim(harness.acme, 9, timedelta(minutes=1)).effects}
+    assert (sorted(claimed), claimed["task"].effect_id) == (["outbox.store_revoked", "task"], now)
     before = harness.row(now)
     assert not outbox.cancel(now, **OPERATOR)
     assert not any(outbox.run_now(effect_id, **OPERATOR) for effect_id in (now, never))
