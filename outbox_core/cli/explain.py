@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from outbox_core.cli.opening import opened
-from outbox_core.cli.options import json_option, options_text, tenant_option
+from outbox_core.cli.options import json_option, options_text
 from outbox_core.cli.output import counted, echo, fields_of, print_json
 from outbox_core.common.terminal import say
 from outbox_core.effects.model import TASK
@@ -39,7 +39,7 @@ _KINDS = ("event", "card", "subscription", "run", "task")
 
 
 @click.command(short_help="Explain why a bot did or did not run.")
-@tenant_option
+@click.option("--tenant", metavar="TENANT", help="Tenant id. Optional for a task.")
 @click.argument("kind", type=click.Choice(_KINDS))
 @click.argument("target_id", metavar="ID")
 @click.option(
@@ -54,7 +54,7 @@ _KINDS = ("event", "card", "subscription", "run", "task")
 @click.option("--data", is_flag=True, help="Include event payloads.")
 @json_option
 def explain(
-    *, tenant: str, kind: str, target_id: str, limit: int | None, before: int | None, data: bool, as_json: bool
+    *, tenant: str | None, kind: str, target_id: str, limit: int | None, before: int | None, data: bool, as_json: bool
 ) -> None:
     """Explain what happened to an event, card, subscription, bot run or durable task, and why.
 
@@ -88,16 +88,23 @@ def explain(
     For a run or task: {"verdict", "tenant_id", "effect_id", "row", "run",
       "rule", "event", "card", "asked", "steps": [{"label", "kind", "at",
       "value", "error", "error_class", "caught"}], "signals": [{"signal_id",
-      "name", "value"}], "wait": {"kind", "name", "until", "children"} or null}
+      "name", "value"}], "wait": {"kind", "name", "until", "children"} or null,
+      "status", "reasons"}
     "run" is {"bot_id", "worker", "started_at", "finished_at", "result",
     "result_dropped", "error", "arguments": names} or null.
     """  # noqa: D301 - click's no-wrap marker
+    if tenant is None and kind != "task":
+        raise click.UsageError("Missing option '--tenant'. Only a task can be explained without it.")
     if before is not None and kind != "card":
         raise click.UsageError("--before applies only to a card")
     if data and kind == "subscription":
         raise click.UsageError("--data applies only to an event, a card or a run")
     with opened() as outbox:
-        found = _explain(outbox, tenant, kind, target_id, limit=limit, before=before, data=data)
+        found: Explanation
+        if kind == "task" or tenant is None:
+            found = outbox.task(target_id, tenant).explanation
+        else:
+            found = _explain(outbox, tenant, kind, target_id, limit=limit, before=before, data=data)
     if as_json:
         print_json(_document(found))
         return
@@ -105,7 +112,9 @@ def explain(
         echo(line)
     if isinstance(found, CardExplanation) and found.next_before is not None:
         options = options_text(before=found.next_before, limit=limit)
-        say(f"there is more: outbox explain --tenant {shlex.quote(tenant)} card {shlex.quote(target_id)} {options}")
+        say(
+            f"there is more: outbox explain --tenant {shlex.quote(found.tenant_id)} card {shlex.quote(target_id)} {options}"
+        )
 
 
 def _explain(
@@ -116,8 +125,6 @@ def _explain(
         return outbox.explain(tenant, card=target_id, before=before, limit=limit, data=data)
     if kind == "subscription":
         return outbox.explain(tenant, subscription=target_id, limit=limit)
-    if kind == "task":
-        return outbox.explain(tenant, task=target_id)
     if kind == "run":
         return outbox.explain(tenant, effect=target_id, data=data)
     try:
@@ -186,7 +193,7 @@ def _format_match(match: SubscriptionMatch) -> str:
 
 
 def _history_lines(effect: EffectSummary) -> Iterator[str]:
-    yield f"  {effect.effect_id}  {effect.state}: {effect.text}"
+    yield f"  {effect.effect_id}" + ("" if effect.kind == TASK else f"  {effect.state}: {effect.text}")
     for number, item in enumerate(effect.tries, 1):
         until = "" if item.ended_at is None else f" to {moment(item.ended_at)}"
         error = f": {item.error}" if item.error else ""
@@ -233,7 +240,8 @@ def _terms(sub: Subscription) -> str:
 
 
 def _effect_lines(found: EffectExplanation, shown: int) -> Iterator[str]:
-    yield found.verdict
+    yield found.status or found.verdict
+    yield from (f"- {reason}" for reason in found.reasons)
     if found.row is not None:
         yield from _history_lines(found.row)
     elif found.run is not None:

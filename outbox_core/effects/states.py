@@ -126,7 +126,7 @@ REFUSE = Edge(name="refuse", sources=_CLAIMED, target=State.FAILED, remembered=T
 RETRY = Edge(name="retry", sources=_CLAIMED, target=State.PENDING, attempts=Attempts.SPEND, not_before=NotBefore.DELAY, runs_alone=Flag.CLEAR, remembered=True, promise="E33")  # noqa: E501
 RETRY_LATER = Edge(name="retry_later", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.DELAY, runs_alone=Flag.CLEAR, waiting=Flag.SET, promise="E33")  # noqa: E501
 RETRY_TASK = Edge(name="retry_task", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.DELAY, runs_alone=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="T04")  # noqa: E501
-SUSPEND = Edge(name="suspend", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.WAIT, runs_alone=Flag.CLEAR, waiting=Flag.CLEAR, promise="T13")  # noqa: E501
+SUSPEND = Edge(name="suspend", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.WAIT, runs_alone=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="T13")  # noqa: E501
 PASS_OVER = Edge(name="pass_over", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.DELAY, promise="E23")
 RELEASE = Edge(name="release", sources=_CLAIMED, target=State.PENDING, not_before=NotBefore.DUE_AT, promise="E41")
 FAIL = Edge(name="fail", sources=_CLAIMED, target=State.FAILED, attempts=Attempts.SPEND, remembered=True, promise="E33")

@@ -9,10 +9,13 @@ from outbox_core.common.limits import TICK_SHARE
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue, hint_unblock, unblock
 from outbox_core.effects.pausing import release_paused, resumable_subscriptions, sweep_lifted
+from outbox_core.errors import AccessDeniedError
 from outbox_core.events.schedules import fire_schedules
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
 
@@ -82,11 +85,21 @@ def _check_consumers(store: Store, runtime: Runtime) -> None:
     overdue = sorted(set(map(broker_queue, store.maintenance.due_queues(_QUEUE_CHECK_S))) - {""})
     if not (unconsumed and overdue and runtime.log_throttle.is_time(f"queue check {now // _QUEUE_CHECK_S}", now)):
         return
-    for queue in unconsumed(overdue):
+    unlisted = _without_listed_worker(store, overdue)
+    for queue in unconsumed(unlisted) if unlisted else ():
         text = f"queue {queue} has due effects, but no worker consumes it; start a worker with -Q {queue}"
         runtime.meters.alarm(Alarm.UNCONSUMED_QUEUE, queue, text)
         if runtime.log_throttle.is_time(text, now):
             _log.error(text)
+
+
+def _without_listed_worker(store: Store, queues: Sequence[str]) -> Sequence[str]:
+    """Return the queues to ask the broker about. It also knows the workers of earlier releases, which do not report."""
+    try:
+        live = [worker for worker in store.workers.all() if worker.alive]
+    except AccessDeniedError:
+        return queues
+    return [queue for queue in queues if not any(worker.consumes(queue) for worker in live)]
 
 
 def repair_undrained(store: Store, runtime: Runtime) -> int:

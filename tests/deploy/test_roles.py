@@ -110,3 +110,21 @@ def test_each_role_does_its_job_and_is_refused_the_rest(site, urls):
             for operation, name in map(str.split, refused):
                 with pytest.raises(OperationFailure, match="not authorized"):
                     OPERATIONS[operation](client.outbox[name])
+
+
+def test_roles_from_before_the_list_of_workers_still_run_and_explain_tasks(site, urls):
+    privilege = {
+        "resource": {"db": "outbox", "collection": "workers"},
+        "actions": ["find", "listIndexes", "insert", "update"],
+    }
+    for role in REFUSED:
+        site.database.client.admin.command("revokePrivilegesFromRole", f"outbox-{role}", privileges=[privilege])
+    site.env |= {"OUTBOX_MONGO_URL": urls["worker"]}
+    worker = site.worker(app=HOSTED)
+    outbox, tally = site.application(urls["application"])
+    tally.apply_async(task_id="task")
+    site.assert_once(["task"])
+    tally.apply_async(task_id="waiting", queue="unconsumed")
+    assert "to see the workers, run `outbox schema --roles`" in outbox.task("waiting").reasons[0]
+    assert worker.stop() == 0
+    assert worker.log.read_text().count("this worker is not listed for operators") == 1

@@ -15,6 +15,7 @@ from outbox_core.webhook import STANDARD_BACKOFF
 from outbox_core.worker.slice import run_slice
 from outbox_core.worker.ticks import dispatch_slices
 from tests.effects.world import first_letter
+from tests.harness.workers import report
 
 HOUR = timedelta(hours=1)
 
@@ -102,6 +103,11 @@ def test_only_its_queue_runs_a_bot_and_no_worker_raises_an_alarm(world, caplog):
     dispatch_slices(world.store, runtime)
     assert runtime.meters.alarm.call_args.args[:2] == ("unconsumed_queue", "reports")
     assert "start a worker with -Q reports" in caplog.text
+    runtime.meters.alarm.reset_mock()
+    world.harness.advance(HOUR)
+    world.store.workers.record(report(queues=("reports",)))
+    dispatch_slices(world.store, runtime)
+    runtime.meters.alarm.assert_not_called()
     assert world.work() == ["a"]
 
 

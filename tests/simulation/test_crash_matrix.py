@@ -35,6 +35,7 @@ NOT_STRUCK = {
     "effects.next_due": FOR_PEOPLE,
     "effects.key_holder": FOR_PEOPLE,
     "effects.limiter": FOR_PEOPLE,
+    "effects.next_in_queue": FOR_PEOPLE,
     "effects.get": FOR_PEOPLE,
     "effects.list": FOR_PEOPLE,
     "effects.page": FOR_PEOPLE,

@@ -53,6 +53,7 @@ _ENDS = {
     "reclaim": "lease expired; the effect was reclaimed",
     "retry": "failed; retry scheduled",
     "retry_task": "the task requested a retry",
+    "suspend": "suspended",
     "fail": "failed; dead-lettered",
     "park_hung": "dead-lettered without running: expired leases used up its attempts",
     "quarantine": "held for review after a restore",

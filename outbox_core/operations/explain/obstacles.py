@@ -41,7 +41,7 @@ def obstacles(context: ExplainContext, effect: Mapping[str, Any]) -> list[str]:
     is_due = state == State.PENDING and isinstance(due, datetime) and due <= context.now
     if is_due and not found:
         found += _limits(context, effect)
-    if missing := _missing_worker(context, effect):
+    if (is_due or context.workers) and (missing := _missing_worker(context, effect)):
         found.append(missing)
     if is_due and not found:
         found.append(_turn(context, effect))

@@ -52,12 +52,16 @@ _OF_TENANT: dict[str, Any] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Collection:
-    """A collection in a step. Tenant collections require tenant_id. `replaces` names indexes of earlier steps."""
+    """A collection in a step. Tenant collections require tenant_id. `replaces` names indexes of earlier steps.
+
+    Once an `optional` collection's step is recorded, a user without privileges on it can still work.
+    """
 
     name: str
     indexes: tuple[IndexModel, ...] = ()
     of_tenant: bool = True
     replaces: tuple[str, ...] = ()
+    optional: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -388,6 +392,7 @@ _OPERATING = (
         name="workers",
         indexes=(_index("worker_ttl", "seen_at", expireAfterSeconds=int(WORKER_TTL.total_seconds())),),
         of_tenant=False,
+        optional=True,
     ),
 )
 
@@ -417,8 +422,16 @@ def pending_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
     def existing(collection: str) -> set[str]:
         return {index["name"] for index in database[collection].list_indexes()}
 
+    def has_indexes(collection: Collection) -> bool:
+        try:
+            return all(model.document["name"] in existing(collection.name) for model in _indexes(collection))
+        except OperationFailure as error:
+            if collection.optional and error.code in REFUSALS:
+                return True
+            raise
+
     def is_indexed(step: Step) -> bool:
-        return all(model.document["name"] in existing(one.name) for one in step.collections for model in _indexes(one))
+        return all(map(has_indexes, step.collections))
 
     with translated():
         applied = {found["_id"] for found in database["schema_versions"].find({}, {"_id": 1})}

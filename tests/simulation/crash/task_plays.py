@@ -179,11 +179,18 @@ def _by_operator(change):
     return act
 
 
+def _terminate(scene, actor):
+    """The worker that claimed the task never acts on the request."""
+    scene.store.effects.claim_due(1, worker="lost", lease=actor.runtime.limits.effect_lease)
+    _by_operator("terminate")(scene, actor)
+
+
 def _audited_with_the_change(scene):
     (row,), audits = scene.raw("trigger_effects"), [one["code"] for one in scene.raw("run_audit")]
     if not len(audits) == sum("by" in entry for entry in row.get("history", ())) <= 1:
         yield f"the audit {audits} does not match {row}"
-    yield from _ends_with(("cancelled", 0) if audits == ["effect:cancelled"] else DONE)(scene)
+    endings = {"effect:cancelled": ("cancelled", 0), "effect:terminated": ("revoked", 0)}
+    yield from _ends_with(endings.get("".join(audits), DONE))(scene)
 
 
 def _play(name, prepare, check, act=_run, **more):
@@ -219,4 +226,5 @@ OF_TASKS = (
         _play(f"task {one}", _stored(countdown=600), _audited_with_the_change, _by_operator(one))
         for one in ("cancel", "run_now")
     ),
+    _play("task terminate", _stored(), _audited_with_the_change, _terminate),
 )
