@@ -121,6 +121,9 @@ TARGETS = (
     Target("commands per tick, 100,000 idle tenants vs none", None, 1, _figure("ticks", "ratio")),
     Target("Jain index of the fairness case", 0.95, None, _figure("fairness", "jain", "median")),
     Target("matching 1,000 subscriptions vs 10, per event", None, 3, _figure("matching", "ratio", "median")),
+    Target(
+        "batch throughput with the statistics of tasks vs without", 0.95, None, _figure("statistics", "rate", "median")
+    ),
     Target("slowest load of the Outbox tab at 1,000,000 effects, ms", None, 1_000, _figure("pages", "slowest")),
     Target(
         "PostgreSQL: a deletion vs a bare update and audit insert", None, 2, _figure("postgres", "delete", "median")

@@ -1,23 +1,35 @@
-"""Flower: page loads over a million effects."""
+"""Monitoring: Flower's page loads over a million effects, and the cost of the statistics of tasks."""
 
 from __future__ import annotations
 
 import socket
 import time
+from dataclasses import replace
 from functools import partial
+from itertools import cycle
 from typing import TYPE_CHECKING, Any
 
 import httpx
 
 from benchmarks.bench import Case, Outcome, Table, interleaved
+from benchmarks.cases.durable import BATCH
+from benchmarks.cases.everyday import rate
+from benchmarks.everyday_pool import pool
 from benchmarks.figures import Spread, number, ratios
 from benchmarks.outbox_stage import outbox_stage
 from outbox_core.dev import celery_programs as programs
+from outbox_core.stores.codec.task_runs import TOTALS
+from outbox_core.stores.effects import prefix_range
 
 if TYPE_CHECKING:
+    from pymongo.database import Database
+
     from benchmarks.bench import Bench
+    from benchmarks.cases.everyday import Workload
+    from benchmarks.everyday_pool import Pool
     from benchmarks.outbox_stage import OutboxStage
 
+_INDEX = "tasks_by_name"
 TENANTS = 100
 STATES = ["done"] * 5 + ["pending"] * 3 + ["failed", "paused"]
 PAGES = (
@@ -85,4 +97,48 @@ def _fill(stage: OutboxStage, count: int) -> None:
     stage.observer.database.aggregate(pipeline)
 
 
-CASES = (Case("pages", "The Outbox tab", pages),)
+def statistics(bench: Bench) -> Outcome:
+    """Compare batch throughput with that of a deployment without the index of tasks and the recording of runs."""
+    workload = replace(BATCH, jobs=bench.size(BATCH.jobs, BATCH.jobs // 4))
+    with (
+        bench.folder("with") as first,
+        bench.folder("without") as second,
+        pool("durable", first, workload.workers) as recorded,
+        pool("durable", second, workload.workers, app="benchmarks.unmetered_app") as bare,
+    ):
+        for system in (recorded, bare):
+            rate(system, replace(workload, jobs=1_000))
+        _database(bare)["trigger_effects"].drop_index(_INDEX)
+        orders = cycle([(recorded, bare), (bare, recorded)])
+        rounds = interleaved(bench, [("both", lambda: {one: _batch(one, workload) for one in next(orders)})])["both"]
+        if _has_statistics(bare) or not _has_statistics(recorded):
+            raise RuntimeError("only one of the two deployments must have statistics")
+    figures = {}
+    rows = []
+    for position, (name, title) in enumerate({"rate": "jobs/s", "cpu": "CPU ms per job"}.items()):
+        ours, baseline = ([one[system][position] for one in rounds] for system in (recorded, bare))
+        figures[name] = ratios(ours, baseline).document()
+        rows.append([title, Spread.of(ours).text(), Spread.of(baseline).text(), ratios(ours, baseline).text()])
+    return Outcome(figures, [Table("No-op tasks in a batch", ("", "with statistics", "without", "ratio"), rows)])
+
+
+def _batch(system: Pool, workload: Workload) -> tuple[float, float]:
+    """Return the jobs per second, and the CPU milliseconds per job of the sender, the worker and the servers."""
+    before = sum(system.cpu())
+    jobs_per_second = rate(system, workload)
+    return jobs_per_second, 1_000 * (sum(system.cpu()) - before) / workload.jobs
+
+
+def _has_statistics(system: Pool) -> bool:
+    database = _database(system)
+    recorded = database["counters"].find_one(prefix_range(TOTALS))
+    return recorded is not None or _INDEX in database["trigger_effects"].index_information()
+
+
+def _database(system: Pool) -> Database[dict[str, Any]]:
+    if system.mongo is None:
+        raise RuntimeError("the deployment has no MongoDB")
+    return system.mongo.database
+
+
+CASES = (Case("pages", "The Outbox tab", pages), Case("statistics", "The statistics of tasks", statistics))

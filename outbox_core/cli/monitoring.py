@@ -18,7 +18,7 @@ from outbox_core.cli.pausing import pause_document
 from outbox_core.common.terminal import say
 from outbox_core.dev.supervisor import StopRequested, stop_signals
 from outbox_core.errors import ConfigurationError, TransientError
-from outbox_core.operations.metrics import Snapshots
+from outbox_core.operations.metrics import Snapshots, exported
 from outbox_core.operations.stats import tenant_stats
 
 if TYPE_CHECKING:
@@ -139,7 +139,7 @@ def metrics(*, host: str, port: int, interval: float, top: int, once: bool, as_j
         if as_json:
             print_json(_overview_document(outbox.overview(top)))
             return
-        snapshots = Snapshots(lambda: outbox.overview(top))
+        snapshots = Snapshots(lambda: exported(outbox, top))
         if once:
             snapshots.read()
             click.echo(generate_latest(_registered(snapshots)).decode(), nl=False)

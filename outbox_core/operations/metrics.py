@@ -14,6 +14,8 @@ from prometheus_client.registry import Collector
 from outbox_core.effects.dead_letters import LetterKind
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.errors import OutboxError
+from outbox_core.operations.task_families import task_families
+from outbox_core.operations.tasks.summary import task_metrics
 from outbox_core.telemetry.meters import REST, Alarm, Count
 
 if TYPE_CHECKING:
@@ -22,7 +24,9 @@ if TYPE_CHECKING:
 
     from prometheus_client.core import Metric
 
+    from outbox_core.operations.api import OperatorMethods
     from outbox_core.telemetry.metrics import Overview
+    from outbox_core.telemetry.task_runs import Runs, Series
 
     Samples = Mapping[tuple[str, ...], float]
 
@@ -183,6 +187,23 @@ def families(overview: Overview) -> Iterator[Metric]:
         for label_value, value in (found or ({} if label else {"": 0.0})).items():
             counter.add_metric((label_value,) if label else (), value)
         yield counter
+    yield from task_families(overview.tasks)
+
+
+def exported(outbox: OperatorMethods, top: int) -> Overview:
+    """Return the overview with the figures of tasks. They are left out while their index may be missing."""
+    overview = outbox.overview(top)
+    if overview.schema_steps_pending:
+        return overview
+    return replace(overview, tasks=task_metrics(outbox.databases[0].metrics))
+
+
+def _never_fewer(before: Mapping[Series, Runs], now: Mapping[Series, Runs]) -> dict[Series, Runs]:
+    """Keep a series' earlier totals until none of its counters would decrease."""
+    return {
+        **now,
+        **{series: runs for series, runs in before.items() if series not in now or not now[series].includes(runs)},
+    }
 
 
 class Snapshots(Collector):
@@ -208,7 +229,8 @@ class Snapshots(Collector):
         with self._lock:
             before = {} if self._overview is None else self._overview.counts
             counts = {key: max(value, before.get(key, value)) for key, value in overview.counts.items()}
-            self._overview = replace(overview, counts={**before, **counts})
+            runs = _never_fewer({} if self._overview is None else self._overview.tasks.runs, overview.tasks.runs)
+            self._overview = replace(overview, counts={**before, **counts}, tasks=replace(overview.tasks, runs=runs))
             self._read_at = self._clock()
             self._up = True
             self._duration = self._read_at - started

@@ -68,6 +68,12 @@ class Histogram:
         self.buckets.update(other.buckets)
         self.seconds += other.seconds
 
+    def includes(self, earlier: Histogram) -> bool:
+        """Return whether the sum, and the count up to each bound, are at least those of `earlier`."""
+        numbers = sorted(self.buckets.keys() | earlier.buckets.keys())
+        gains = accumulate(self.buckets[number] - earlier.buckets[number] for number in numbers)
+        return self.seconds >= earlier.seconds and all(gain >= 0 for gain in gains)
+
     def at_most(self, bound: float) -> int:
         """Return the number of durations up to one of the `BOUNDS`, or up to infinity."""
         last = bisect_left(BOUNDS, bound)
@@ -100,6 +106,11 @@ class Runs:
         self.errors += other.errors
         self.wait.add(other.wait)
         self.run.add(other.run)
+
+    def includes(self, earlier: Runs) -> bool:
+        """Return whether no count or sum is below that of `earlier`."""
+        counted = self.succeeded >= earlier.succeeded and self.errors >= earlier.errors
+        return counted and self.wait.includes(earlier.wait) and self.run.includes(earlier.run)
 
 
 @dataclass(slots=True)

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
-from outbox_core.operations.metrics import COUNTERS, families
+from outbox_core.operations.metrics import families
 from outbox_core.telemetry.meters import Alarm
 from outbox_core.telemetry.metrics import Overview
 
@@ -46,8 +46,8 @@ def alerts() -> list[dict[str, Any]]:
 
 def served() -> set[str]:
     """The names of the series that the exporter serves, whatever there is to show."""
-    gauges = {family.name for family in families(Overview(now=datetime.now(UTC))) if family.type == "gauge"}
-    return gauges | OWN | {f"{name}_total" for name, _, _ in COUNTERS.values()}
+    suffixes = {"gauge": "", "counter": "_total", "histogram": "_bucket"}
+    return OWN | {family.name + suffixes[family.type] for family in families(Overview(now=datetime.now(UTC)))}
 
 
 ALERTS = [rule["alert"] for rule in alerts()]

@@ -22,12 +22,15 @@ from outbox_core.cli import outbox
 from outbox_core.cli.monitoring import _registered
 from outbox_core.common.limits import Limits
 from outbox_core.dev import EmbeddedMongo
+from outbox_core.effects.model import NewTask
 from outbox_core.errors import TransientError
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.metrics import COUNTERS, Snapshots, families
+from outbox_core.operations.task_families import BUCKETS
 from outbox_core.stores.mongo.client import connect
 from outbox_core.telemetry.meters import Count, Raised
 from outbox_core.telemetry.metrics import Overview
+from outbox_core.telemetry.task_runs import BOUNDS, By, Runs, Series, TaskMetrics
 from tests.harness.examples import subscription
 from tests.harness.on_mongo import MongoHarness
 from tests.simulation.play import append, drain_whole, run_whole
@@ -296,3 +299,56 @@ def test_every_family_is_there_before_anything_has_happened(harness: MongoHarnes
     names = {family.name for family in families(harness.store.metrics.read(20))}
     assert {name for name, _, _ in COUNTERS.values()} < names
     assert len(names) == len(list(families(harness.store.metrics.read(20))))
+
+
+def test_tasks_are_exported_by_name_and_queue(harness):
+    call = {"tenant_id": "acme", "bot_id": "shop.mail", "message": "{}", "queue": "eu"}
+    later = datetime(2999, 1, 1, tzinfo=UTC)
+    harness.acme.effects.enqueue([NewTask(task_id="now", **call), NewTask(task_id="later", due=later, **call)])
+    runs = Runs(succeeded=2, errors=1)
+    for seconds in (0.1, 0.11, 10**7):
+        runs.run.observe(seconds)
+    harness.store.metrics.add_runs({Series(By.NAME, "shop.mail"): runs, Series(By.QUEUE, "idle"): runs})
+    expected = {
+        "outbox_tasks{name=shop.mail,state=waiting}": 1,
+        "outbox_tasks{name=shop.mail,state=scheduled}": 1,
+        "outbox_queue_tasks{queue=eu,state=waiting}": 1,
+        "outbox_queue_tasks{queue=idle,state=waiting}": 0,
+        "outbox_task_runs_total{name=shop.mail,outcome=succeeded}": 2,
+        "outbox_queue_runs_total{outcome=error,queue=idle}": 1,
+        "outbox_task_run_seconds_bucket{le=0.1,name=shop.mail}": 1,
+        "outbox_task_run_seconds_bucket{le=10000.0,name=shop.mail}": 2,
+        "outbox_task_run_seconds_count{name=shop.mail}": 3,
+        "outbox_queue_run_seconds_sum{queue=idle}": 10**7 + 0.21,
+    }
+    samples = samples_of(run("--once").stdout)
+    assert {name: samples.get(name) for name in expected} == expected
+    assert set(BUCKETS[:-1]) <= set(BOUNDS)
+
+
+def test_the_exporter_works_before_the_index_of_tasks_is_built(harness):
+    harness.database["trigger_effects"].drop_index("tasks_by_name")
+    assert samples_of(run("--once").stdout)["outbox_schema_steps_pending{}"] == 1
+
+
+def test_the_runs_of_a_task_never_decrease():
+    looking = Looking()
+    mail = Series(By.NAME, "mail")
+    shown = []
+    for runs in ({mail: Runs(7)}, {mail: Runs(3)}, {}, {mail: Runs(9)}):
+        looking.finds = Overview(now=datetime.now(UTC), tasks=TaskMetrics(runs=runs))
+        looking.snapshots.refresh(15)
+        shown.append(looking.shown()["outbox_task_runs_total{name=mail,outcome=succeeded}"])
+    assert shown == [7, 7, 7, 9]
+
+
+def test_tasks_that_are_not_running_are_counted_from_index_keys(harness):
+    call = {"tenant_id": "acme", "bot_id": "mail", "message": "{}"}
+    harness.acme.effects.enqueue([NewTask(task_id=str(number), **call) for number in range(600)])
+    found = []
+    with profiled(harness.database, found):
+        for tenant in (None, "acme"):
+            assert [one.tasks for one in harness.store.metrics.task_counts(tenant).counts] == [600]
+    reads = [one for one in found if one["ns"].endswith(".trigger_effects")]
+    assert {one["docsExamined"] for one in reads} == {0}
+    assert not any(one.get("hasSortStage") for one in reads)
