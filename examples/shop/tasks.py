@@ -1,4 +1,4 @@
-"""The shop's Celery app. Run it from this folder with `outbox dev --app tasks`."""
+"""The shop's Celery app. Run it from this folder with `outbox dev`."""
 
 from __future__ import annotations
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
 import time
@@ -13,16 +14,19 @@ import click
 
 from outbox_core.cli.opening import apply_schema, checked_environment
 from outbox_core.cli.options import json_option
-from outbox_core.cli.output import print_json, print_table
+from outbox_core.cli.output import echo, print_json, print_table
 from outbox_core.common.terminal import say
-from outbox_core.dev.celery_programs import load_app
+from outbox_core.dev.changes import CodeChanges
+from outbox_core.dev.loading import discover_app, load_code
 from outbox_core.dev.stack import Stack
 from outbox_core.dev.supervisor import StopRequested, stop_signals
+from outbox_core.dev.task_output import TaskOutput
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
 _MONITOR_INTERVAL_S = 0.5
+_EXPORTS_FILE = "env"
 
 
 @click.command(short_help="Run MongoDB, Redis and Celery locally for development.")
@@ -39,9 +43,14 @@ _MONITOR_INTERVAL_S = 0.5
 @click.option(
     "--bots", metavar="MODULES", help="Comma-separated modules that define your bots.  [default: OUTBOX_BOTS]"
 )
-@click.option("--app", metavar="APP", help="Your Celery app, as for `celery -A`.  [default: the ready-made app]")
+@click.option(
+    "--app",
+    metavar="APP",
+    help="Your Celery app, as for `celery -A`.  [default: the app in ./tasks.py, or else the ready-made app]",
+)
+@click.option("--reload/--no-reload", default=True, help="Reload when a Python file changes.  [default: on]")
 @json_option
-def dev(
+def dev(  # noqa: PLR0913 - command options
     *,
     folder: Path,
     workers: int,
@@ -49,9 +58,13 @@ def dev(
     flower_port: int | None,
     bots: str | None,
     app: str | None,
+    reload: bool,
     as_json: bool,
 ) -> None:
     """Run MongoDB, Redis, a Celery worker, beat and Flower until Ctrl-C or SIGTERM.
+
+    The tasks' output is printed, except with --json. When a Python file under the current folder changes, the worker,
+    beat and Flower restart after running tasks finish. If the code does not load, they wait for the next change.
 
     Set OUTBOX_MONGO_URL or OUTBOX_BROKER_URL to use an existing server. A process that crashes is restarted after a
     delay; five crashes in a row stop everything with exit code 1.
@@ -67,6 +80,7 @@ def dev(
     "environment" holds the variables to export in another shell.
     """  # noqa: D301 - click's no-wrap marker
     settings = checked_environment({} if bots is None else {"OUTBOX_BOTS": bots})
+    host = load_code(app, settings) if app else discover_app(settings)
     stack = Stack(
         folder,
         workers=workers,
@@ -74,32 +88,65 @@ def dev(
         flower_port=flower_port,
         settings=settings,
         report=say,
-        app=load_app(app) if app else None,
+        app=host,
     )
+    if not as_json:
+        found = "" if app else ", found in this folder"
+        say(f"using the app `{host.name}`{found}" if host else "using the ready-made app; --app selects your own")
+    has_code = bool(host or settings.get("OUTBOX_BOTS"))
     try:
         with stop_signals():
-            _run(stack, as_json=as_json)
+            _run(stack, reload=reload and has_code, as_json=as_json)
     except StopRequested:
         say("stopped; data is kept in " + str(folder))
 
 
-def _run(stack: Stack, *, as_json: bool) -> None:
+def _run(stack: Stack, *, reload: bool, as_json: bool) -> None:
     say(f"starting in {stack.folder} …")
+    output = TaskOutput(stack.worker_log, echo)
+    with contextlib.ExitStack() as threads:
+        try:
+            changes = threads.enter_context(CodeChanges(Path.cwd(), stack.folder, say)) if reload else None
+            stack.start(before_programs=apply_schema)
+            _write_exports(stack)
+            if as_json:
+                print_json(_stack_document(stack))
+            else:
+                _print_stack(stack)
+                say(f"\n{'Code changes are reloaded. ' if reload else ''}Press Ctrl-C to stop.")
+                threads.enter_context(output)
+            while True:
+                time.sleep(_MONITOR_INTERVAL_S)
+                if changes and (files := changes.take()):
+                    _reload(stack, files)
+                stack.tend()
+        except StopRequested:
+            say("\nstopping …")
+            raise
+        finally:
+            stack.stop()
+
+
+def _reload(stack: Stack, files: Sequence[Path]) -> None:
+    others = f" and {len(files) - 1} more" if len(files) > 1 else ""
+    say(f"{files[0]}{others} changed; reloading …")
+    reloaded = stack.reload()
+    _write_exports(stack)
+    say("reloaded" if reloaded else "waiting for the next change; tasks stay queued until then")
+
+
+def _write_exports(stack: Stack) -> None:
+    """Save the variables for another shell. They are also printed, so a failure is not fatal."""
+    file = stack.folder / _EXPORTS_FILE
     try:
-        stack.start(before_programs=apply_schema)
-        if as_json:
-            print_json(_stack_document(stack))
-        else:
-            _print_stack(stack)
-            say("\nPress Ctrl-C to stop.")
-        while True:
-            time.sleep(_MONITOR_INTERVAL_S)
-            stack.tend()
-    except StopRequested:
-        say("\nstopping …")
-        raise
-    finally:
-        stack.stop()
+        file.touch(mode=0o600)
+        file.write_text(_exports(stack), encoding="utf-8", errors="surrogateescape")
+    except OSError as error:
+        say(f"{file} cannot be written: {error.strerror}")
+
+
+def _exports(stack: Stack) -> str:
+    return "".join(f"export {name}={shlex.quote(value)}\n" for name, value in _to_export(stack).items())
 
 
 def _stack_document(stack: Stack) -> Mapping[str, object]:
@@ -126,8 +173,8 @@ def _print_stack(stack: Stack) -> None:
     ]
     print_table(("service", "details", "pid", "log"), rows, folds=("details", "log"))
     click.echo("\nTo connect from another shell, run:")
-    for name, value in _to_export(stack).items():
-        click.echo(f"export {name}={shlex.quote(value)}")
+    click.echo(_exports(stack), nl=False)
+    say(f"\nOr, for short: source {shlex.quote(_short(stack.folder / _EXPORTS_FILE))}")
 
 
 def _to_export(stack: Stack) -> Mapping[str, str]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import signal
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
@@ -27,7 +28,7 @@ READY_MADE = "tasks"
 
 _READY_WITHIN = timedelta(seconds=60)
 PROGRAM_GRACE = timedelta(seconds=10)
-_LONG_STOP = timedelta(seconds=4)
+LONG_STOP = timedelta(seconds=4)
 """A shutdown that takes longer than this calls `on_long_stop`."""
 _LOG_BYTES = 64 * 1024
 
@@ -62,6 +63,7 @@ class Program:
     on_long_stop: Callable[[], None] | None = None
     _process: Process | None = None
     _log_offset: int = 0
+    _stopping: bool = False
 
     @property
     def pid(self) -> int:
@@ -78,6 +80,7 @@ class Program:
     def launch(self) -> None:
         """Start the process without waiting."""
         self._forget()
+        self._stopping = False
         self._log_offset = self.log.stat().st_size if self.log.exists() else 0
         self._process = self.supervisor.spawn(
             self.name,
@@ -98,13 +101,18 @@ class Program:
         self.launch()
         self.await_ready()
 
+    def request_stop(self) -> None:
+        """Send SIGTERM, but only once: a second would turn a warm shutdown into a cold one."""
+        if self._process is not None and not self._stopping:
+            self._stopping = True
+            self._process.signal(signal.SIGTERM)
+
     def stop(self) -> None:
         """Send SIGTERM, then SIGKILL after the grace period."""
         if self._process is None:
             return
-        # Send SIGTERM only once: a second would turn a warm shutdown into a cold one.
-        self._process.signal(signal.SIGTERM)
-        if not self._process.ended_within(min(_LONG_STOP, self.grace)):
+        self.request_stop()
+        if not self._process.ended_within(min(LONG_STOP, self.grace)):
             if self.on_long_stop is not None:
                 self.on_long_stop()
             if not self._process.ended_within(self.grace):
@@ -141,6 +149,10 @@ class HostApp:
         return variables
 
 
+class NoAppError(ConfigurationError):
+    """A module was imported, but has no Celery app."""
+
+
 def import_app(name: str) -> Any:  # noqa: ANN401 - Celery has no type annotations
     """Import an app as `celery -A` does. Raises ConfigurationError if that fails or it has no outbox."""
     try:
@@ -149,6 +161,9 @@ def import_app(name: str) -> Any:  # noqa: ANN401 - Celery has no type annotatio
         app.amqp.flush_routes()
         app.finalize()
     except Exception as error:
+        # If a module has no app, `find_app` raises the error of its last guess.
+        if isinstance(error, AttributeError) and error.name == "celery" and error.obj is sys.modules.get(name):
+            raise NoAppError(f"--app {name} does not load: the module has no Celery app") from None
         raise ConfigurationError(f"--app {name} does not load: {type(error).__name__}: {error}") from error
     if not hasattr(app, "outbox"):
         raise ConfigurationError(f"--app {name} has no outbox; call install(app) where the app is created")

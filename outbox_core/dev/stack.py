@@ -20,9 +20,10 @@ from urllib.parse import urlsplit
 import outbox_core
 from outbox_core.dev import EmbeddedMongo, EmbeddedRedis, EmbeddedServerError, Supervisor
 from outbox_core.dev import celery_programs as programs
-from outbox_core.dev.celery_programs import PROGRAM_GRACE, Program
+from outbox_core.dev.celery_programs import LONG_STOP, PROGRAM_GRACE, Program
+from outbox_core.dev.loading import LoadError, load_code
 from outbox_core.dev.servers import HOST, port_is_open
-from outbox_core.dev.supervisor import StopRequested, lock_file, undisturbed
+from outbox_core.dev.supervisor import StopRequested, lock_file, undisturbed, wait_for
 from outbox_core.errors import TransientError
 
 if TYPE_CHECKING:
@@ -131,6 +132,11 @@ class Stack:
         return f"http://{HOST}:{self._flower_port}/" if self._flower_port else None
 
     @property
+    def worker_log(self) -> Path:
+        """The file that receives the output of the worker and its tasks."""
+        return self._log("worker")
+
+    @property
     def places(self) -> list[Service]:
         """The services, in start order."""
         addresses = {name: self.environment.get(variable, "") for name, variable in _URL_VARIABLES.items()}
@@ -182,6 +188,24 @@ class Stack:
             elif now >= crashes.restart_at:
                 self._restart(part, crashes)
 
+    def reload(self) -> bool:
+        """Restart the Celery processes on the current code, after running tasks finish. The servers keep running.
+
+        If the code does not load, report why and return False. The processes then stay stopped until the next call.
+        """
+        self._stop_programs()
+        try:
+            self._app = load_code(self._app.name if self._app else None, self.environment)
+            self._start_programs()
+        except LoadError as error:
+            self._report(error.details or str(error))
+            return False
+        except EmbeddedServerError as error:
+            self._report(str(error))
+            self._stop_programs()
+            return False
+        return True
+
     def stop(self) -> None:
         """Stop beat, Flower, the worker (warm shutdown), the broker and MongoDB. Idempotent.
 
@@ -205,6 +229,24 @@ class Stack:
 
     def _parts(self) -> list[Part]:
         return [*self._servers, *self._programs]
+
+    def _log(self, name: str) -> Path:
+        return self.folder / "logs" / f"{name}.log"
+
+    def _stop_programs(self) -> None:
+        """Stop the Celery processes. The worker has no time limit, because killing it would lose an ordinary task."""
+        if not self._programs:
+            return
+        worker = self._programs[0]
+        for program in self._programs:
+            program.request_stop()
+        if not wait_for(lambda: not worker.running, LONG_STOP):
+            self._report("waiting for running tasks before reloading; press Ctrl-C twice to stop immediately")
+            wait_for(lambda: not worker.running, timedelta.max)
+        for program in self._programs:
+            program.stop()
+            self._crashes.pop(program.name, None)
+        self._programs.clear()
 
     def _lock_folder(self) -> None:
         try:
@@ -254,7 +296,7 @@ class Stack:
             "waiting for running bots; send Ctrl-C or SIGTERM again to stop immediately"
         )
         if self._with_flower:
-            self._flower_port = self._choose_flower_port()
+            self._flower_port = self._flower_port or self._choose_flower_port()
             port = self._flower_port
             self._add("flower", programs.flower(HOST, port, app), lambda _: port_is_open(port))
         schedule = [f"--schedule={self.folder / 'beat-schedule'}"] if self._app else []
@@ -275,7 +317,7 @@ class Stack:
             Program(
                 name=name,
                 argv=[sys.executable, "-m", "celery", *arguments],
-                log=self.folder / "logs" / f"{name}.log",
+                log=self._log(name),
                 env=self._program_environment(),
                 supervisor=self._supervisor,
                 is_ready=is_ready,
@@ -352,7 +394,7 @@ def _require_own_modules(environment: Mapping[str, str]) -> None:
         if Path(location).resolve() not in {root / name / "__init__.py", root / f"{name}.py"}:
             raise EmbeddedServerError(
                 f"{location} shadows the module `{name}` of the outbox: start from another folder, "
-                f"and remove folders that contain `{name}` from PYTHONPATH"
+                f"and remove folders that contain `{name}` from PYTHONPATH; or name your own Celery app with --app"
             )
 
 

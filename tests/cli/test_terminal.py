@@ -110,13 +110,14 @@ def on_a_terminal(command):
 @pytest.fixture
 def app(named_database, monkeypatch):
     """An app with a waiting task and a failed one."""
+    del named_database
     monkeypatch.setenv("COLUMNS", "80")
     app = Celery("shop", broker="memory://", backend="outbox", set_as_current=False)
     stored = install(app)
     stored.ensure_schema()
 
     @app.task(base=DurableTask, name=NAME, shared=False)
-    def receipt(order):
+    def receipt(_order):
         raise ConnectionRefusedError(ERROR)
 
     receipt.apply_async((17,), task_id=FAILED)
