@@ -1,12 +1,16 @@
 """A Celery app with the outbox, run in the test's own process."""
 
+import json
 from contextlib import ExitStack, closing
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from celery import Celery
+from click.testing import CliRunner
 
 from outbox_core import DurableTask, install
+from outbox_core.cli import outbox as commands
 from outbox_core.settings import Settings
 from outbox_core.testing import OutboxTest
 from tests.tasks.deployment import deployment, published
@@ -70,3 +74,17 @@ def timed(app, request):
     """`flows` on the test kit's clock."""
     request.getfixturevalue("kit")
     return Flows(app)
+
+
+@pytest.fixture
+def cli(app):
+    """Run a command as `celery -A APP outbox` does."""
+
+    def run(*words, code=0):
+        result = CliRunner().invoke(commands, words, obj=SimpleNamespace(app=app), catch_exceptions=False)
+        assert result.exit_code == code, result.output
+        return json.loads(result.stdout) if "--json" in words else result.output
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(app.outbox), "close", lambda _: None)
+        yield run

@@ -3,7 +3,7 @@
 import pytest
 from celery.exceptions import TaskRevokedError
 
-from tests.tasks.test_operating_steps import cli, flows, start  # noqa: F401 - fixtures
+from tests.tasks.test_operating_steps import start
 
 pytestmark = pytest.mark.promise("O12")
 WHY = ("--why", "test")

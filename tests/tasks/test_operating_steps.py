@@ -3,13 +3,10 @@
 import html
 import json
 from datetime import timedelta
-from types import SimpleNamespace
 
 import pytest
 from celery import group
-from click.testing import CliRunner
 
-from outbox_core.cli import outbox as commands
 from outbox_core.operations.doctor import Doctor
 from tests.flower.test_routes import BASIC, MARKUP, loaded, serving, submit
 from tests.tasks.flows import Flows
@@ -23,20 +20,6 @@ HUSH = "hunter2-hunter2"
 @pytest.fixture
 def flows(app):
     return Flows(app)
-
-
-@pytest.fixture
-def cli(app):
-    """Run a command as `celery -A APP outbox` does."""
-
-    def run(*words, code=0):
-        result = CliRunner().invoke(commands, words, obj=SimpleNamespace(app=app), catch_exceptions=False)
-        assert result.exit_code == code, result.output
-        return json.loads(result.stdout) if "--json" in words else result.output
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(type(app.outbox), "close", lambda _: None)
-        yield run
 
 
 def start(flows, body, **options):
