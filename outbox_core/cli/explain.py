@@ -112,9 +112,8 @@ def explain(
         echo(line)
     if isinstance(found, CardExplanation) and found.next_before is not None:
         options = options_text(before=found.next_before, limit=limit)
-        say(
-            f"there is more: outbox explain --tenant {shlex.quote(found.tenant_id)} card {shlex.quote(target_id)} {options}"
-        )
+        target = f"--tenant {shlex.quote(found.tenant_id)} card {shlex.quote(target_id)}"
+        say(f"there is more: outbox explain {target} {options}")
 
 
 def _explain(

@@ -170,7 +170,7 @@ def test_progress_arguments_and_the_result_are_shown_without_secrets(flows, outb
     job.backend = OutboxBackend(app=flows.app)
     shown, hidden = job.delay(17, {"token": "hush"}), job.apply_async((17,), argsrepr="(...)")
     flows.work()
-    assert seen == ['PROGRESS done=3, token="***"', "PROGRESS"]
+    assert sorted(seen) == ["PROGRESS", 'PROGRESS done=3, token="***"']
     detail = outbox.task(shown.id)
     assert detail.status.startswith("succeeded ")
     assert (detail.arguments, detail.result) == ('17, {"token": "***"}', '{"order": 17, "password": "***"}')

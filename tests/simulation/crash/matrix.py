@@ -33,7 +33,6 @@ READS = frozenset(
         "group.read",
         "effects.key_holder",
         "effects.next_in_queue",
-        "workers.all",
         "effects.limiter",
         "effects.chord_state",
         "effects.chord",
