@@ -125,6 +125,10 @@ class FaultyStore:
     def schedules(self):
         return self._proxy("schedules", ScheduleStore, self._store.schedules)
 
+    @property
+    def workers(self):
+        return self._store.workers
+
     def tenant(self, tenant_id: str) -> TenantStore:
         store = self._store.tenant(tenant_id)
         proxies = {name: self._proxy(name, protocol, getattr(store, name)) for name, protocol in PORTS.items()}
