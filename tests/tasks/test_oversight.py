@@ -72,7 +72,7 @@ def test_a_terminated_task_is_revoked_and_fails_its_chord(deploy, pool, backend)
     with pytest.raises(TaskRevokedError):
         running.get(30)
     with pytest.raises(ChordError):
-        body.get(30)
+        shop.app.AsyncResult(body.id).get(30)
     if pool == "prefork":
         wait_until(lambda: has_ended(pids(shop, running)[0]))
     detail = outbox.task(running.id)
