@@ -41,7 +41,7 @@ def test_a_task_claimed_ahead_waits_while_the_one_before_it_runs(app, kit):
     assert (found["quick"].wait_p50, found["quick"].run_p50) == pytest.approx((2, 0.01), rel=0.12)
 
 
-def test_built_in_tasks_that_succeed_and_revoked_tasks_are_not_counted(app, kit, echo):
+def test_built_in_tasks_that_succeed_and_revoked_tasks_are_not_counted(kit, echo):
     chord([echo.s(1), echo.s(2)], echo.s()).delay()
     echo.apply_async(expires=-1)
     kit.drain_and_run_all()
