@@ -14,15 +14,18 @@ if TYPE_CHECKING:
 
     from outbox_core.boards.model import BoardStore, CardStore
     from outbox_core.common.transactions import Transaction, Transactions
+    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.limits import LimiterStore
     from outbox_core.effects.pauses import PauseStore, Scope
     from outbox_core.effects.store import EffectStore, EffectWriter
+    from outbox_core.effects.workers import WorkerStore
     from outbox_core.events.model import Event, LogEntry, Undecodable
     from outbox_core.events.schedules import ScheduleStore
     from outbox_core.events.store import Cursor, DrainProgress, EventLog, JournalEntry, SubscriptionStore
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.store import ConsumerStore, LifecycleStream
+    from outbox_core.tasks.scan import Stretch, TaskScan
     from outbox_core.telemetry.metrics import MetricsStore
 
 
@@ -87,6 +90,10 @@ class Store(Protocol):
     @property
     def schedules(self) -> ScheduleStore:
         """The cron schedules of all tenants."""
+
+    @property
+    def workers(self) -> WorkerStore:
+        """What workers report about themselves."""
 
     def tenant(self, tenant_id: str) -> TenantStore:
         """Return a tenant's handle. Raises InvalidInputError for an invalid id. No I/O."""
@@ -174,7 +181,16 @@ class FirstEffect(NamedTuple):
 
 
 class Search(Protocol):
-    """Every call reads about one index key per tenant, and may raise TransientError."""
+    """Every call may raise TransientError. Except for tasks, a call reads about one index key per tenant."""
+
+    def stretch(self, scan: TaskScan, size: int) -> Stretch:
+        """Return how far the first `size` tasks of a scan reach, so that a caller can bound each command."""
+
+    def tasks(self, scan: TaskScan, limit: int) -> Sequence[Mapping[str, Any]]:
+        """Return the first tasks that match."""
+
+    def count_tasks(self, scan: TaskScan) -> int:
+        """Count the tasks that match."""
 
     def heads(self, state: State, tenant_id: str | None, first: datetime, last: datetime) -> Sequence[FirstEffect]:
         """Return the heads of one tenant's listings, or of all, within an inclusive time range."""
@@ -234,6 +250,9 @@ class AuditLog(Protocol):
 
         Raises ContentionError if another writer has already recorded the event.
         """
+
+    def note(self, code: str, subject: str, request: OperatorRequest, transaction: Transaction) -> None:
+        """Record an operator's request in the transaction, unless that operation has been recorded."""
 
     def rows(self, *, code: str | None = None, subject: str | None = None, limit: int = 100) -> Sequence[AuditRecord]:
         """Return audit records, newest first."""

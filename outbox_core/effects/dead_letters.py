@@ -35,7 +35,9 @@ AUDIT_REMATCHED = "dead-letter:rematched"
 """Audit codes for operator actions on failed effects."""
 
 AUDIT_CANCELLED = "effect:cancelled"
+AUDIT_SIGNALLED = "effect:signalled"
 AUDIT_MADE_DUE = "effect:made-due"
+AUDIT_TERMINATED = "effect:terminated"
 
 SETTLED_BY_OPERATORS = (AUDIT_CANCELLED, AUDIT_DISCARDED, AUDIT_REMATCHED)
 """Audit codes after which an effect needs no more work."""

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.store import AuditRecord
     from outbox_core.stores.memory.database import MemoryDatabase, MemoryTransaction
@@ -36,6 +37,10 @@ class MemoryAuditLog:
                 if opened is not None:
                     opened.undo()
                 raise ContentionError(f"lifecycle event {event.event_id} already has an audit record")
+
+    def note(self, code: str, subject: str, request: OperatorRequest, transaction: Transaction) -> None:
+        with self._database.lock:
+            self.write(code, subject, request.operation, request.by, request.why, {}, inside(transaction))
 
     def write(
         self,

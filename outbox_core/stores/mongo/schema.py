@@ -21,6 +21,7 @@ from outbox_core.common.limits import ALARM_TTL, DONE_TTL, RUN_TTL
 from outbox_core.effects.limits import LIMITER_TTL
 from outbox_core.effects.model import BOARD, TASK
 from outbox_core.effects.states import LIVE, UNFINISHED, State
+from outbox_core.effects.workers import WORKER_TTL
 from outbox_core.errors import ConfigurationError
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.mongo.client import NOT_A_REPLICA_SET
@@ -51,12 +52,16 @@ _OF_TENANT: dict[str, Any] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Collection:
-    """A collection in a step. Tenant collections require tenant_id. `replaces` names indexes of earlier steps."""
+    """A collection in a step. Tenant collections require tenant_id. `replaces` names indexes of earlier steps.
+
+    Once an `optional` collection's step is recorded, a user without privileges on it can still work.
+    """
 
     name: str
     indexes: tuple[IndexModel, ...] = ()
     of_tenant: bool = True
     replaces: tuple[str, ...] = ()
+    optional: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -381,6 +386,49 @@ _UNIQUE = (
     ),
 )
 
+_DEAD: dict[str, Any] = {"partialFilterExpression": {"state": State.FAILED.value}}
+_OPERATING = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # Lists and searches of tasks across tenants. The keys also cover the name and the tenant.
+            _index("tasks", "state", "updated_at", "_id", "bot_id", "kind", partialFilterExpression={"kind": TASK}),
+            # Dead letters of one bot or task, and of one error class. The keys also cover the other filters.
+            _index(
+                "dead_by_name",
+                "bot_id",
+                "tenant_id",
+                "updated_at",
+                "_id",
+                "kind",
+                "sub_id",
+                "error_class",
+                "state",
+                **_DEAD,
+            ),
+            _index(
+                "dead_by_error",
+                "error_class",
+                "tenant_id",
+                "updated_at",
+                "_id",
+                "kind",
+                "sub_id",
+                "bot_id",
+                "state",
+                **_DEAD,
+            ),
+        ),
+    ),
+    # Workers' reports. These few documents are read in full.
+    Collection(
+        name="workers",
+        indexes=(_index("worker_ttl", "seen_at", expireAfterSeconds=int(WORKER_TTL.total_seconds())),),
+        of_tenant=False,
+        optional=True,
+    ),
+)
+
 _TASK_STATISTICS = (
     Collection(
         name="trigger_effects",
@@ -427,7 +475,7 @@ STEPS = (
     Step(number=12, name="chords", collections=_CHORDS),
     Step(number=13, name="results", collections=_RESULTS),
     Step(number=14, name="unique", collections=_UNIQUE),
-    Step(number=15, name="operating", collections=_TASK_STATISTICS),
+    Step(number=15, name="operating", collections=(*_OPERATING, *_TASK_STATISTICS)),
 )
 
 
@@ -438,8 +486,16 @@ def pending_steps(database: Database[dict[str, Any]]) -> Sequence[str]:
     def existing(collection: str) -> set[str]:
         return {index["name"] for index in database[collection].list_indexes()}
 
+    def has_indexes(collection: Collection) -> bool:
+        try:
+            return all(model.document["name"] in existing(collection.name) for model in _indexes(collection))
+        except OperationFailure as error:
+            if collection.optional and error.code in REFUSALS:
+                return True
+            raise
+
     def is_indexed(step: Step) -> bool:
-        return all(model.document["name"] in existing(one.name) for one in step.collections for model in _indexes(one))
+        return all(map(has_indexes, step.collections))
 
     with translated():
         applied = {found["_id"] for found in database["schema_versions"].find({}, {"_id": 1})}

@@ -253,10 +253,29 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel(t, "other|#task|t", said())),
         False,
     ),
+    "effects.cancel_many": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel_many(t, ["other|#task|t"], said())),
+        frozenset(),
+    ),
+    "effects.run_many_now": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.run_many_now(t, ["other|#task|t"], said())),
+        frozenset(),
+    ),
+    "audit.note": (
+        lambda acme, _: _in_transaction(
+            acme, lambda t: acme.audit.note("effect:signalled", "other|#task|t", said(), t)
+        ),
+        None,
+    ),
     "effects.run_now": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.run_now(t, "other|#task|t", said())),
         False,
     ),
+    "effects.terminate": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.terminate(t, "other|#task|t", said())),
+        False,
+    ),
+    "effects.next_in_queue": (lambda acme, _: acme.effects.next_in_queue("", 10), []),
     "effects.unblock": (lambda acme, _: acme.effects.unblock().queues, frozenset()),
     "effects.key_holder": (lambda acme, _: acme.effects.key_holder("held"), None),
     "effects.limiter": (lambda acme, _: acme.effects.limiter("bot"), None),
