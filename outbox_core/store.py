@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction, Transactions
     from outbox_core.effects.limits import LimiterStore
     from outbox_core.effects.pauses import PauseStore, Scope
+    from outbox_core.effects.places import WorkflowReads
     from outbox_core.effects.store import EffectStore, EffectWriter
     from outbox_core.events.model import Event, LogEntry, Undecodable
     from outbox_core.events.schedules import ScheduleStore
@@ -75,6 +76,10 @@ class Store(Protocol):
     @property
     def search(self) -> Search:
         """Lookups across tenants."""
+
+    @property
+    def workflows(self) -> WorkflowReads:
+        """Reads of related tasks and chords."""
 
     @property
     def results(self) -> ResultStore:

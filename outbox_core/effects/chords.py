@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
+from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 from outbox_core.effects.flow import broker_queue
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.common.system import Entropy
+    from outbox_core.effects.places import Place
 
 CHECK = "outbox.chord_check"
 END = "outbox.chord_end"
@@ -42,6 +44,7 @@ class ChordStarted:
     chord_id: str
     body: str
     shape: Shape
+    place: Place | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +104,11 @@ def task_ids(shape: Shape) -> Iterator[str]:
             yield item
         else:
             yield from task_ids(item)
+
+
+def end_task_id(chord_id: str, state: ChordState) -> str:
+    """Return the id of a chord's `END` task. It allows one for success, and one for failure."""
+    return f"{sha256(chord_id.encode()).hexdigest()[:32]}:{state}"
 
 
 def check_call(entropy: Entropy, tenant_id: str, queue: str, write: ChordWrite) -> NewTask:

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.chords import ChordWrite, Member
     from outbox_core.effects.flow import OrderingKey, Placement
+    from outbox_core.effects.places import Place
     from outbox_core.effects.states import Edge
     from outbox_core.effects.steps import Workflow
 
@@ -337,6 +338,7 @@ class NewTask:
     key: OrderingKey | None = None
     unique: Unique | None = None
     launch_id: str = ""
+    place: Place | None = None
     trace: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def delay(self, now: datetime) -> timedelta:
@@ -369,6 +371,8 @@ class StoredCall:
     revoked: bool
     members: tuple[Member, ...] = ()
     workflow: Workflow | None = None
+    place: object = None
+    """The stored `place` field, which a replacement inherits."""
 
 
 @dataclass(frozen=True, slots=True)

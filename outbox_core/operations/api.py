@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.audit.report import AuditReport
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
     from outbox_core.operations.explain.model import Explanation
+    from outbox_core.operations.tasks.workflow import WorkflowView
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.telemetry.metrics import Activity, Overview
@@ -126,6 +127,17 @@ class OperatorMethods(Wiring):
             )
         )
         return list(islice(found, _MAX_FOUND))
+
+    def workflow(self, any_id: Id, tenant: Id | None = None) -> WorkflowView | None:
+        """Return the chain, group, chord or calling task that an id belongs to, or None if it is in none.
+
+        Raises InvalidInputError if several tenants have the id.
+        """
+        from outbox_core.operations.tasks.workflow import view_workflow
+
+        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
+        wanted = as_id(any_id)
+        return view_workflow(self.store, wanted, tenant_id) if is_event_id(wanted) else None
 
     def effect(self, effect_id: str) -> Mapping[str, Any]:
         """Return an effect, with its run record under `run`. Raises EffectNotFoundError."""

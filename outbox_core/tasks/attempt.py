@@ -82,6 +82,11 @@ class Attempt:
         before_start_raised = not self._body_started and sys.exception() is not None
         return self._body_ended or before_start_raised
 
+    @property
+    def is_replacing(self) -> bool:
+        """Whether what is stored now takes the task's place."""
+        return self._replacing
+
     def steps(self) -> StoredStepLog:
         """Return the run's steps. Raises ConfigurationError outside the task's body."""
         if not self._body_started or self._body_ended:

@@ -17,6 +17,7 @@ from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.calls import check_follow_ons
 from outbox_core.tasks.canvas import canvas_of, store_calls
+from outbox_core.tasks.placing import place_of_chord
 from outbox_core.tasks.serialization import encode_message, without_object_ids
 from outbox_core.tasks.signatures import CHORD_MARK, ChordMark, chord_mark, chord_members, serializer_of
 from outbox_core.tasks.step_values import encode_error
@@ -87,7 +88,8 @@ class DurableBackend(Backend):
         require_event_id(chord_id, "group id")
         mark = ChordMark(chord_id, require_id(current_tenant.get(), "tenant"), canvas.queue)
         check_follow_ons(self.app, mark.tenant_id, body)
-        started = ChordStarted(chord_id, self._encoded(body, body), _shape(results))
+        encoded = self._encoded(body, body)
+        started = ChordStarted(chord_id, encoded, _shape(results), place_of_chord(self.app, chord_id, body))
         body.options[CHORD_MARK] = list(mark)
         return store_calls(self.app, [self._call(mark, started)])
 

@@ -6,7 +6,6 @@ import inspect
 import logging
 from contextlib import suppress
 from datetime import timedelta
-from hashlib import sha256
 from typing import TYPE_CHECKING, Any, cast
 
 from celery import states
@@ -17,7 +16,7 @@ from celery.utils.functional import maybe_list
 from kombu.exceptions import OperationalError
 
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
-from outbox_core.effects.chords import CHECK, END, ChordEnded, ChordState, check_call, task_ids
+from outbox_core.effects.chords import CHECK, END, ChordEnded, ChordState, check_call, end_task_id, task_ids
 from outbox_core.effects.ending import REVOKE_CHILDREN
 from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.effects.model import FAIL_CANVAS
@@ -86,11 +85,11 @@ def register_builtins(app: Any) -> None:
 
 
 def _check_chord(self: _OwnTask, chord_id: str) -> None:
-    """Enqueue `outbox.chord_end` if every member has ended. Its id allows one for success, and one for failure."""
+    """Enqueue `outbox.chord_end` if every member has ended."""
     state = self.attempt.run.store.effects.chord_state(chord_id)
     if state not in {ChordState.SUCCEEDED, ChordState.FAILED}:
         return
-    task_id = f"{sha256(chord_id.encode()).hexdigest()[:32]}:{state}"
+    task_id = end_task_id(chord_id, state)
     queue = self.request.delivery_info["routing_key"]
     with self.attempt.following():
         self.app.tasks[END].apply_async((chord_id, state == ChordState.SUCCEEDED), task_id=task_id, queue=queue)

@@ -15,6 +15,7 @@ from outbox_core.effects.flow import MAX_PRIORITY, OrderingKey
 from outbox_core.effects.model import NewTask, task_bot_id
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.display import ENCODED
+from outbox_core.tasks.placing import place_of_call
 from outbox_core.tasks.routing import routed
 from outbox_core.tasks.serialization import EMBEDDED, encode_message, require_shallow
 from outbox_core.tasks.signatures import chord_members, walk
@@ -122,6 +123,7 @@ def _build(
             may_exist="task_id" in options,
             replaces=bool(options.get("replaced_task_nesting")),
             members=_members(tenant_id, task_id, options) if embedded else (),
+            place=place_of_call(task.app, task.name, task_id, options),
             trace=dict(trace),
         )
 

@@ -6,7 +6,7 @@ Celery's own code builds the calls. They are collected here, and then stored in 
 from __future__ import annotations
 
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +16,7 @@ from outbox_core.common.ids import as_id
 from outbox_core.effects.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.api import transaction_of
 from outbox_core.tasks.calls import build_call
+from outbox_core.tasks.placing import place_of_message
 from outbox_core.tasks.routing import routed
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.signatures import first_durable, task_of
@@ -76,7 +77,8 @@ class Canvas:
         own_options = {"queue": self.queue_name, "serializer": self._serializer(message), "ignore_result": True}
         if "argsrepr" in options or "kwargsrepr" in options:
             own_options |= {"argsrepr": "(...)", "kwargsrepr": repr({"name": message.name})}
-        return build_call(self.app.tasks[PUBLISH], current_tenant.get(), message.args, kwargs, own_options)
+        call = build_call(self.app.tasks[PUBLISH], current_tenant.get(), message.args, kwargs, own_options)
+        return replace(call, place=place_of_message(self.app, message.name, message.options))
 
     def _serializer(self, message: Message) -> str:
         return str(message.options.get("serializer") or self.app.conf.task_serializer)

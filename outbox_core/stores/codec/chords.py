@@ -37,8 +37,9 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
     chord_id = write.chord_id
     own_key = chord_key(tenant_id, chord_id)
     match write:
-        case ChordStarted(_, body, shape):
-            yield ChordUpdate(chord_id, own_key, {}, {"body": body, "shape": json.dumps(shape)})
+        case ChordStarted(_, body, shape, place):
+            fields = {"body": body, "shape": json.dumps(shape), **(place.fields() if place else {})}
+            yield ChordUpdate(chord_id, own_key, {}, fields)
             for task_id in task_ids(shape):
                 key = chord_key(tenant_id, chord_id, task_id)
                 yield ChordUpdate(chord_id, key, {}, {"task_id": task_id, "member": True, "waiting": True})

@@ -58,6 +58,7 @@ class EffectDocument(StoredDocument):
     retries: int = Field(default=0, ge=0)
     revoked: bool = False
     members: Any = None
+    place: Any = None
     runs_alone: Any = False
 
 
@@ -76,7 +77,8 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     call = (fields.pop("message"), fields.pop("retries"), fields.pop("revoked"))
     listed = fields.pop("members")
     members = stored_members(listed) if listed else ()
-    fields["call"] = StoredCall(*call, members, decode_workflow(document)) if kind == TASK else None
+    place = fields.pop("place")
+    fields["call"] = StoredCall(*call, members, decode_workflow(document), place) if kind == TASK else None
     fields["owner"] = owner
     fields["kind"] = kind
     fields["attributes"] = fields["attributes"].to_domain()
@@ -165,6 +167,8 @@ def task_document(task: NewTask, now: datetime, revocations: Container[object], 
         document |= task.key.fields(position)
     if task.unique:
         document["unique_key"] = task.unique.key
+    if task.place:
+        document |= task.place.fields()
     if task.members:
         document["members"] = [list(member) for member in task.members]
     if any(key in revocations for key in task.revocation_keys()):

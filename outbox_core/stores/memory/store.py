@@ -21,6 +21,7 @@ from outbox_core.stores.memory.pauses import MemoryPauses
 from outbox_core.stores.memory.results import MemoryResults
 from outbox_core.stores.memory.schedules import MemorySchedules
 from outbox_core.stores.memory.search import MemorySearch
+from outbox_core.stores.memory.workflows import MemoryWorkflows
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -56,6 +57,7 @@ class MemoryStore:
         self._entropy = entropy
         self.search = MemorySearch(self.database)
         self.results = MemoryResults(self.database)
+        self.workflows = MemoryWorkflows(self.database)
         self.limiters = MemoryLimiters(self.database)
         self.schedules = MemorySchedules(self.database)
         self.maintenance = MemoryMaintenance(self.database, limits, entropy)

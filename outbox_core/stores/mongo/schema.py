@@ -381,6 +381,13 @@ _UNIQUE = (
     ),
 )
 
+_RELATED: dict[str, Any] = {"partialFilterExpression": {"related": {"$exists": True}}}
+_WORKFLOWS = (
+    # The tasks and chords of a workflow, from any of its ids.
+    Collection(name="trigger_effects", indexes=(_index("related", "related", "created_at", **_RELATED),)),
+    Collection(name="chords", indexes=(_index("related", "related", **_RELATED),)),
+)
+
 STEPS = (
     Step(number=1, name="log", collections=_LOG),
     Step(number=2, name="drain", collections=_DRAIN),
@@ -396,6 +403,7 @@ STEPS = (
     Step(number=12, name="chords", collections=_CHORDS),
     Step(number=13, name="results", collections=_RESULTS),
     Step(number=14, name="unique", collections=_UNIQUE),
+    Step(number=15, name="operating", collections=_WORKFLOWS),
 )
 
 

@@ -24,6 +24,7 @@ from outbox_core.stores.mongo.search import MongoSearch
 from outbox_core.stores.mongo.sessions import CallersSessions
 from outbox_core.stores.mongo.subscriptions import MongoSubscriptions, SubscriptionHistory
 from outbox_core.stores.mongo.transactions import MongoTransactions
+from outbox_core.stores.mongo.workflows import MongoWorkflows
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -49,6 +50,7 @@ class MongoStore:
         self._history = SubscriptionHistory(database)
         self.search = MongoSearch(database)
         self.results = MongoResults(database)
+        self.workflows = MongoWorkflows(database)
         self.limiters = MongoLimiters(database)
         self.schedules = MongoSchedules(database)
         self.maintenance = MongoMaintenance(database, limits)

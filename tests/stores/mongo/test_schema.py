@@ -166,6 +166,7 @@ def test_the_indexes_of_what_is_busy_hold_nothing_that_is_not(databases: Databas
         "live": 2,
         "queued": 2,
         **dict.fromkeys(("paused", "blocked", "ordered", "key_held", "key_changed", "by_task_id", "by_unique_key"), 0),
+        "related": 0,
         "done_ttl": 20,
         "done": 20,
         "dead": 10,

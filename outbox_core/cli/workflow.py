@@ -1,0 +1,61 @@
+"""A workflow as an indented tree."""
+
+from __future__ import annotations
+
+import textwrap
+from typing import TYPE_CHECKING
+
+from outbox_core.common.terminal import printable
+
+if TYPE_CHECKING:
+    from outbox_core.operations.tasks.workflow import Node, WorkflowView
+
+_WIDTH = 80
+_STATE_WIDTH = 11
+_MAX_DEPTH = 8
+_MAX_DETAIL_LINES = 3
+
+
+def workflow_lines(view: WorkflowView, asked_id: str) -> list[str]:
+    """Return one line for each node, and its remarks below it. Only a long id makes a line exceed 80 columns."""
+    lines = [line for node in view.nodes for line in _node_lines(node, asked_id)]
+    if view.more or not view.exact:
+        lines.append(f"{'' if view.exact else 'At least '}{view.more:,} more not shown.")
+    return lines
+
+
+def _node_lines(node: Node, asked_id: str) -> list[str]:
+    indent = "  " * min(node.depth, _MAX_DEPTH)
+    margin = " " * _STATE_WIDTH + indent + "  "
+    name = _one_line(node.name) or "(unknown)"
+    shown_id = _one_line(node.id) if node.has_id else "(no id yet)"
+    start = f"{node.state:<{_STATE_WIDTH}}{indent}"
+    column = _WIDTH - max(len(shown_id), 36)
+    if len(start) + len(name) < column:
+        lines = [f"{start}{name}".ljust(column) + shown_id]
+    else:
+        lines = textwrap.wrap(name, _WIDTH, initial_indent=start, subsequent_indent=margin, break_on_hyphens=False)
+        lines.append(" " * max(0, column) + shown_id)
+    marks = ["the id you asked for"] * (node.id == asked_id) + ["STUCK: the rest waits for this"] * node.stuck
+    if marks:
+        lines += _wrapped(f"^ {'; '.join(marks)}", margin)
+    for remark in (node.note, node.task.error if node.task else ""):
+        lines += _wrapped(remark, margin)
+    return lines
+
+
+def _wrapped(text: str, margin: str) -> list[str]:
+    """Wrap between words, so that an id stays whole. Only a word that is longer than any line is broken."""
+    return textwrap.wrap(
+        _one_line(text),
+        _WIDTH,
+        initial_indent=margin,
+        subsequent_indent=margin,
+        break_on_hyphens=False,
+        max_lines=_MAX_DETAIL_LINES,
+        placeholder=" …",
+    )
+
+
+def _one_line(text: str) -> str:
+    return printable(" ".join(text.split()))

@@ -1,0 +1,63 @@
+"""A workflow as operators see it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from datetime import datetime
+
+    from outbox_core.operations.tasks.model import StoredTask
+
+Kind = Literal["task", "group", "chord"]
+
+NOT_STORED = "not stored"
+"""Its turn has not come, or it has expired."""
+
+ORDINARY = "ordinary"
+"""It is not durable, so the outbox does not know its state."""
+
+NEVER = "never"
+"""It will not run, unless the task that its note names is retried."""
+
+MAX_NODES = 200
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Node:
+    """A task, or a group or chord, which its members follow at a greater `depth`.
+
+    `state` is a TaskState value, NOT_STORED, ORDINARY or NEVER. `after` has the node that it waits for, and `parent`
+    the group or chord that it is in, or the task that called it. Both name only nodes of the view. A link has no id
+    until it is called; its `id` is then only a key within the view, and `has_id` is False. The rest of the workflow
+    waits for a node that is `stuck`.
+    """
+
+    id: str
+    kind: Kind
+    name: str
+    state: str
+    depth: int
+    after: Sequence[str]
+    task: StoredTask | None
+    note: str
+    stuck: bool
+    parent: str = ""
+    has_id: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkflowView:
+    """Nodes in display order, read at server time `now`. `more` nodes were left out.
+
+    Unless it is `exact`, the workflow was too large to read, and `more` and the notes' counts are lower bounds.
+    """
+
+    tenant_id: str
+    root_id: str
+    now: datetime
+    nodes: Sequence[Node]
+    more: int
+    exact: bool = True

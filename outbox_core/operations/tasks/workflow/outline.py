@@ -1,0 +1,228 @@
+"""Put a workflow's items in display order, and work out the states that are not stored and what the rest waits for."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from outbox_core.operations.tasks.workflow.graph import ERROR_LINK
+from outbox_core.operations.tasks.workflow.model import NEVER, NOT_STORED, ORDINARY
+from outbox_core.tasks.states import TaskState
+
+if TYPE_CHECKING:
+    from outbox_core.operations.tasks.workflow.graph import Item
+    from outbox_core.operations.tasks.workflow.reading import Records
+
+_SUCCEEDED = TaskState.SUCCEEDED.value
+_FAILED = TaskState.FAILED.value
+_ENDED_BADLY = (_FAILED, TaskState.CANCELLED.value)
+_BY_URGENCY = (
+    *_ENDED_BADLY, "running", "retrying", "suspended", "paused", "waiting", "scheduled", ORDINARY, NEVER, NOT_STORED,
+    _SUCCEEDED,
+)  # fmt: skip
+"""A group has the first of these states that one of its members has."""
+
+
+def outline(items: dict[str, Item], records: Records) -> list[Item]:
+    """Return the items in display order. It does not recurse, because tasks may call each other to any depth."""
+    return _Outline(items, records).walk()
+
+
+class _Outline:
+    def __init__(self, items: dict[str, Item], records: Records) -> None:
+        self._items = items
+        self._records = records
+        self._members: defaultdict[Item, list[Item]] = defaultdict(list)
+        self._called: defaultdict[Item, list[Item]] = defaultdict(list)
+        self._followers: defaultdict[Item, list[Item]] = defaultdict(list)
+        self._passed: set[Item] = set()
+        self._blame: dict[Item, str] = {}
+        """Why what follows an item will not run."""
+        self._roots: list[Item] = []
+        heads = {item for item in items.values() if self._is_head(item)}
+        for item in items.values():
+            if item in heads:
+                self._add_member(item)
+        for item in items.values():
+            if item not in heads and not self._is_head(item):
+                self._attach(item)
+            elif item not in heads:
+                self._members[items[item.group]].append(item)
+        for members in self._members.values():
+            members.sort(key=attrgetter("position"))
+        self._mark_passed()
+
+    def _is_head(self, item: Item) -> bool:
+        """Return whether an item is a group's member, or the first step of one."""
+        if not item.group or item.group in (item.id, item.after):
+            return False
+        before = self._items.get(item.after)
+        return before is None or item.group not in (before.group, before.after)
+
+    def _add_member(self, item: Item) -> None:
+        group = self._items[item.group]
+        self._members[group].append(item)
+        group.started = group.started or item.started
+        if group.kind == "task":
+            group.kind = "group"
+        if not (group.placed or group.after or group.parent):
+            group.after = item.after
+            group.parent = item.parent
+            group.role = group.role or item.role
+
+    def _attach(self, item: Item) -> None:
+        if item.after in self._items:
+            self._followers[self._items[item.after]].append(item)
+        elif item.parent in self._items:
+            self._called[self._items[item.parent]].append(item)
+        else:
+            self._roots.append(item)
+
+    def _mark_passed(self) -> None:
+        """Find the items that must have ended, because a later one has started."""
+        for item in self._items.values():
+            before = self._items.get(item.after) if item.started and item.role != ERROR_LINK else None
+            while before and before not in self._passed:
+                self._passed.add(before)
+                before = self._items.get(before.after)
+
+    def walk(self) -> list[Item]:
+        order: dict[Item, None] = {}
+        for root in (*self._roots, *self._items.values()):  # Only malformed documents can form a cycle.
+            stack: list[tuple[Item, Item | None, Item | None] | Item] = [] if root in order else [(root, None, None)]
+            while stack:
+                entry = stack.pop()
+                if not isinstance(entry, tuple):
+                    self._leave(entry)
+                    continue
+                item, above, before = entry
+                if item in order:
+                    continue
+                order[item] = None
+                item.above = above
+                item.before = before
+                self._enter(item)
+                if followers := self._followers.get(item):
+                    stack += [(one, above, item) for one in reversed(followers) if not one.role]
+                    stack += [(one, item, item) for one in reversed(followers) if one.role]
+                stack.append(item)
+                for inner in (self._called.get(item), self._members.get(item)):
+                    if inner:
+                        stack += [(one, item, None) for one in reversed(inner)]
+        return list(order)
+
+    def _enter(self, item: Item) -> None:
+        if item.stored:
+            if item.state in _ENDED_BADLY:
+                self._blame[item] = f"{item.name} {'failed' if item.state == _FAILED else 'was cancelled'}"
+            elif item.ignored:
+                self._blame[item] = f"{item.name} raised Ignore"
+                item.note = "raised Ignore"
+            return
+        reason = "" if item.started or item in self._passed else self._obstacle(item)
+        if reason:
+            item.state = NEVER
+            item.note = f"will not run, because {reason}"
+            self._blame[item] = reason
+        elif item.kind == "task":
+            self._infer(item)
+
+    def _obstacle(self, item: Item) -> str:
+        """Return why an item that has not started never will, or ""."""
+        before = item.before
+        if before is None:
+            return self._blame.get(item.above, "") if item.above and item.above.state == NEVER else ""
+        if item.role == ERROR_LINK:
+            return "nothing failed" if all(one.state == _SUCCEEDED for one in self._sequence(before)) else ""
+        return self._blame.get(before, "")
+
+    def _infer(self, item: Item) -> None:
+        """Give a state to a task that is not stored."""
+        reported = self._records.reports.get(item.id)
+        has_called = item in self._called and not item.ordinary and not item.note
+        if reported is False:
+            item.state = _FAILED
+            self._blame[item] = f"{item.name or item.id} failed"
+        elif reported or item in self._passed:
+            item.state = _SUCCEEDED
+        elif item.ordinary:
+            item.state = ORDINARY
+            return
+        elif not has_called:
+            return
+        gone = "expired or ordinary" if self._records.exact else "not read"
+        item.note = "ordinary task" if item.ordinary else gone
+
+    def _leave(self, item: Item) -> None:
+        if item.kind != "task":
+            self._sum_up(item)
+            return
+        if item.state == _SUCCEEDED and not item.ignored:
+            return
+        waited_for = bool(item.before or item.group or item in self._followers or item.name.startswith("outbox."))
+        if item.stored:
+            calls = (one for one in self._called.get(item, ()) if one.kind == "chord" and one.state != _SUCCEEDED)
+            delegates = item.state == TaskState.SUSPENDED and any(one.state not in _ENDED_BADLY for one in calls)
+            is_last = item not in self._followers and item.id not in self._records.reports
+            item.stuck = waited_for and not delegates and not (is_last and item.ignored)
+        elif item.state == ORDINARY:
+            is_due = item.started or (item.before is not None and item.before.state == _SUCCEEDED)
+            awaited = item.id in self._records.reports or any(not one.ordinary for one in self._sequence(item))
+            item.stuck = is_due and awaited and not self._is_held(item)
+        else:
+            item.stuck = item.state == _FAILED
+
+    def _is_held(self, item: Item) -> bool:
+        """Return whether one of the outbox's own tasks has yet to publish a task or to end a chord."""
+        return any(one.stuck and one.name.startswith("outbox.") for one in self._called.get(item, ()))
+
+    def _sequence(self, first: Item) -> list[Item]:
+        """Return an item and the steps after it."""
+        steps = {first: None}
+        waiting = [first]
+        while waiting:
+            for one in self._followers.get(waiting.pop(), ()):
+                if not one.role and one not in steps:
+                    steps[one] = None
+                    waiting.append(one)
+        return list(steps)
+
+    def _sum_up(self, group: Item) -> None:
+        """Give a group the state of its members. A chain counts as its first step that has not succeeded."""
+        counts: Counter[str] = Counter()
+        for head in self._members.get(group, ()):
+            steps = self._sequence(head) if head in self._followers else (head,)
+            current = next((one for one in steps if one.state != _SUCCEEDED or one.ignored), head)
+            counts[str(current.state)] += 1
+            if current in self._blame:
+                self._blame.setdefault(group, self._blame[current])
+        self._count_unread(group, counts)
+        if group.state == NEVER:
+            return
+        if not group.started and group not in self._passed:
+            group.note = f"{counts.total():,} member{'s' * (counts.total() != 1)}"
+            return
+        ended = self._records.chords.get(group.id, {}).get("succeeded") or group in self._passed
+        if ended:
+            self._blame.pop(group, None)
+        states = [state for state in _BY_URGENCY if counts[state]]
+        group.state = _SUCCEEDED if ended else states[0] if states else NOT_STORED
+        group.note = ", ".join(f"{counts[state]:,} {state}" for state in (*states, "not read") if counts[state])
+        if group.state == _SUCCEEDED and group.id in self._records.chords and not ended:
+            group.state = TaskState.WAITING.value
+            if group not in self._blame and not self._is_held(group) and not counts["not read"]:
+                group.stuck = True
+                group.note += "; a worker has yet to run outbox.chord_check"
+
+    def _count_unread(self, chord: Item, counts: Counter[str]) -> None:
+        """Add the members that have expired or were not read."""
+        members = self._records.members.get(chord.id, ())
+        missing = len(members) - counts.total()
+        if missing <= 0:
+            return
+        reports = [self._records.reports.get(one) for one in members if one not in self._items]
+        chord.unread = min(missing, len(reports))
+        succeeded = min(chord.unread, reports.count(True))
+        counts[_SUCCEEDED] += succeeded
+        counts["not read"] += chord.unread - succeeded

@@ -1,0 +1,263 @@
+"""Collect the stored tasks and chords of a workflow, starting from any of its ids.
+
+Tasks are first read without their messages, because each step of a chain carries all the later ones.
+"""
+
+from __future__ import annotations
+
+import re
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.chords import ChordState, end_task_id
+from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.effects.places import Place, root_key, stored_place
+from outbox_core.effects.states import State
+from outbox_core.errors import InvalidInputError
+from outbox_core.operations.tasks.workflow.model import MAX_NODES
+from outbox_core.tasks.display import read_message
+from outbox_core.tasks.plans import follow_ons, id_in, listed, membership, options_of, unfold
+from outbox_core.tasks.states import CANCELLED_OUTCOMES
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from outbox_core.effects.places import WorkflowReads
+
+MAX_TASKS = 15_000
+_MAX_CHORDS = 1_000
+_MAX_ROUNDS = 30
+_MAX_MESSAGE_CHARS = 3_000_000
+_FIRST_MATCHES = 20
+_SMALL_MESSAGE_CHARS = 10_000
+
+_OUTLINE = ("event_id", "bot_id", "state", "outcome", "waits_for", "attempts", "retries", "not_before", "place")
+_DETAIL = (
+    *_OUTLINE, "_id", "tenant_id", "queue", "last_error", "claimed_by", "claimed_at", "created_at", "updated_at",
+    "done_at",
+)  # fmt: skip
+_CHORD = ("tenant_id", "chord_id", "shape", "succeeded", "failed", "place")
+
+
+def read_workflow(reads: WorkflowReads, any_id: str, tenant_id: str | None) -> Records | None:
+    """Return what is stored around an id, or None. Raises InvalidInputError if several tenants have the id."""
+    fields = (*_OUTLINE, "tenant_id")
+    keys = [any_id, root_key(any_id)]
+    tasks = reads.tasks(tenant_id, [any_id], fields)
+    naming = reads.related_tasks(tenant_id, keys, fields, _FIRST_MATCHES)
+    chords = reads.related_chords(tenant_id, keys, _CHORD, _FIRST_MATCHES)
+    if not (tasks or naming or chords):  # An earlier release's chord can be found only by its key.
+        chords = reads.chords(tenant_id or DEFAULT_TENANT, [any_id], _CHORD)
+    tenants = sorted({stored_text(one, "tenant_id") for one in tasks or (*naming, *chords)})
+    if not tenants:
+        return None
+    if len(tenants) > 1:
+        raise InvalidInputError(f"the id {any_id} is in several tenants ({', '.join(tenants[:5])}); name one")
+    records = Records(reads, tenants[0], any_id)
+    records.collect(
+        [one for one in (*tasks, *naming) if one.get("tenant_id") == tenants[0]],
+        [one for one in chords if one.get("tenant_id") == tenants[0]],
+    )
+    return records
+
+
+class Records:
+    """The documents of one workflow, by task id or chord id.
+
+    `plans` has the signatures that follow a task or chord, in the form of options, if its message was read. `reports`
+    says whether a chord's member has succeeded, or is None while the chord waits for it.
+    """
+
+    def __init__(self, reads: WorkflowReads, tenant_id: str, asked_id: str) -> None:
+        self.tenant_id = tenant_id
+        self.asked_id = asked_id
+        self.tasks: dict[str, Mapping[str, Any]] = {}
+        self.chords: dict[str, Mapping[str, Any]] = {}
+        self.places: dict[str, Place] = {}
+        self.members: dict[str, list[str]] = {}
+        self.plans: dict[str, Mapping[str, Any]] = {}
+        self.undecoded: dict[str, list[str]] = {}
+        self.reports: dict[str, bool | None] = {}
+        self.first: list[str] = []
+        self.exact = True
+        self._reads = reads
+        self._ids: dict[str, None] = {}
+        self._keys: dict[str, None] = {}
+        self._done_ids: set[str] = set()
+        self._done_keys: set[str] = set()
+        self._reported: set[str] = set()
+        self._chars_left = _MAX_MESSAGE_CHARS
+        self._plans_left = MAX_NODES
+
+    def collect(self, tasks: Sequence[Mapping[str, Any]], chords: Sequence[Mapping[str, Any]]) -> None:
+        """Follow the ids in these documents until no new ones appear."""
+        self._add_tasks(tasks)
+        self._add_chords(chords)
+        self.first = list(self.places)
+        for _ in range(_MAX_ROUNDS):
+            if not (self._read_related() or self._read_ids() or self._read_plans() or self._read_reports()):
+                return
+        self.exact = False
+
+    def read_details(self, task_ids: Iterable[str]) -> None:
+        """Read what a StoredTask needs. Messages are left out once too much has been read."""
+        self._chars_left = _MAX_MESSAGE_CHARS
+        missing = [task_id for task_id in task_ids if "_id" not in self.tasks[task_id]]
+        rest = self._read_messages(missing)
+        for task in self._reads.tasks(self.tenant_id, rest, _DETAIL) if rest else ():
+            self._update(task)
+
+    def _add_tasks(self, tasks: Iterable[Mapping[str, Any]]) -> None:
+        for task in tasks:
+            task_id = stored_text(task, "event_id")
+            if task_id and task_id not in self.tasks:
+                self.tasks[task_id] = task
+                self._add_place(task_id, stored_place(task.get("place")) or Place())
+
+    def _add_chords(self, chords: Iterable[Mapping[str, Any]]) -> None:
+        for chord in chords:
+            chord_id = stored_text(chord, "chord_id")
+            if not chord_id or chord_id in self.chords:
+                continue
+            place = stored_place(chord.get("place")) or Place()
+            self.chords[chord_id] = chord
+            self.members[chord_id] = re.findall(r'"([^"]+)"', stored_text(chord, "shape"))
+            self._add_place(chord_id, place)
+            if place.root:  # Its members have the same root.
+                self._done_keys.add(chord_id)
+            self._keys[chord_id] = None
+            if not chord.get("succeeded"):
+                self._want(end_task_id(chord_id, state) for state in (ChordState.SUCCEEDED, ChordState.FAILED))
+
+    def _add_place(self, own_id: str, place: Place) -> None:
+        self.places[own_id] = place
+        self._keys[root_key(place.root or (place.publishes[0] if place.publishes else own_id))] = None
+        self._keys[place.group] = None
+        self._want((place.root, place.after or place.parent, place.group))
+
+    def _want(self, ids: Iterable[str]) -> None:
+        for one in ids:
+            self._ids[one] = None
+
+    def _read_related(self) -> bool:
+        keys = [key for key in self._keys if key and key not in self._done_keys]
+        self._keys.clear()
+        self._done_keys.update(keys)
+        room = MAX_TASKS - len(self.tasks)
+        if not keys or not self.exact:
+            return False
+        chords = self._reads.related_chords(self.tenant_id, keys, _CHORD, _MAX_CHORDS)
+        self._add_chords(chords)
+        limit = max(room, MAX_NODES) + len(self.first)
+        tasks = self._reads.related_tasks(self.tenant_id, keys, _OUTLINE, limit)
+        self._add_tasks(tasks)
+        self.exact = len(tasks) < limit and len(self.chords) < _MAX_CHORDS
+        return True
+
+    def _read_ids(self) -> bool:
+        unknown = (one for one in self._ids if one and one not in self.places and one not in self._done_ids)
+        ids = list(islice(unknown, MAX_TASKS if self.exact else 2 * MAX_NODES))
+        self._ids.clear()
+        self._done_ids.update(ids)
+        if ids:
+            self._add_tasks(self._reads.tasks(self.tenant_id, ids, _OUTLINE))
+            self._add_chords(self._reads.chords(self.tenant_id, ids[:_MAX_CHORDS], _CHORD))
+        return bool(ids)
+
+    def _read_plans(self) -> bool:
+        """Read the messages that are most likely to name steps that are not stored."""
+        if self._chars_left <= 0:
+            return False
+        unread = [one for one in self.places if one not in self.plans]
+        ranked = sorted(unread, key=self._urgency)[: self._plans_left]
+        if len(self.places) > MAX_NODES:
+            ranked = [one for one in ranked if not self._urgency(one)[0]]
+        self._plans_left -= len(ranked)
+        for chord_id in (one for one in ranked if one in self.chords and self._chars_left > 0):
+            self._read_body(chord_id)
+        task_ids = [one for one in ranked if one not in self.chords]
+        self._read_messages(task_ids)
+        for task_id in task_ids:
+            self._add_plan(task_id)
+        return bool(ranked)
+
+    def _urgency(self, own_id: str) -> tuple[bool, bool, bool, bool]:
+        """Return a sort key. Its first item is whether the later steps are stored, and have their own places."""
+        task = self.tasks.get(own_id, {})
+        chord = self.chords.get(own_id, {})
+        succeeded = task.get("state") == State.DONE and task.get("outcome") not in (*CANCELLED_OUTCOMES, "ignored")
+        passed = succeeded and "place" in task and not self.places[own_id].publishes
+        is_first = own_id in self.first[:2]
+        passed = (passed or bool(chord.get("succeeded"))) and not is_first
+        return passed, not is_first, not chord, task.get("state") != State.FAILED
+
+    def _read_body(self, chord_id: str) -> None:
+        self.plans[chord_id] = {}
+        for chord in self._reads.chords(self.tenant_id, [chord_id], ("body", "related")):
+            self._chars_left -= len(stored_text(chord, "body"))
+            body = listed(read_message(chord.get("body")).get("args"))
+            self._set_plan(chord_id, {"chain": body}, chord, decoded=bool(body))
+
+    def _read_messages(self, task_ids: Sequence[str]) -> Sequence[str]:
+        """Read whole calls while there is room for them, and return the ids of the others."""
+        size = 2
+        while task_ids and self._chars_left > 0:
+            tasks = self._reads.tasks(self.tenant_id, task_ids[:size], (*_DETAIL, "message", "related"))
+            task_ids = task_ids[size:]
+            chars = [len(stored_text(task, "message")) for task in tasks]
+            self._chars_left -= sum(chars)
+            size = 25 if max(chars, default=0) < _SMALL_MESSAGE_CHARS else 2
+            for task in tasks:
+                self._update(task)
+        return task_ids
+
+    def _update(self, task: Mapping[str, Any]) -> None:
+        if stored_text(task, "event_id") in self.tasks:
+            self.tasks[task["event_id"]] = task
+
+    def _add_plan(self, task_id: str) -> None:
+        task = self.tasks[task_id]
+        call = read_message(task.get("message"))
+        options: Mapping[str, Any] = {
+            **call,
+            "link": call.get("callbacks"),
+            "link_error": call.get("errbacks"),
+            "group_id": call.get("group"),
+        }
+        if self.places[task_id].publishes:
+            options = options_of(call.get("kwargs"))
+        elif "place" not in task:
+            self._add_place(task_id, _place_in(task_id, options))
+        self._set_plan(task_id, options, task, decoded=bool(follow_ons(options)))
+
+    def _set_plan(self, own_id: str, options: Mapping[str, Any], stored: Mapping[str, Any], *, decoded: bool) -> None:
+        self.plans[own_id] = options
+        self._want(id_in(options_of(signature)) for signature in unfold(follow_ons(options)))
+        related = stored.get("related")
+        if not decoded and isinstance(related, list):
+            self.undecoded[own_id] = [one for one in related if isinstance(one, str) and not one.startswith("#")]
+
+    def _read_reports(self) -> bool:
+        chord_ids = [one for one in self.chords if one not in self._reported]
+        if not chord_ids:
+            return False
+        self._reported.update(chord_ids)
+        unended = [one for one in chord_ids if not self.chords[one].get("succeeded")]
+        found = self._reads.open_members(self.tenant_id, unended, MAX_TASKS) if unended else ()
+        members = [task_id for chord_id in chord_ids for task_id in self.members[chord_id]]
+        if len(found) < MAX_TASKS:
+            self.reports |= dict.fromkeys(members, True)
+        reports = {stored_text(one, "task_id"): None if one.get("waiting") else False for one in found}
+        self.reports |= reports
+        self._want(islice((one for one in (*reports, *members) if one not in self.places), MAX_NODES))
+        return True
+
+
+def _place_in(task_id: str, options: Mapping[str, Any]) -> Place:
+    """Return what the message of an earlier release's call says about its place."""
+    group, position = membership({"options": options})
+    parent = id_in(options, "parent_id")
+    if not group and id_in(options, "group_id"):  # A chord's body.
+        return Place(root=id_in(options, "root_id"), after=id_in(options, "group_id"))
+    return Place(root=id_in(options, "root_id"), parent=parent * (parent != task_id), group=group, position=position)

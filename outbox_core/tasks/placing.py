@@ -1,0 +1,97 @@
+"""Work out a new call's or chord's place in its workflow."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import is_event_id
+from outbox_core.effects.chords import END
+from outbox_core.effects.places import Place, stored_place
+from outbox_core.tasks.plans import follow_ons, id_in, listed, membership, options_of, unfold
+from outbox_core.tasks.signatures import task_of
+from outbox_core.tasks.task import calling_task, current_attempt, is_durable
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from outbox_core.tasks.plans import Signature
+
+_RELATING = ("root_id", "parent_id", "group_id", "chain", "link", "link_error", "replaced_task_nesting")
+_NEAREST = 10
+"""A chain's first call lists all later ids. The others repeat this many, and the last, in case that one expires."""
+
+
+def place_of_call(app: Any, name: str, task_id: str, options: Mapping[str, Any]) -> Place | None:
+    """Return the place of a call, or None if it is in no canvas and no task made it."""
+    if name == END or not any(map(options.get, _RELATING)):
+        return None
+    return _place(app, task_id, options, follow_ons(options))
+
+
+def place_of_message(app: Any, name: str, options: Mapping[str, Any]) -> Place:
+    """Return the place of the call that publishes an ordinary task."""
+    task_id = id_in(options)
+    return _place(app, task_id, options, follow_ons(options))._replace(publishes=[task_id, name])
+
+
+def place_of_chord(app: Any, chord_id: str, body: Signature) -> Place:
+    """Return the place of a chord. It is in the group that its body is a member of."""
+    task = calling_task(app)
+    caller = {"root_id": task.request.root_id or task.request.id, "parent_id": task.request.id} if task else {}
+    if task and task.name == END:
+        caller = {"root_id": options_of(body).get("root_id")}
+    place = _place(app, chord_id, {**options_of(body), **caller}, [body])
+    group, position = membership(body, but=chord_id)
+    group = "" if group == place.after else _valid(group)
+    return place._replace(group=group, position=position, later=[chord_id, *place.later])
+
+
+def _place(app: Any, own_id: str, options: Mapping[str, Any], later: list[Signature]) -> Place:
+    parent, after, continues = _origin(app, options)
+    group, position = membership({"options": options}, but=after)
+    signatures = unfold(later)
+    if continues:
+        last = listed(options.get("chain"))[:1]
+        signatures = iter([*islice(signatures, _NEAREST), *islice(unfold(last), _NEAREST)])
+    by_id = {id_in(options_of(signature)): signature for signature in signatures}
+    by_id = {task_id: signature for task_id, signature in by_id.items() if is_event_id(task_id)}
+    root = _valid(id_in(options, "root_id"))
+    return Place(
+        root="" if root == own_id and not (parent or after) else root,
+        parent=_valid(parent),
+        after=_valid(after),
+        group=_valid(group),
+        position=position,
+        ordinary=[task_id for task_id, signature in by_id.items() if _is_ordinary(app, signature)],
+        later=list(by_id),
+    )
+
+
+def _origin(app: Any, options: Mapping[str, Any]) -> tuple[str, str, bool]:
+    """Return the caller, the predecessor, and whether an earlier document lists the ids of the later steps."""
+    parent = id_in(options, "parent_id")
+    attempt = current_attempt.get()
+    if attempt is None:
+        task = calling_task(app)
+        if task and task.request.chain is not None and task.request.chain is options.get("chain"):
+            return "", task.request.id, True
+    elif attempt.is_replacing:
+        replaced = stored_place(attempt.run.call.place) or Place()
+        return replaced.parent, replaced.after, False
+    elif attempt.task.name == END:
+        return "", attempt.task.request.args[0], True
+    elif attempt.is_ending:
+        return "", attempt.run.effect.event_id, bool(attempt.task.request.chain)
+    return parent, "", False
+
+
+def _valid(task_id: str) -> str:
+    return task_id if is_event_id(task_id) else ""
+
+
+def _is_ordinary(app: Any, signature: Signature) -> bool:
+    if signature.get("subtask_type") or str(signature.get("task", "celery.")).startswith("celery."):
+        return False
+    task = task_of(app, signature)
+    return task is not None and not is_durable(task)
