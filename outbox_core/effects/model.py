@@ -338,7 +338,7 @@ class NewTask:
     key: OrderingKey | None = None
     unique: Unique | None = None
     launch_id: str = ""
-    place: Place | None = None
+    place: Place | None = field(default=None, compare=False)
     trace: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def delay(self, now: datetime) -> timedelta:

@@ -11,9 +11,11 @@ if TYPE_CHECKING:
 class Place(NamedTuple):
     """The ids around a call or chord. Only operators read them.
 
-    It follows the task or chord `after`, or else was called by `parent`. It, or the chain that it is a step of, is
-    member `position` of `group`. `later` has ids of steps that are not stored yet, and `ordinary` those that never
-    will be. A call of `outbox.publish` has the id and name of the ordinary task that it `publishes`.
+    It follows the task or chord `after`, as an error link if `on_error`, or else was called by `parent`. It, or the
+    chain that it is a step of, is member `position` of `group`. `later` has ids of steps that are not stored yet, and
+    `ordinary` those that never will be.
+
+    A call of `outbox.publish` has the id and name of the ordinary task that it `publishes`.
     """
 
     root: str = ""
@@ -21,6 +23,7 @@ class Place(NamedTuple):
     after: str = ""
     group: str = ""
     position: int = 0
+    on_error: bool = False
     ordinary: Sequence[str] = ()
     publishes: Sequence[str] = ()
     later: Sequence[str] = ()

@@ -50,6 +50,9 @@ def place_of_chord(app: Any, chord_id: str, body: Signature) -> Place:
 def _place(app: Any, own_id: str, options: Mapping[str, Any], later: list[Signature]) -> Place:
     parent, after, continues = _origin(app, options)
     group, position = membership({"options": options}, but=after)
+    on_error = _is_failing()
+    if on_error and not options.get("chord"):  # Celery calls error links as a group.
+        group = ""
     signatures = unfold(later)
     if continues:
         last = listed(options.get("chain"))[:1]
@@ -63,6 +66,7 @@ def _place(app: Any, own_id: str, options: Mapping[str, Any], later: list[Signat
         after=_valid(after),
         group=_valid(group),
         position=position,
+        on_error=on_error,
         ordinary=[task_id for task_id, signature in by_id.items() if _is_ordinary(app, signature)],
         later=list(by_id),
     )
@@ -84,6 +88,13 @@ def _origin(app: Any, options: Mapping[str, Any]) -> tuple[str, str, bool]:
     elif attempt.is_ending:
         return "", attempt.run.effect.event_id, bool(attempt.task.request.chain)
     return parent, "", False
+
+
+def _is_failing() -> bool:
+    attempt = current_attempt.get()
+    if attempt is None:
+        return False
+    return not attempt.task.request.args[1] if attempt.task.name == END else attempt.raised is not None
 
 
 def _valid(task_id: str) -> str:

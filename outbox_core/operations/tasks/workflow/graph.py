@@ -122,6 +122,7 @@ class Graph:
         item.parent = place.parent
         item.group = place.group
         item.position = place.position
+        item.role = ERROR_LINK if place.on_error else ""
         item.placed = placed
         item.started = True
         if item.after or item.parent:

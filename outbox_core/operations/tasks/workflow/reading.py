@@ -49,16 +49,13 @@ def read_workflow(reads: WorkflowReads, any_id: str, tenant_id: str | None) -> R
     chords = reads.related_chords(tenant_id, keys, _CHORD, _FIRST_MATCHES)
     if not (tasks or naming or chords):  # An earlier release's chord can be found only by its key.
         chords = reads.chords(tenant_id or DEFAULT_TENANT, [any_id], _CHORD)
-    tenants = sorted({stored_text(one, "tenant_id") for one in tasks or (*naming, *chords)})
+    tenants = sorted({stored_text(one, "tenant_id") for one in (*tasks, *naming, *chords)})
     if not tenants:
         return None
     if len(tenants) > 1:
         raise InvalidInputError(f"the id {any_id} is in several tenants ({', '.join(tenants[:5])}); name one")
     records = Records(reads, tenants[0], any_id)
-    records.collect(
-        [one for one in (*tasks, *naming) if one.get("tenant_id") == tenants[0]],
-        [one for one in chords if one.get("tenant_id") == tenants[0]],
-    )
+    records.collect([*tasks, *naming], chords)
     return records
 
 
