@@ -61,7 +61,7 @@ def _place(app: Any, own_id: str, options: Mapping[str, Any], later: list[Signat
     by_id = {task_id: signature for task_id, signature in by_id.items() if is_event_id(task_id)}
     root = _valid(id_in(options, "root_id"))
     return Place(
-        root="" if root == own_id and not (parent or after) else root,
+        root=after if _is_builtin_root(root) else root,
         parent=_valid(parent),
         after=_valid(after),
         group=_valid(group),
@@ -88,6 +88,12 @@ def _origin(app: Any, options: Mapping[str, Any]) -> tuple[str, str, bool]:
     elif attempt.is_ending:
         return "", attempt.run.effect.event_id, bool(attempt.task.request.chain)
     return parent, "", False
+
+
+def _is_builtin_root(root_id: str) -> bool:
+    """A chord's error links inherit the root of the task that ends it, which is not part of the workflow."""
+    attempt = current_attempt.get()
+    return attempt is not None and attempt.task.name == END and attempt.task.request.root_id == root_id
 
 
 def _is_failing() -> bool:

@@ -123,7 +123,7 @@ class Records:
             self._add_place(chord_id, place)
             if place.root:  # Its members have the same root.
                 self._done_keys.add(chord_id)
-            self._keys[chord_id] = None
+            self._keys |= dict.fromkeys((chord_id, root_key(chord_id)))
             if not chord.get("succeeded"):
                 self._want(end_task_id(chord_id, state) for state in (ChordState.SUCCEEDED, ChordState.FAILED))
 
