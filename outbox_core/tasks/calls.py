@@ -123,7 +123,7 @@ def _build(
             may_exist="task_id" in options,
             replaces=bool(options.get("replaced_task_nesting")),
             members=_members(tenant_id, task_id, options) if embedded else (),
-            place=place_of_call(task.app, task.name, task_id, options),
+            place=place_of_call(task.app, task.name, options),
             trace=dict(trace),
         )
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_event_id
 from outbox_core.effects.chords import END
-from outbox_core.effects.places import Place, stored_place
+from outbox_core.effects.places import Place, root_key, stored_place
 from outbox_core.tasks.plans import follow_ons, id_in, listed, membership, options_of, unfold
 from outbox_core.tasks.signatures import task_of
 from outbox_core.tasks.task import calling_task, current_attempt, is_durable
@@ -22,17 +22,17 @@ _NEAREST = 10
 """A chain's first call lists all later ids. The others repeat this many, and the last, in case that one expires."""
 
 
-def place_of_call(app: Any, name: str, task_id: str, options: Mapping[str, Any]) -> Place | None:
+def place_of_call(app: Any, name: str, options: Mapping[str, Any]) -> Place | None:
     """Return the place of a call, or None if it is in no canvas and no task made it."""
     if name == END or not any(map(options.get, _RELATING)):
         return None
-    return _place(app, task_id, options, follow_ons(options))
+    return _place(app, options, follow_ons(options))
 
 
 def place_of_message(app: Any, name: str, options: Mapping[str, Any]) -> Place:
     """Return the place of the call that publishes an ordinary task."""
     task_id = id_in(options)
-    return _place(app, task_id, options, follow_ons(options))._replace(publishes=[task_id, name])
+    return _place(app, options, follow_ons(options))._replace(publishes=[task_id, name])
 
 
 def place_of_chord(app: Any, chord_id: str, body: Signature) -> Place:
@@ -41,13 +41,14 @@ def place_of_chord(app: Any, chord_id: str, body: Signature) -> Place:
     caller = {"root_id": task.request.root_id or task.request.id, "parent_id": task.request.id} if task else {}
     if task and task.name == END:
         caller = {"root_id": options_of(body).get("root_id")}
-    place = _place(app, chord_id, {**options_of(body), **caller}, [body])
+    place = _place(app, {**options_of(body), **caller}, [body])
     group, position = membership(body, but=chord_id)
     group = "" if group == place.after else _valid(group)
     return place._replace(group=group, position=position, later=[chord_id, *place.later])
 
 
-def _place(app: Any, own_id: str, options: Mapping[str, Any], later: list[Signature]) -> Place:
+def _place(app: Any, options: Mapping[str, Any], later: list[Signature]) -> Place:
+    attempt = current_attempt.get()
     parent, after, continues = _origin(app, options)
     group, position = membership({"options": options}, but=after)
     on_error = _is_failing()
@@ -59,16 +60,17 @@ def _place(app: Any, own_id: str, options: Mapping[str, Any], later: list[Signat
         signatures = iter([*islice(signatures, _NEAREST), *islice(unfold(last), _NEAREST)])
     by_id = {id_in(options_of(signature)): signature for signature in signatures}
     by_id = {task_id: signature for task_id, signature in by_id.items() if is_event_id(task_id)}
-    root = _valid(id_in(options, "root_id"))
+    # What the end of a chord calls may not have the root of its members.
+    via_chord = [root_key(after)] if attempt and attempt.task.name == END else []
     return Place(
-        root=after if _is_builtin_root(root) else root,
+        root=_valid(id_in(options, "root_id")),
         parent=_valid(parent),
         after=_valid(after),
         group=_valid(group),
         position=position,
         on_error=on_error,
         ordinary=[task_id for task_id, signature in by_id.items() if _is_ordinary(app, signature)],
-        later=list(by_id),
+        later=[*via_chord, *by_id],
     )
 
 
@@ -88,12 +90,6 @@ def _origin(app: Any, options: Mapping[str, Any]) -> tuple[str, str, bool]:
     elif attempt.is_ending:
         return "", attempt.run.effect.event_id, bool(attempt.task.request.chain)
     return parent, "", False
-
-
-def _is_builtin_root(root_id: str) -> bool:
-    """A chord's error links inherit the root of the task that ends it, which is not part of the workflow."""
-    attempt = current_attempt.get()
-    return attempt is not None and attempt.task.name == END and attempt.task.request.root_id == root_id
 
 
 def _is_failing() -> bool:
