@@ -55,7 +55,7 @@ def test_signal_refuses_bad_input_and_writes_nothing(flows, cli):
     assert "the signal's value" in cli("signal", result.id, "go", "NaN", code=2)
     assert "a signal's name" in cli("signal", result.id, "", code=2)
     assert "there is no task" in cli("signal", "absent", "go", code=1)
-    assert "there is no task" in cli("signal", result.id, "go", "--tenant", "other", code=1)
+    assert "tenant other has no task" in cli("signal", result.id, "go", "--tenant", "other", code=1)
     assert "signals" not in flows.row(result)
 
 
