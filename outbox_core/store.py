@@ -32,7 +32,7 @@ MAX_SUBSCRIPTIONS = 50
 FINISHED_AT = {State.FAILED: "updated_at", State.DONE: "done_at"}
 """Finished effects are listed by these fields, newest first. The others are listed by `not_before`, oldest first."""
 
-OWNED = {"subscriptions": "trigger_subscriptions", "consumers": "lifecycle_consumer_cursors"}
+OWNED = {"subscriptions": "trigger_subscriptions", "consumers": "lifecycle_consumer_cursors", "schedules": "schedules"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

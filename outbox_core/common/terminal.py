@@ -12,7 +12,7 @@ from outbox_core.common.redaction import redact
 from outbox_core.errors import AccessDeniedError, ConfigurationError, InvalidInputError, OutboxError, TransientError
 
 # Control characters, except newline and tab, and those that reorder text.
-_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]")
 
 
 def printable(text: str) -> str:

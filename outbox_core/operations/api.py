@@ -61,7 +61,7 @@ class OperatorMethods(Wiring):
         return with_consumers(first, others[0]) if others else first
 
     def tenants(self, *, having: str | None = None, after: str = "") -> Iterator[str]:
-        """Yield the tenants with events or tasks in order, or those `having` "subscriptions" or "consumers"."""
+        """Yield the tenants with events or tasks in order, or those `having` subscriptions, consumers or schedules."""
         from outbox_core.store import OWNED
 
         if having not in (None, *OWNED):
