@@ -9,11 +9,16 @@ from flower.app import rewrite_handler
 from tornado.template import Loader, Template
 from tornado.web import url
 
-from outbox_core.flower import actions, pages
+from outbox_core.flower import actions, pages, task_pages
 from outbox_core.flower.base import Background, StaticPage
 
 _ROUTES = {
-    "": pages.OverviewPage,
+    "": task_pages.SummaryPage,
+    "/tasks": task_pages.TasksPage,
+    "/task": task_pages.TaskPage,
+    "/workers": task_pages.WorkersPage,
+    "/schedules": task_pages.SchedulesPage,
+    "/events": pages.OverviewPage,
     "/effects": pages.EffectsPage,
     "/effect": pages.EffectPage,
     "/dead": pages.DeadLettersPage,

@@ -6,7 +6,7 @@ import secrets
 from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import TASKS, split_key
 from outbox_core.common.limits import DEFAULT_RATE
@@ -15,12 +15,14 @@ from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.errors import InvalidInputError
 from outbox_core.flower.base import Job, Page
 from outbox_core.flower.pages import DEAD_FILTERS
+from outbox_core.flower.task_pages import TASK_FILTERS
 from outbox_core.handlers import registry
 from outbox_core.tasks.display import is_suspended
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+_PREVIEW: dict[str, Any] = {"by": "preview", "why": "preview", "dry_run": True}
 _CONSEQUENCES = {
     "replay": "Replayed work runs again, with a fresh set of attempts. A task keeps its finished steps.",
     "discard": "Discarded work never runs. This cannot be undone.",
@@ -31,14 +33,40 @@ _CONSEQUENCES = {
 }
 
 
+class _TaskChange(NamedTuple):
+    caption: str
+    done: str
+    consequence: str
+
+
+_TASK_CHANGES = {
+    "retry": _TaskChange("Retry", "retried", "Failed tasks run again, with their retries reset."),
+    "run": _TaskChange("Run now", "made due", "Scheduled and retrying tasks become due. Pauses and limits still apply."),
+    "cancel": _TaskChange(
+        "Cancel",
+        "cancelled",
+        "Tasks that are not running are revoked with the rest of their chains, and failed ones are discarded. "
+        "This cannot be undone.",
+    ),
+    "terminate": _TaskChange(
+        "Terminate", "terminated", "Running tasks are interrupted and do not run again. This cannot be undone."
+    ),
+}
+
+
 @dataclass(frozen=True, slots=True)
 class _Action:
-    """`run` takes the job, `by` and `why`, and returns a summary. `back` is the page that shows the result."""
+    """`run` takes the job, `by` and `why`, and returns a summary. `back` is the page that shows the result.
+
+    An action on many items has a `preview` that counts them. Its `until` is posted as the parameter `bound`.
+    """
 
     title: str
     target: dict[str, Any]
     back: str
     run: Callable[..., str]
+    preview: Callable[[], SettleReport] | None = None
+    bound: str = ""
 
 
 class ActionPage(Page):
@@ -48,16 +76,32 @@ class ActionPage(Page):
 
     def _variables(self) -> dict[str, Any]:
         action = self._action()
-        verb, _, bulk = self.given("do").partition("-")
-        preview = None
-        if bulk:
-            dry_run = partial(
-                self.outbox.dead_letters(**action.target).replay, by="preview", why="preview", dry_run=True
-            )
-            preview = self.background.count(("preview", *action.target.items()), dry_run)
-        variables = {"action": action, "verb": verb, "bulk": bulk, "preview": preview, "rate": DEFAULT_RATE}
-        variables["about"] = self._about(action.target)
-        return {**variables, "consequence": _CONSEQUENCES[verb], "refresh": int(bool(bulk) and preview is None)}
+        verb, _, scope = self.given("do").partition("-")
+        preview = self.count(("preview", self.request.query), action.preview) if action.preview else None
+        if scope == "tasks":
+            caption, _, consequence = _TASK_CHANGES[verb]
+            caption = "Cancel the task" + "s" * ("id" not in action.target) if verb == "cancel" else caption
+            about = self._about_task(action.target)
+        else:
+            caption = "Cancel the effect" if verb == "cancel" else verb.title()
+            consequence = _CONSEQUENCES[verb]
+            about = self._about(action.target)
+        return {
+            "action": action,
+            "verb": verb,
+            "caption": caption,
+            "consequence": consequence,
+            "about": about,
+            "preview": preview,
+            "rate": DEFAULT_RATE,
+            "refresh": int(action.preview is not None and preview is None),
+        }
+
+    def _about_task(self, target: dict[str, Any]) -> dict[str, object]:
+        if "id" not in target:
+            return {}
+        task = self.outbox.task(target["id"], target.get("tenant")).task
+        return {"task": f"{task.name}({task.arguments})", "state": task.state}
 
     def _about(self, target: dict[str, Any]) -> dict[str, object]:
         """Describe the target, so that the operator can check that it is the intended one."""
@@ -80,8 +124,8 @@ class ActionPage(Page):
     def _start(self) -> str:
         action = self._action()
         request = operator_request(self.operator, self.given("why"), secrets.token_hex(8))
-        if self.given("do").endswith("-all") and "until" not in action.target:
-            raise InvalidInputError("until: is required, so that failures after the preview are left alone")
+        if action.bound and not self.filters(action.bound):
+            raise InvalidInputError(f"{action.bound}: is required, so that work after the preview is left alone")
         job = Job(action.title, action.back, self._number("total", 0))
         self.background.start(request.operation, job, partial(action.run, job, by=request.by, why=request.why))
         return request.operation
@@ -90,6 +134,8 @@ class ActionPage(Page):
         match verb := self.given("do"):
             case "replay-all" | "discard-all":
                 return self._settle_all(verb.removesuffix("-all"))
+            case "retry-tasks" | "run-tasks" | "cancel-tasks" | "terminate-tasks":
+                return self._change_tasks(verb.removesuffix("-tasks"))
             case "replay" | "discard" | "cancel" | "run":
                 item = self.given("id")
                 back = self.link("delivery" if delivery_of(item) else "effect", id=item)
@@ -99,20 +145,37 @@ class ActionPage(Page):
                 scope = Scope(PauseKind(self.given("kind")), self.given("tenant"), self.given("name"))
                 target = self.filters("kind", "tenant", "name")
                 run = partial(self._set_paused, verb, scope)
-                return _Action(f"{verb.title()} {scope}", target, self.link("pauses"), run)
+                return _Action(f"{verb.title()} {self.scope_text(scope)}", target, self.link("pauses"), run)
             case _:
                 raise InvalidInputError(f"do: {verb!r:.40} is not an action, or its kind is missing")
 
     def _settle_all(self, verb: str) -> _Action:
         filters = self.filters(*DEAD_FILTERS)
         rate = require_rate(self._number("rate", DEFAULT_RATE))
-        settle = getattr(self.outbox.dead_letters(**filters), verb)
+        letters = self.outbox.dead_letters(**filters)
+        settle = getattr(letters, verb)
 
         def run(job: Job, **request: str) -> str:
             job.report = settle(**request, rate=rate, progress=partial(setattr, job, "report"), stopping=job.stopping)
-            return _summary(verb, job.report)
+            return _summary(f"{verb}ed", job.report)
 
-        return _Action(f"{verb.title()} dead letters", filters, self.link("dead"), run)
+        preview = partial(letters.replay, **_PREVIEW)
+        return _Action(f"{verb.title()} dead letters", filters, self.link("dead"), run, preview, "until")
+
+    def _change_tasks(self, verb: str) -> _Action:
+        filters = self.filters("id", *TASK_FILTERS)
+        change: Callable[..., SettleReport] = partial(self.find_tasks(filters).change, verb)
+        options = {"rate": require_rate(self._number("rate", DEFAULT_RATE)), **self.filters("as_of")}
+        options["from_start"] = verb == "retry" and bool(self.given("from_start"))
+
+        def run(job: Job, **request: str) -> str:
+            job.report = change(**request, **options, progress=partial(setattr, job, "report"), stopping=job.stopping)
+            return _summary(_TASK_CHANGES[verb].done, job.report, taken="no longer in that state")
+
+        noun = "a task" if "id" in filters else "tasks"
+        title = f"{verb.title()} {noun}{' now' if verb == 'run' else ''}"
+        back = self.link("task" if "id" in filters else "tasks", **filters)
+        return _Action(title, filters, back, run, partial(change, **_PREVIEW), "as_of")
 
     def _change_one(self, verb: str, item: str, job: Job, **request: str) -> str:
         if verb == "run":
@@ -124,7 +187,7 @@ class ActionPage(Page):
                 self.capp.backend.mark_as_revoked(split_key(item)[2], "cancelled")
             return "Cancelled."
         job.report = getattr(self.outbox, f"{verb}_letters")(item, **request)
-        return _summary(verb, job.report)
+        return _summary(f"{verb}ed", job.report)
 
     def _run_now(self, item: str, **request: str) -> str:
         if self.outbox.run_now(item, **request):
@@ -145,9 +208,9 @@ class ActionPage(Page):
             raise InvalidInputError(f"{name}: {self.given(name)!r:.40} must be a whole number") from None
 
 
-def _summary(verb: str, report: SettleReport) -> str:
-    others = {"already settled": report.taken, "failed": report.failed}
-    counts = [f"{report.settled:,} {verb}ed", *(f"{count:,} {what}" for what, count in others.items() if count)]
+def _summary(done: str, report: SettleReport, taken: str = "already settled") -> str:
+    others = {taken: report.taken, "failed": report.failed}
+    counts = [f"{report.settled:,} {done}", *(f"{count:,} {what}" for what, count in others.items() if count)]
     return f"{'' if report.ended else 'Stopped: '}{', '.join(counts)}."
 
 

@@ -8,9 +8,11 @@ import threading
 import time
 from base64 import b64decode
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from http import HTTPStatus
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
@@ -18,18 +20,25 @@ from urllib.parse import urlencode
 from flower.views import BaseHandler
 from tornado.web import HTTPError, RequestHandler, authenticated
 
+from outbox_core.common.limits import parse_duration
 from outbox_core.common.terminal import login
 from outbox_core.effects.dead_letters import SettleReport
+from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.errors import DefinitiveError, InvalidInputError, OutboxError
 from outbox_core.flower import display
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
+    from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 
+    from outbox_core.operations.tasks.query import TaskQuery
     from outbox_core.outbox import Outbox
 
 
+ROWS = 50
+
 _WAIT_S = 0.5
+"""How long after its start a request may still wait for counts."""
+
 _FRESH_S = 2.0
 _STALE_S = 60.0
 _COST_FACTOR = 10
@@ -75,11 +84,11 @@ class Background:
     def __init__(self) -> None:
         self.pages = ThreadPoolExecutor(8, "outbox-pages")
         self.jobs: dict[str, Job] = {}
-        self._counting = ThreadPoolExecutor(3, "outbox-counts")
+        self._counting = ThreadPoolExecutor(8, "outbox-counts")
         self._counts: dict[Hashable, _Count] = {}
         self._lock = threading.Lock()
 
-    def count(self, key: Hashable, read: Callable[[], object]) -> Any:
+    def count(self, key: Hashable, read: Callable[[], object], wait_s: float) -> Any:
         """Return a recent result of `read`, or raise its error. Returns None while the first read is in progress."""
         with self._lock:
             now = time.monotonic()
@@ -91,7 +100,7 @@ class Background:
             self._counts[key] = count
             if len(self._counts) > _MAX_KEPT:
                 del self._counts[next(iter(self._counts))]
-        usable = count.latest if wait([count.latest], _WAIT_S).done else count.previous
+        usable = count.latest if wait([count.latest], wait_s).done else count.previous
         return None if usable is None else usable.result()
 
     def start(self, job_id: str, job: Job, work: Callable[[], str]) -> None:
@@ -130,6 +139,8 @@ class Page(BaseHandler):
     """A page whose `_variables` runs in a thread and returns the variables of its template."""
 
     template = section = ""
+    has_events = False
+    """Whether the deployment has subscriptions or consumers."""
 
     @property
     def outbox(self) -> Outbox:
@@ -142,6 +153,15 @@ class Page(BaseHandler):
         """The tab's shared state."""
         background: Background = self.application.outbox_tab
         return background
+
+    @property
+    def auto_refresh(self) -> int:
+        """The seconds between reloads of a live page, or 0 if Flower's option forbids them."""
+        return 3 if self.application.options.auto_refresh else 0
+
+    def count(self, key: Hashable, read: Callable[[], object]) -> Any:
+        """Return a recent result of a slow read, or None if there is none when the request's time to wait is used up."""
+        return self.background.count(key, read, max(0, _WAIT_S - self.request.request_time()))
 
     def set_default_headers(self) -> None:
         """Replace Flower's headers, which can allow any origin to read a response."""
@@ -175,14 +195,27 @@ class Page(BaseHandler):
         return f"{login()} (outbox dev)".strip() if local and os.environ.get("OUTBOX_DEV_FLOWER") else ""
 
     def _variables(self) -> dict[str, Any]:
-        """Return the template's variables."""
+        """Return the template's variables, or a URL under "redirect"."""
         raise NotImplementedError
 
     async def get(self) -> None:
         """Render the page."""
-        variables = await self.in_thread(self._variables)
-        if variables is not None:
+        variables = await self.in_thread(self._read)
+        if variables is None:
+            return
+        if "redirect" in variables:
+            self.redirect(variables["redirect"])
+        else:
             self.render(f"outbox_{self.template}.html", **variables)
+
+    def _read(self) -> dict[str, Any]:
+        self.has_events = not self.outbox.settings.uses_mongo
+        with suppress(OutboxError):  # A page that needs the database reports the error itself.
+            self.has_events = self.has_events or bool(self.count("events", self._find_events))
+        return self._variables()
+
+    def _find_events(self) -> bool:
+        return any(next(self.outbox.tenants(having=kind), "") for kind in ("subscriptions", "consumers"))
 
     async def in_thread(self, function: Callable[[], Any]) -> Any:
         """Return the function's result, or render its error and return None."""
@@ -206,6 +239,7 @@ class Page(BaseHandler):
     def get_template_namespace(self) -> dict[str, Any]:
         """Add the helpers of the tab's templates. `refresh` is in seconds."""
         helpers = {"link": self.link, "given": self.given, "show": display, "as_text": display.as_text, "refresh": 0}
+        helpers |= {"when": display.when, "task_link": self.task_link}
         return {**super().get_template_namespace(), **helpers}
 
     def link(self, page: str = "", /, **query: object) -> str:
@@ -215,20 +249,70 @@ class Page(BaseHandler):
         url = f"{self.reverse_url('main')}{path}"
         return f"{url}?{encoded}" if encoded else url
 
+    def task_link(self, task_id: str, tenant_id: str) -> str:
+        """Return the URL of a task's page."""
+        return self.link("task", id=task_id, tenant=tenant_id)
+
+    def queue_name(self, queue: str) -> str:
+        """Return Celery's name for a stored queue."""
+        return queue or str(self.capp.conf.task_default_queue)
+
+    def scope_text(self, scope: Scope) -> str:
+        """Describe what a pause applies to. A task is paused as a bot with its name."""
+        is_task = scope.kind is PauseKind.BOT and scope.name in self.capp.tasks
+        return str(scope).replace("bot", "task", 1) if is_task else str(scope)
+
+    def find_tasks(self, filters: Mapping[str, Any]) -> TaskQuery:
+        """Select tasks by a page's parameters, in which the default queue has its name."""
+        terms = dict(filters)
+        task_ids = [terms.pop("id")] if "id" in terms else []
+        if terms.get("queue") == self.queue_name(""):
+            terms["queue"] = ""
+        return self.outbox.find_tasks(*task_ids, **terms)
+
     def given(self, name: str) -> str:
         """Return a parameter, or "". Flower's `get_argument` would escape it."""
         return str(RequestHandler.get_argument(self, name, ""))
 
     def filters(self, *names: str) -> dict[str, Any]:
-        """Return the parameters that are not empty. `since` and `until` are times, in UTC unless they say otherwise."""
+        """Return the parameters that are not empty, with `since`, `until` and `as_of` as times."""
         found: dict[str, Any] = {name: text for name in names if (text := self.given(name))}
-        for name in found.keys() & {"since", "until"}:
-            try:
-                moment = datetime.fromisoformat(found[name])
-            except ValueError:
-                raise InvalidInputError(f"{name}: {found[name]!r:.40} is not a time such as 2030-01-31T09:00") from None
-            found[name] = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
-        return found
+        return found | {name: _time(name, found[name]) for name in found.keys() & {"since", "until", "as_of"}}
+
+
+def _time(name: str, text: str) -> datetime:
+    """Parse a time, which is in UTC unless it says otherwise, or a duration before now."""
+    with suppress(ValueError):
+        moment = datetime.fromisoformat(text)
+        return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
+    with suppress(ValueError):
+        return datetime.now(UTC) - parse_duration(text)
+    raise InvalidInputError(f"{name}: {text!r:.40} is not a time such as 2030-01-31T09:00, or a duration such as 2h")
+
+
+class PerTenantPage(Page):
+    """A list of what tenants own. `template` is a kind that `Outbox.tenants` takes as `having`."""
+
+    def listing(self, rows_of: Callable[[str], Iterable[tuple[str, Any]]]) -> dict[str, Any]:
+        """Return a page of each tenant's named rows, in order. Tenants are read only as the page needs them."""
+        first, _, last_name = self.given("after").partition("|")
+
+        def tenants() -> Iterator[str]:
+            if self.given("tenant"):
+                yield self.given("tenant")
+                return
+            if first:
+                yield first
+            yield from self.outbox.tenants(having=self.template, after=first)
+
+        found = (
+            (f"{tenant}|{name}", row)
+            for tenant in tenants()
+            for name, row in sorted(rows_of(tenant), key=lambda named: named[0])
+            if (tenant, name) > (first, last_name)
+        )
+        rows = list(islice(found, ROWS + 1))
+        return {"rows": [row for _, row in rows[:ROWS]], "after": rows[-2][0] if len(rows) > ROWS else ""}
 
 
 class StaticPage(Page):

@@ -4,28 +4,44 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from tornado.escape import xhtml_escape
 
 from outbox_core.common.redaction import redact, redact_value
+from outbox_core.common.terminal import printable
 from outbox_core.store import FINISHED_AT
 from outbox_core.tasks.display import is_suspended, waits_forever
+from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from outbox_core.events.subscriptions import Subscription
+    from outbox_core.operations.explain.model import AttemptSummary
+    from outbox_core.operations.tasks.model import StoredTask
 
 _MAX_PAYLOAD_CHARS = 20_000
+_PRECISE_BELOW = 10
 _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60))
 _COLORS = {"done": "success", "failed": "danger", "claimed": "info", "paused": "warning", "blocked": "warning"}
+_COLORS |= {"succeeded": "success", "running": "info", "retrying": "warning"}
+_RUN_ENDS = {
+    "in hand": "running",
+    "done": "succeeded",
+    "fail": "failed",
+    "retry": "failed, to be retried",
+    "retry_task": "asked for a retry",
+    "reclaim": "its worker was lost",
+    "park_hung": "not run, because its worker was lost too often",
+    "park_malformed": "not run, because the stored call is damaged",
+}
 
 
 def as_text(value: bytes) -> str:
-    """Redact and escape the value of every template expression."""
-    return xhtml_escape(redact(value.decode()))
+    """Redact and escape the value of every template expression, including characters that reorder text."""
+    return xhtml_escape(printable(redact(value.decode())))
 
 
 def short(value: object, limit: int = 160) -> str:
@@ -44,10 +60,21 @@ def time(value: object) -> str:
     return f"{value:%Y-%m-%d %H:%M:%S}" if isinstance(value, datetime) else "—"
 
 
+def when(value: object) -> str:
+    """Return a `<time>` element with a time relative to now, and the exact time as its title."""
+    if not isinstance(value, datetime):
+        return "—"
+    moment = value if value.tzinfo else value.replace(tzinfo=UTC)
+    distance = moment - datetime.now(UTC)
+    text = f"in {age(distance)}" if distance > timedelta(0) else f"{age(-distance)} ago"
+    text = "now" if abs(distance) < timedelta(seconds=1) else text
+    return f'<time datetime="{moment.isoformat(timespec="seconds")}" title="{time(moment)} UTC">{text}</time>'
+
+
 def listed_time(effect: Mapping[str, Any]) -> str:
-    """Format the time at which an effect finished, or is due."""
+    """Return the markup of the time at which an effect finished, or is due."""
     field = next((field for state, field in FINISHED_AT.items() if state == effect.get("state")), "not_before")
-    return "no timeout" if field == "not_before" and waits_forever(effect) else time(effect.get(field))
+    return "no timeout" if field == "not_before" and waits_forever(effect) else when(effect.get(field))
 
 
 def waits_for(effect: Mapping[str, Any]) -> str:
@@ -61,6 +88,35 @@ def age(value: timedelta | None) -> str:
         return "—"
     unit, size = next(((unit, size) for unit, size in _UNITS if value.total_seconds() >= 2 * size), ("s", 1))
     return f"{value.total_seconds() / size:.0f} {unit}"
+
+
+def duration(value: timedelta | float | None) -> str:
+    """Format a measured time, which may be short, from a timedelta or seconds."""
+    if value is None:
+        return "—"
+    seconds = max(0, value.total_seconds() if isinstance(value, timedelta) else value)
+    if seconds < 1:
+        return f"{1_000 * seconds:.0f} ms"
+    return f"{seconds:.1f} s" if seconds < _PRECISE_BELOW else age(timedelta(seconds=seconds))
+
+
+def rate(per_minute: float) -> str:
+    """Format a rate with two significant digits or more."""
+    return number(per_minute) if per_minute >= _PRECISE_BELOW else f"{per_minute:.2g}"
+
+
+def latest_time(task: StoredTask) -> tuple[str, datetime | None]:
+    """Return the time that matters in a task's state, with its caption."""
+    if task.finished_at:
+        return "ended", task.finished_at
+    if task.state is TaskState.RUNNING:
+        return "started", task.started_at
+    return ("due", task.due_at) if task.due_at else ("sent", task.created_at)
+
+
+def run_end(attempt: AttemptSummary) -> str:
+    """Say in Celery's words how a task's run ended."""
+    return _RUN_ENDS.get(attempt.ended, attempt.text)
 
 
 def number(value: object) -> str:

@@ -1,4 +1,4 @@
-"""The tab's read-only pages."""
+"""The tab's read-only pages about events, and the pauses."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from datetime import timedelta
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import split_key
+from outbox_core.common.ids import TASKS, split_key
 from outbox_core.common.limits import TICK_SHARE
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import EffectNotFoundError, LetterNotFoundError
-from outbox_core.flower.base import Page
-from outbox_core.tasks.display import for_display, read_message
+from outbox_core.flower.base import ROWS, Page, PerTenantPage
+from outbox_core.flower.task_pages import TaskPage
 from outbox_core.telemetry.meters import REST
 
 if TYPE_CHECKING:
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from outbox_core.telemetry.metrics import Activity, Overview
 
 DEAD_FILTERS = ("tenant", "kind", "bot", "consumer", "error_class", "since", "until")
-_ROWS = 50
-_STEPS = 200
 _TOP = 10
 _BARS = 60
 
@@ -34,19 +32,13 @@ _BARS = 60
 class OverviewPage(Page):
     """The state of the whole deployment."""
 
-    template = section = "overview"
-
-    async def get(self) -> None:
-        """Show the consumers instead if the deployment has nothing else."""
-        if self.outbox.settings.uses_mongo:
-            await super().get()
-        else:
-            self.redirect(self.link("consumers"))
+    template = "overview"
+    section = "events"
 
     def _variables(self) -> dict[str, Any]:
         activity = self.outbox.activity()
         limits = self.outbox.settings.limits
-        overview: Overview | None = self.background.count("overview", self.outbox.overview)
+        overview: Overview | None = self.count("overview", self.outbox.overview)
         if overview is None:
             return {"overview": None, "refresh": 1}
         totals = Counter[str]()
@@ -68,7 +60,7 @@ class OverviewPage(Page):
             "hours": hours,
             "bars": _bars(activity, max([overview.now, *(period.minute for period in activity[-1:])]), hours),
             "failures": sorted(failures.values(), reverse=True)[:_TOP],
-            "refresh": 3 if self.application.options.auto_refresh else 0,
+            "refresh": self.auto_refresh,
         }
 
 
@@ -93,25 +85,28 @@ class EffectsPage(Page):
         variables = {"state": state, "states": list(State), "filters": filters}
         if wanted := self.given("id"):
             return {**variables, "rows": self.outbox.find_effects(wanted, filters.get("tenant")), "page": None}
-        page = self.outbox.effects(state, after=self.given("after"), limit=_ROWS, **filters)
+        page = self.outbox.effects(state, after=self.given("after"), limit=ROWS, **filters)
         return {**variables, "rows": page.rows, "page": page}
 
 
-class EffectPage(Page):
-    """One effect, from its event to its last attempt."""
+class EffectPage(TaskPage):
+    """One effect, from its event to its last attempt. The effect of a task is shown as that task."""
 
     template = "effect"
     section = "effects"
 
     def _variables(self) -> dict[str, Any]:
         effect_id = self.given("id")
+        match split_key(effect_id):
+            case [tenant, kind, task_id] if kind == TASKS:
+                self.template = TaskPage.template
+                self.section = TaskPage.section
+                return self.task_variables(task_id, tenant)
         effect: dict[str, Any] = {}
         with suppress(EffectNotFoundError):  # Its run record may remain.
-            effect.update(for_display(self.outbox.effect(effect_id)))
+            effect.update(self.outbox.effect(effect_id))
         explanation: Any = self.outbox.explain(split_key(effect_id)[0], effect=effect_id, data=True)
-        if "message" in effect:
-            arguments: object = {name: read_message(effect["message"]).get(name) for name in ("args", "kwargs")}
-        elif effect.get("run"):
+        if effect.get("run"):
             arguments = effect["run"].get("args")
         else:
             subscriptions = self.outbox.subscriptions(explanation.tenant_id)
@@ -123,7 +118,6 @@ class EffectPage(Page):
             "explanation": explanation,
             "arguments": arguments,
             "queue": queue,
-            "shown": _STEPS,
             "refresh": refresh,
         }
 
@@ -136,8 +130,8 @@ class DeadLettersPage(Page):
     def _variables(self) -> dict[str, Any]:
         filters = self.filters(*DEAD_FILTERS)
         letters = self.outbox.dead_letters(**filters)
-        page = letters.page(after=self.given("after"), limit=_ROWS)
-        counted = self.background.count(("dead", *filters.items()), letters.count)
+        page = letters.page(after=self.given("after"), limit=ROWS)
+        counted = self.count(("dead", *map(self.given, DEAD_FILTERS)), letters.count)
         groups: Counter[LetterGroup] = Counter()
         for of_tenant in (counted or {}).values():
             groups.update(of_tenant)
@@ -157,30 +151,7 @@ class DeliveryPage(Page):
         return {"whole": whole}
 
 
-class _PerTenantPage(Page):
-    def listing(self, rows_of: Callable[[str], Iterable[tuple[str, Any]]]) -> dict[str, Any]:
-        """Return a page of each tenant's named rows, in order. Tenants are read only as the page needs them."""
-        first, _, last_name = self.given("after").partition("|")
-
-        def tenants() -> Iterator[str]:
-            if self.given("tenant"):
-                yield self.given("tenant")
-                return
-            if first:
-                yield first
-            yield from self.outbox.tenants(having=self.template, after=first)
-
-        found = (
-            (f"{tenant}|{name}", row)
-            for tenant in tenants()
-            for name, row in sorted(rows_of(tenant), key=lambda named: named[0])
-            if (tenant, name) > (first, last_name)
-        )
-        rows = list(islice(found, _ROWS + 1))
-        return {"rows": [row for _, row in rows[:_ROWS]], "after": rows[-2][0] if len(rows) > _ROWS else ""}
-
-
-class SubscriptionsPage(_PerTenantPage):
+class SubscriptionsPage(PerTenantPage):
     """Subscriptions and whether they are paused."""
 
     template = section = "subscriptions"
@@ -191,7 +162,7 @@ class SubscriptionsPage(_PerTenantPage):
         return {**listing, "paused": paused}
 
 
-class ConsumersPage(_PerTenantPage):
+class ConsumersPage(PerTenantPage):
     """Lifecycle consumers and their lag."""
 
     template = section = "consumers"
@@ -212,4 +183,4 @@ class PausesPage(Page):
 
     def _variables(self) -> dict[str, Any]:
         pauses = [pause for pause in self.outbox.paused() if pause.scope.key > self.given("after")]
-        return {"pauses": pauses[:_ROWS], "after": pauses[_ROWS - 1].scope.key if len(pauses) > _ROWS else ""}
+        return {"pauses": pauses[:ROWS], "after": pauses[ROWS - 1].scope.key if len(pauses) > ROWS else ""}

@@ -1,0 +1,196 @@
+"""The tab's read-only pages about tasks, workers and schedules."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from difflib import get_close_matches
+from functools import partial
+from itertools import islice
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import is_event_id
+from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.flower.base import ROWS, Page, PerTenantPage
+from outbox_core.flower.beat import beat_entries
+from outbox_core.flower.timeline import Timeline
+from outbox_core.tasks.states import TaskState
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
+
+TASK_FILTERS = ("tenant", "name", "state", "queue", "since", "until", "search")
+COUNTED = ("waiting", "scheduled", "running", "retrying", "suspended", "paused", "failed")
+_COLUMNS = (*COUNTED, "rate", "wait_p50", "wait_p95", "run_p50", "run_p95")
+_TOP = 6
+_STEPS = 200
+
+
+class _FiguresPage(Page):
+    def summary(self, hours: int = 1) -> TaskSummary | None:
+        """Return the figures of the chosen tenant or of all, or None while they are counted."""
+        tenant = self.given("tenant") or None
+        read = partial(self.outbox.task_summary, minutes=60 * hours, tenant=tenant)
+        summary: TaskSummary | None = self.count(("summary", hours, tenant), read)
+        return summary
+
+    def has_tenants(self) -> bool:
+        """Return whether any tenant but the default one is in use."""
+        found = self.count("tenants", lambda: set(islice(self.outbox.tenants(), 2)) - {DEFAULT_TENANT})
+        return bool(found or self.given("tenant"))
+
+
+class SummaryPage(_FiguresPage):
+    """The figures of each task and queue, what is running, and the latest failures."""
+
+    template = section = "summary"
+
+    async def get(self) -> None:
+        """Show the consumers instead if the deployment has nothing else."""
+        if self.outbox.settings.uses_mongo:
+            await super().get()
+        else:
+            self.redirect(self.link("consumers"))
+
+    def _variables(self) -> dict[str, Any]:
+        hours = 24 if self.given("hours") == "24" else 1
+        tasks = partial(self.outbox.find_tasks, **self.filters("tenant"))
+        workers = [worker for worker in self.outbox.workers() if worker.alive]
+        running = tasks(state=TaskState.RUNNING).page(limit=_TOP).tasks
+        failed = tasks(state=TaskState.FAILED).page(limit=_TOP).tasks
+        summary = self.summary(hours)
+        if summary is None:
+            return {"summary": None, "refresh": 1}
+        served = {queue for worker in workers for queue in worker.queues}
+        defaults = {worker.default_queue for worker in workers if worker.default_queue in worker.queues}
+        served |= {""} if defaults else set()
+        return {
+            "summary": summary,
+            "hours": hours,
+            "counted": COUNTED,
+            "tables": {"name": self._sorted(summary.by_name), "queue": self._sorted(summary.by_queue)},
+            "shown": None if self.given("all") else ROWS,
+            "workers": workers,
+            "unserved": [queue for queue in summary.by_queue if queue.waiting and queue.key not in served],
+            "running": running,
+            "failed": failed,
+            "has_tenants": self.has_tenants(),
+            "overview": self.count("overview", self.outbox.overview),
+            "refresh": self.auto_refresh,
+        }
+
+    def _sorted(self, rows: Sequence[TaskFigures]) -> list[TaskFigures]:
+        """Sort by the chosen column, or put the failing and backed-up rows first."""
+        by_key = sorted(rows, key=attrgetter("key"))
+        if (column := self.given("sort")) in _COLUMNS:
+            return sorted(by_key, key=lambda row: -(getattr(row, column) or 0))
+        return sorted(by_key, key=lambda row: (-row.failed - row.retrying, -row.waiting, -row.rate))
+
+
+class TasksPage(_FiguresPage):
+    """The tasks that match a filter."""
+
+    template = section = "tasks"
+
+    def _variables(self) -> dict[str, Any]:
+        filters = self.filters(*TASK_FILTERS)
+        page = self.find_tasks(filters).page(after=self.given("after"), limit=ROWS)
+        search = self.given("search")
+        is_id = is_event_id(search) and not self.given("after") and self._is_task_id(search, thorough=not page.tasks)
+        if is_id and filters.keys() <= {"search", "tenant"} and all(task.task_id == search for task in page.tasks):
+            return {"redirect": self.link("task", id=search, **self.filters("tenant"))}
+        summary = self.summary()
+        names = {row.key for row in summary.by_name} if summary else set()
+        return {
+            "filters": filters,
+            "page": page,
+            "states": list(TaskState),
+            "counted": COUNTED,
+            "is_id": is_id,
+            "counts": self._counts(summary, filters),
+            "names": sorted(names),
+            "queues": sorted(self.queue_name(row.key) for row in summary.by_queue) if summary else [],
+            "suggestions": [] if page.tasks else self._suggestions(names),
+            "has_tenants": self.has_tenants(),
+            "refresh": 0 if search or self.given("after") else self.auto_refresh,
+        }
+
+    def _is_task_id(self, text: str, *, thorough: bool) -> bool:
+        """Return whether one task has this id or, if `thorough`, a workflow has it."""
+        tenant = self.given("tenant") or None
+        found = self.outbox.find_tasks(text, tenant=tenant).page(limit=2).tasks
+        if found or not thorough:
+            return len(found) == 1
+        with suppress(InvalidInputError):
+            return self.outbox.workflow(text, tenant) is not None
+        return False
+
+    def _counts(self, summary: TaskSummary | None, filters: dict[str, Any]) -> TaskFigures | None:
+        """Return the figures that count exactly what the filter selects, if there are any."""
+        terms = filters.keys() - {"state", "tenant"}
+        if summary is None or not summary.exact:
+            return None
+        if terms == {"name"}:
+            return next((row for row in summary.by_name if row.key == filters["name"]), None)
+        if terms == {"queue"}:
+            return next((row for row in summary.by_queue if self.queue_name(row.key) == filters["queue"]), None)
+        return None if terms else summary.total
+
+    def _suggestions(self, counted: set[str]) -> list[str]:
+        name = self.given("name")
+        if not name:
+            return []
+        names = {*counted, *self.capp.tasks, *(self.count("names", self.outbox.task_names) or ())}
+        if name in names:
+            return []
+        return sorted(one for one in names if one.endswith(f".{name}"))[:3] or get_close_matches(name, names, cutoff=0.75)
+
+
+class TaskPage(Page):
+    """One task and the workflow around it. The task itself may not be stored yet."""
+
+    template = "task"
+    section = "tasks"
+
+    def _variables(self) -> dict[str, Any]:
+        return self.task_variables(self.given("id"), self.given("tenant") or None)
+
+    def task_variables(self, task_id: str, tenant: str | None) -> dict[str, Any]:
+        """Return the variables of the task template. Raises EffectNotFoundError if nothing has this id."""
+        workflow = self.outbox.workflow(task_id, tenant)
+        try:
+            detail = self.outbox.task(task_id, tenant)
+        except EffectNotFoundError:
+            if workflow is None:
+                raise
+            detail = None
+        states = {node.state for node in workflow.nodes} if workflow else set()
+        states |= {detail.task.state} if detail else set()
+        unfinished = states & {*COUNTED} - {TaskState.FAILED}
+        timeline = workflow and Timeline([node.task for node in workflow.nodes if node.task], workflow.now)
+        variables = {"task_id": task_id, "detail": detail, "workflow": workflow, "timeline": timeline}
+        return {**variables, "shown": _STEPS, "refresh": 2 if unfinished else 0}
+
+
+class WorkersPage(Page):
+    """The workers that have reported to the database."""
+
+    template = section = "workers"
+
+    def _variables(self) -> dict[str, Any]:
+        workers = sorted(self.outbox.workers(), key=lambda worker: (not worker.alive, worker.name))
+        running = self.outbox.find_tasks(state=TaskState.RUNNING).page(after=self.given("after"), limit=ROWS)
+        return {"workers": workers, "page": running, "refresh": self.auto_refresh}
+
+
+class SchedulesPage(PerTenantPage):
+    """Celery's `beat_schedule`, and the stored schedules."""
+
+    template = section = "schedules"
+
+    def _variables(self) -> dict[str, Any]:
+        listing = self.listing(lambda tenant: ((one.schedule_id, one) for one in self.outbox.schedules(tenant)))
+        return {**listing, "entries": beat_entries(self.capp)}
