@@ -45,11 +45,11 @@ _TASK_CHANGES = {
     "cancel": _TaskChange(
         "Cancel",
         "cancelled",
-        "Tasks that are not running are revoked with the rest of their chains, and failed ones are discarded. "
-        "This cannot be undone.",
+        "They never run again, and neither does the rest of their chains. Running tasks are left alone, and so are "
+        "failed ones unless they were selected by id or state. This cannot be undone.",
     ),
     "terminate": _TaskChange(
-        "Terminate", "terminated", "Running tasks are interrupted and do not run again. This cannot be undone."
+        "Terminate", "terminated", "Running tasks are interrupted, and unfinished ones never run again. This cannot be undone."
     ),
 }
 

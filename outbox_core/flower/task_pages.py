@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from difflib import get_close_matches
 from functools import partial
 from itertools import islice
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_event_id
@@ -16,6 +14,7 @@ from outbox_core.flower.base import ROWS, Page, PerTenantPage
 from outbox_core.flower.beat import beat_entries
 from outbox_core.flower.timeline import Timeline
 from outbox_core.tasks.states import TaskState
+from outbox_core.telemetry.meters import REST
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -59,23 +58,22 @@ class SummaryPage(_FiguresPage):
         hours = 24 if self.given("hours") == "24" else 1
         tasks = partial(self.outbox.find_tasks, **self.filters("tenant"))
         workers = [worker for worker in self.outbox.workers() if worker.alive]
-        running = tasks(state=TaskState.RUNNING).page(limit=_TOP).tasks
+        running = tasks(state=TaskState.RUNNING).page(limit=ROWS).tasks
         failed = tasks(state=TaskState.FAILED).page(limit=_TOP).tasks
         summary = self.summary(hours)
         if summary is None:
             return {"summary": None, "refresh": 1}
-        served = {queue for worker in workers for queue in worker.queues}
-        defaults = {worker.default_queue for worker in workers if worker.default_queue in worker.queues}
-        served |= {""} if defaults else set()
+        waiting = [queue for queue in summary.by_queue if queue.waiting and queue.key != REST]
         return {
             "summary": summary,
             "hours": hours,
+            "rest": REST,
             "counted": COUNTED,
             "tables": {"name": self._sorted(summary.by_name), "queue": self._sorted(summary.by_queue)},
             "shown": None if self.given("all") else ROWS,
             "workers": workers,
-            "unserved": [queue for queue in summary.by_queue if queue.waiting and queue.key not in served],
-            "running": running,
+            "unserved": [queue for queue in waiting if not any(worker.consumes(queue.key) for worker in workers)],
+            "running": sorted(running, key=lambda task: task.started_at or summary.now)[:_TOP],
             "failed": failed,
             "has_tenants": self.has_tenants(),
             "overview": self.count("overview", self.outbox.overview),
@@ -84,10 +82,9 @@ class SummaryPage(_FiguresPage):
 
     def _sorted(self, rows: Sequence[TaskFigures]) -> list[TaskFigures]:
         """Sort by the chosen column, or put the failing and backed-up rows first."""
-        by_key = sorted(rows, key=attrgetter("key"))
         if (column := self.given("sort")) in _COLUMNS:
-            return sorted(by_key, key=lambda row: -(getattr(row, column) or 0))
-        return sorted(by_key, key=lambda row: (-row.failed - row.retrying, -row.waiting, -row.rate))
+            return sorted(rows, key=lambda row: -(getattr(row, column) or 0))
+        return sorted(rows, key=lambda row: (-row.failed - row.retrying, -row.waiting))
 
 
 class TasksPage(_FiguresPage):
@@ -119,14 +116,15 @@ class TasksPage(_FiguresPage):
         }
 
     def _is_task_id(self, text: str, *, thorough: bool) -> bool:
-        """Return whether one task has this id or, if `thorough`, a workflow has it."""
+        """Return whether a stored task has this id or, if `thorough`, a workflow has it."""
         tenant = self.given("tenant") or None
-        found = self.outbox.find_tasks(text, tenant=tenant).page(limit=2).tasks
-        if found or not thorough:
-            return len(found) == 1
-        with suppress(InvalidInputError):
-            return self.outbox.workflow(text, tenant) is not None
-        return False
+        try:
+            self.outbox.find_tasks(text, tenant=tenant)
+        except EffectNotFoundError:
+            return thorough and self.outbox.workflow(text, tenant) is not None
+        except InvalidInputError:  # Several tenants have it, and the task's page asks for one.
+            pass
+        return True
 
     def _counts(self, summary: TaskSummary | None, filters: dict[str, Any]) -> TaskFigures | None:
         """Return the figures that count exactly what the filter selects, if there are any."""
