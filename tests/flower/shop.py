@@ -111,3 +111,8 @@ def fill():
         send_reminder.apply_async(kwargs={"cart": 4_000 + number}, countdown=7_200 + 600 * number)
     for number in range(26):
         export_ledger.delay(f"batch-{5_000 + number}")
+
+
+if __name__ == "__main__":
+    app.set_default()
+    fill()

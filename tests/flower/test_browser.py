@@ -40,6 +40,7 @@ def test_find_a_failure_read_its_traceback_and_replay_it(stack):  # noqa: F811
         page.on("request", lambda request: request.url.startswith(url) or problems.append(request.url))
         page.goto(f"{url}/")
         page.get_by_role("link", name="Outbox").click()
+        page.get_by_role("link", name="Events").click()
         expect(page.get_by_role("link", name="Dead letters 0")).to_be_visible()
         (event_id,) = stack.append("acme")
         expect(page.get_by_label("Recent failures")).to_contain_text("FileNotFoundError")
@@ -56,7 +57,7 @@ def test_find_a_failure_read_its_traceback_and_replay_it(stack):  # noqa: F811
         page.keyboard.type("template restored\n")
         page.get_by_role("link", name="Continue").press("Enter")
         expect(page.locator("header .badge")).to_have_text("done")
-        expect(page.get_by_text(re.compile("replayed by ann at .*: template restored"))).to_be_visible()
+        expect(page.get_by_text(re.compile("replayed by ann .*: template restored"))).to_be_visible()
 
         page.set_viewport_size({"width": 360, "height": 700})
         page.emulate_media(color_scheme="dark")

@@ -27,8 +27,10 @@ from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.promise("O13")
-PAGES = ["", "/effects", "/dead", "/subscriptions", "/consumers", "/pauses", "/progress", "/action?do=replay-all"]
-ROUTES = [*PAGES, "/effect?id=a|b|c", "/delivery?id=a|b|c", "/static/outbox.css", "/static/outbox.js"]
+EVENT_PAGES = ["/events", "/effects", "/dead", "/subscriptions", "/consumers"]
+LISTS = ["", "/tasks", "/workers", "/schedules", "/pauses", *EVENT_PAGES]
+PAGES = [*LISTS, "/progress", "/action?do=replay-all", "/action?do=retry-tasks"]
+ROUTES = [*PAGES, "/task?id=a", "/effect?id=a|b|c", "/delivery?id=a|b|c", "/static/outbox.css", "/static/outbox.js"]
 PAUSE = {"do": "pause", "kind": "tenant", "tenant": "acme", "why": "a <b> & c"}
 BASIC = {"basic_auth": ["ann:pass:word"]}
 TOKEN = "a" * 32
@@ -105,6 +107,11 @@ def loaded(client, url):
     return pages[-1].text
 
 
+def shape(url):
+    """Return a link without what only sorts or filters the pages of tasks, which have hundreds of combinations."""
+    return re.sub(r"(/outbox(?:/tasks)?)\?.*|(do=\w+-tasks)&(?!id=).*", r"\1\2", url)
+
+
 def post(client, fields, **options):
     return client.post("/outbox/action", data={"_xsrf": TOKEN, **fields}, **options)
 
@@ -134,9 +141,9 @@ def test_every_link_keeps_the_prefix_and_every_value_is_redacted_text(flower, ap
     while waiting:
         url = waiting.pop()
         seen[url] = loaded(client, url)
-        waiting |= {html.unescape(link) for link in re.findall(r'(?:href|src)="([^"]*outbox[^"]*)"', seen[url])} - {
-            *seen
-        }
+        links = {html.unescape(link) for link in re.findall(r'(?:href|src)="([^"]*outbox[^"]*)"', seen[url])}
+        by_shape = {shape(link): link for link in sorted(links)}
+        waiting |= {by_shape[new] for new in by_shape.keys() - map(shape, [*seen, *waiting])}
     assert {url.split("?")[0] for url in seen} == {
         f"/ops/flower/outbox{r.split('?')[0]}" for r in ROUTES if r != "/progress"
     }
@@ -249,7 +256,7 @@ def test_without_mongodb_the_tab_says_so_and_flower_works():
     app, limits = Celery(broker="memory://", set_as_current=False), Limits(op_timeout=timedelta(seconds=0.1))
     unreachable = Settings(mongo_url=f"mongodb://user:hunter22@127.0.0.1:{free_ports(1)[0]}", limits=limits)
     with closing(install(app, unreachable)), serving(app) as client:
-        for response in (client.get(f"/outbox{page}") for page in PAGES[:6]):
+        for response in (client.get(f"/outbox{page}") for page in LISTS):
             assert (response.status_code, "MongoDB is unavailable" in response.text) == (503, True)
             assert "hunter22" not in response.text
         assert client.get("/tasks").status_code == 200
