@@ -275,8 +275,24 @@ class EffectStore(EffectWriter, Protocol):
     def cancel(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         """Settle a pending or paused effect without running it. Otherwise like `rematched`."""
 
+    def cancel_many(
+        self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        """Like `cancel`. Returns the ids that this operation has changed."""
+
+    def run_many_now(
+        self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        """Like `run_now`. Returns the ids that this operation has changed."""
+
     def run_now(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         """Make a pending effect due, unless it already is. Otherwise like `rematched`."""
+
+    def terminate(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
+        """Revoke a claimed task, and ask its worker, once, to end the run. Otherwise like `rematched`."""
+
+    def next_in_queue(self, queue: str, limit: int) -> Sequence[str]:
+        """Return the ids of the first due effects of a stored queue, in the order of their claims."""
 
     def pause_due(self, sub_ids: Collection[str], limit: int) -> int:
         """Pause these subscriptions' effects among the first `limit` that are due. Return the count.

@@ -10,6 +10,7 @@ from outbox_core.stores.codec.audit import audit_document, decode_audit
 from outbox_core.stores.memory.database import inside, storable_document
 
 if TYPE_CHECKING:
+    from outbox_core.effects.dead_letters import OperatorRequest
     from collections.abc import Iterable, Mapping, Sequence
 
     from outbox_core.common.transactions import Transaction
@@ -36,6 +37,10 @@ class MemoryAuditLog:
                 if opened is not None:
                     opened.undo()
                 raise ContentionError(f"lifecycle event {event.event_id} already has an audit record")
+
+    def note(self, code: str, subject: str, request: OperatorRequest, transaction: Transaction) -> None:
+        with self._database.lock:
+            self.write(code, subject, request.operation, request.by, request.why, {}, inside(transaction))
 
     def write(
         self,
