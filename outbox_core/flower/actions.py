@@ -41,7 +41,9 @@ class _TaskChange(NamedTuple):
 
 _TASK_CHANGES = {
     "retry": _TaskChange("Retry", "retried", "Failed tasks run again, with their retries reset."),
-    "run": _TaskChange("Run now", "made due", "Scheduled and retrying tasks become due. Pauses and limits still apply."),
+    "run": _TaskChange(
+        "Run now", "made due", "Scheduled and retrying tasks become due. Pauses and limits still apply."
+    ),
     "cancel": _TaskChange(
         "Cancel",
         "cancelled",
@@ -49,7 +51,9 @@ _TASK_CHANGES = {
         "failed ones unless they were selected by id or state. This cannot be undone.",
     ),
     "terminate": _TaskChange(
-        "Terminate", "terminated", "Running tasks are interrupted, and unfinished ones never run again. This cannot be undone."
+        "Terminate",
+        "terminated",
+        "Running tasks are interrupted, and unfinished ones never run again. This cannot be undone.",
     ),
 }
 

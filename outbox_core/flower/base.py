@@ -160,7 +160,7 @@ class Page(BaseHandler):
         return 3 if self.application.options.auto_refresh else 0
 
     def count(self, key: Hashable, read: Callable[[], object]) -> Any:
-        """Return a recent result of a slow read, or None if there is none when the request's time to wait is used up."""
+        """Return a recent result of a slow read, or None if there is none yet and the request cannot wait."""
         return self.background.count(key, read, max(0, _WAIT_S - self.request.request_time()))
 
     def set_default_headers(self) -> None:

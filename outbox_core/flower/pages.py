@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from contextlib import suppress
 from datetime import timedelta
-from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import TASKS, split_key
@@ -18,7 +17,7 @@ from outbox_core.flower.task_pages import TaskPage
 from outbox_core.telemetry.meters import REST
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Sequence
     from datetime import datetime
 
     from outbox_core.effects.dead_letters import LetterGroup

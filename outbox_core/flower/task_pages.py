@@ -144,7 +144,9 @@ class TasksPage(_FiguresPage):
         names = {*counted, *self.capp.tasks, *(self.count("names", self.outbox.task_names) or ())}
         if name in names:
             return []
-        return sorted(one for one in names if one.endswith(f".{name}"))[:3] or get_close_matches(name, names, cutoff=0.75)
+        return sorted(one for one in names if one.endswith(f".{name}"))[:3] or get_close_matches(
+            name, names, cutoff=0.75
+        )
 
 
 class TaskPage(Page):

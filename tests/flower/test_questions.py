@@ -60,7 +60,9 @@ def confirm(page, outcome):
 
 
 def which_task_is_failing_slow_or_backed_up(page):
-    expect(page.get_by_label("By name").get_by_role("row").nth(1)).to_contain_text(re.compile(r"charge_card.*\d ms", re.DOTALL))
+    expect(page.get_by_label("By name").get_by_role("row").nth(1)).to_contain_text(
+        re.compile(r"charge_card.*\d ms", re.DOTALL)
+    )
     expect(row(page, "By name", "charge_card").get_by_role("link", name="11 failed")).to_be_visible()
     expect(row(page, "By name", "charge_card").locator("rect.failed").first).to_be_visible()
     expect(row(page, "By queue", "exports").get_by_role("link", name="26 waiting")).to_be_visible()
@@ -69,7 +71,9 @@ def which_task_is_failing_slow_or_backed_up(page):
 
 
 def what_is_running(page):
-    expect(row(page, "Running now", "contoso")).to_contain_text(re.compile(r"shop@web-1.*\d (s|min).*row=\d+", re.DOTALL))
+    expect(row(page, "Running now", "contoso")).to_contain_text(
+        re.compile(r"shop@web-1.*\d (s|min).*row=\d+", re.DOTALL)
+    )
 
 
 def where_is_the_task_for_order_17(page):

@@ -132,7 +132,9 @@ def test_a_search_that_stops_early_can_be_continued(client, send, monkeypatch, m
     monkeypatch.setattr("outbox_core.operations.tasks.query.FIRST_STRETCH", 3)
     for number in range(5):
         send(f"t{number}", order=number)
-        mongo_harness.change("trigger_effects", f"default|#task|t{number}", updated_at=datetime(2020, 1, 1 + number, tzinfo=UTC))
+        mongo_harness.change(
+            "trigger_effects", f"default|#task|t{number}", updated_at=datetime(2020, 1, 1 + number, tzinfo=UTC)
+        )
     first = loaded(client, "/outbox/tasks?search=order=0")
     assert (listed(first), "stopped after 3 tasks" in first) == ([], True)
     assert listed(loaded(client, *links(first, "Continue the search"))) == ["t0"]
@@ -161,7 +163,9 @@ def test_arguments_stay_text_without_secrets(client, send):
         assert html.escape(MARKUP) + r" \u202egpj.exe \u200f\u2066" in page
 
 
-@pytest.mark.parametrize(("caption", "done", "state"), [("Run now", "made due", "waiting"), ("Cancel", "cancelled", "cancelled")])
+@pytest.mark.parametrize(
+    ("caption", "done", "state"), [("Run now", "made due", "waiting"), ("Cancel", "cancelled", "cancelled")]
+)
 def test_a_bulk_change_covers_only_the_previewed_matches(client, outbox, send, caption, done, state):
     later = timedelta(days=1)
     for task_id, note in (("a", "x\u202e"), ("b", "x\u202e"), ("c", "x")):
@@ -180,7 +184,9 @@ def test_a_retry_keeps_steps_unless_it_is_from_the_start(client, outbox, send, m
     send("a")
     step = {"name": "pick", "kind": "run", "value": '{"args": [1]}'}
     mongo_harness.change("trigger_effects", "default|#task|a", state="failed", steps={"0": step})
-    assert "1 retried." in submit(client, form_of(client, *links(loaded(client, "/outbox/task?id=a"), "Retry")) | option)
+    assert "1 retried." in submit(
+        client, form_of(client, *links(loaded(client, "/outbox/task?id=a"), "Retry")) | option
+    )
     assert (states(outbox), len(outbox.task("a").explanation.steps)) == ({"a": "waiting"}, steps)
 
 
