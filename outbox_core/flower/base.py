@@ -239,7 +239,7 @@ class Page(BaseHandler):
     def get_template_namespace(self) -> dict[str, Any]:
         """Add the helpers of the tab's templates. `refresh` is in seconds."""
         helpers = {"link": self.link, "given": self.given, "show": display, "as_text": display.as_text, "refresh": 0}
-        helpers |= {"when": display.when, "task_link": self.task_link}
+        helpers |= {"when": display.when, "task_url": self.task_url}
         return {**super().get_template_namespace(), **helpers}
 
     def link(self, page: str = "", /, **query: object) -> str:
@@ -249,7 +249,7 @@ class Page(BaseHandler):
         url = f"{self.reverse_url('main')}{path}"
         return f"{url}?{encoded}" if encoded else url
 
-    def task_link(self, task_id: str, tenant_id: str) -> str:
+    def task_url(self, task_id: str, tenant_id: str) -> str:
         """Return the URL of a task's page."""
         return self.link("task", id=task_id, tenant=tenant_id)
 

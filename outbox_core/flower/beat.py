@@ -58,6 +58,6 @@ def _timing(app: Celery, given: object) -> tuple[str, datetime | None]:
         text = " ".join(str(one) if isinstance(one, str | int) else ",".join(map(str, sorted(one))) for one in fields)
         try:
             return f"{text} ({timing.tz})", datetime.now(UTC) + timing.remaining_estimate(timing.now())
-        except RuntimeError:  # It names a date that does not exist.
+        except RuntimeError:  # Earlier versions of Celery accept a date that never occurs.
             return text, None
     return f"every {duration_text(timing.run_every)}" if isinstance(timing, schedule) else repr(timing), None

@@ -209,12 +209,11 @@ def test_schedules_come_from_beat_and_from_the_store(client, celery_app, outbox)
     celery_app.conf.beat_schedule = {
         "tick": {"task": "outbox.sweep_tick", "schedule": 5},
         "nightly": {"task": "shop.export", "schedule": crontab(30, [2, 14]), "kwargs": {"token": "hunter2"}},
-        "never": {"task": "shop.export", "schedule": crontab(0, 0, day_of_month=31, month_of_year=2)},
         "often": {"task": "shop.poll", "schedule": 300, "args": ["hunter2"], "options": {"argsrepr": "(hidden)"}},
     }
     outbox.schedule("acme", "weekly", "0 6 * * mon")
     page = loaded(client, "/outbox/schedules")
-    assert [text for text in ("30 2,14 * * * (UTC)", "0 0 31 2 *", "every 5m", "0 6 * * mon") if text not in page] == []
+    assert [text for text in ("30 2,14 * * * (UTC)", "every 5m", "0 6 * * mon") if text not in page] == []
     assert [text for text in ("sweep_tick", "hunter2") if text in page] == []
 
 
