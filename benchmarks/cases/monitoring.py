@@ -33,7 +33,8 @@ _INDEX = "tasks_by_name"
 TENANTS = 100
 STATES = ["done"] * 5 + ["pending"] * 3 + ["failed", "paused"]
 PAGES = (
-    "", "/effects", "/effects?state=done", "/effects?state=paused", "/effects?state=failed&tenant=tenant-7",
+    "", "/tasks", "/tasks?state=failed&name=task-3", "/tasks?search=absent", "/task?id=7", "/action?do=retry-tasks",
+    "/workers", "/schedules", "/events", "/effects", "/effects?state=done", "/effects?state=paused", "/effects?state=failed&tenant=tenant-7",
     "/effects?state=done&bot=absent", "/effects?id=7", "/effect?id=tenant-7|%23task|7", "/dead", "/dead?bot=absent",
     "/action?do=replay-all", "/subscriptions", "/consumers", "/pauses",
 )  # fmt: skip

@@ -96,13 +96,13 @@ def duration(value: timedelta | float | None) -> str:
         return "—"
     seconds = max(0, value.total_seconds() if isinstance(value, timedelta) else value)
     if seconds < 1:
-        return f"{1_000 * seconds:.0f} ms"
+        return f"{milliseconds} ms" if (milliseconds := round(1_000 * seconds)) else "<1 ms"
     return f"{seconds:.1f} s" if seconds < _PRECISE_BELOW else age(timedelta(seconds=seconds))
 
 
 def rate(per_minute: float) -> str:
-    """Format a rate with two significant digits or more."""
-    return number(per_minute) if per_minute >= _PRECISE_BELOW else f"{per_minute:.2g}"
+    """Format a rate, with decimals if it is low."""
+    return f"{per_minute:.{1 if per_minute >= 1 else 2}f}" if 0 < per_minute < _PRECISE_BELOW else number(per_minute)
 
 
 def latest_time(task: StoredTask) -> tuple[str, datetime | None]:

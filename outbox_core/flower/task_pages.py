@@ -5,6 +5,7 @@ from __future__ import annotations
 from difflib import get_close_matches
 from functools import partial
 from itertools import islice
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_event_id
@@ -17,8 +18,9 @@ from outbox_core.tasks.states import TaskState
 from outbox_core.telemetry.meters import REST
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
+    from outbox_core.effects.workers import Worker
     from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
 
 TASK_FILTERS = ("tenant", "name", "state", "queue", "since", "until", "search")
@@ -28,7 +30,19 @@ _TOP = 6
 _STEPS = 200
 
 
-class _FiguresPage(Page):
+class _TaskViewPage(Page):
+    _worker_names: Mapping[str, str] = MappingProxyType({})
+
+    def read_workers(self) -> Sequence[Worker]:
+        """Return the workers, and keep their names for `worker_name`."""
+        workers = self.outbox.workers()
+        self._worker_names = {worker.worker_id: worker.name for worker in workers}
+        return workers
+
+    def worker_name(self, worker_id: str) -> str:
+        """Return Celery's name of the worker that made a claim, or its id if it is no longer listed."""
+        return self._worker_names.get(worker_id, worker_id)
+
     def summary(self, hours: int = 1) -> TaskSummary | None:
         """Return the figures of the chosen tenant or of all, or None while they are counted."""
         tenant = self.given("tenant") or None
@@ -42,7 +56,7 @@ class _FiguresPage(Page):
         return bool(found or self.given("tenant"))
 
 
-class SummaryPage(_FiguresPage):
+class SummaryPage(_TaskViewPage):
     """The figures of each task and queue, what is running, and the latest failures."""
 
     template = section = "summary"
@@ -57,7 +71,7 @@ class SummaryPage(_FiguresPage):
     def _variables(self) -> dict[str, Any]:
         hours = 24 if self.given("hours") == "24" else 1
         tasks = partial(self.outbox.find_tasks, **self.filters("tenant"))
-        workers = [worker for worker in self.outbox.workers() if worker.alive]
+        workers = [worker for worker in self.read_workers() if worker.alive]
         running = tasks(state=TaskState.RUNNING).page(limit=ROWS).tasks
         failed = tasks(state=TaskState.FAILED).page(limit=_TOP).tasks
         summary = self.summary(hours)
@@ -87,7 +101,7 @@ class SummaryPage(_FiguresPage):
         return sorted(rows, key=lambda row: (-row.failed - row.retrying, -row.waiting))
 
 
-class TasksPage(_FiguresPage):
+class TasksPage(_TaskViewPage):
     """The tasks that match a filter."""
 
     template = section = "tasks"
@@ -99,6 +113,7 @@ class TasksPage(_FiguresPage):
         is_id = is_event_id(search) and not self.given("after") and self._is_task_id(search, thorough=not page.tasks)
         if is_id and filters.keys() <= {"search", "tenant"} and all(task.task_id == search for task in page.tasks):
             return {"redirect": self.link("task", id=search, **self.filters("tenant"))}
+        self.read_workers()
         summary = self.summary()
         names = {row.key for row in summary.by_name} if summary else set()
         return {
@@ -149,7 +164,7 @@ class TasksPage(_FiguresPage):
         )
 
 
-class TaskPage(Page):
+class TaskPage(_TaskViewPage):
     """One task and the workflow around it. The task itself may not be stored yet."""
 
     template = "task"
@@ -167,6 +182,7 @@ class TaskPage(Page):
             if workflow is None:
                 raise
             detail = None
+        self.read_workers()
         states = {node.state for node in workflow.nodes} if workflow else set()
         states |= {detail.task.state} if detail else set()
         unfinished = states & {*COUNTED} - {TaskState.FAILED}
@@ -175,13 +191,13 @@ class TaskPage(Page):
         return {**variables, "shown": _STEPS, "refresh": 2 if unfinished else 0}
 
 
-class WorkersPage(Page):
+class WorkersPage(_TaskViewPage):
     """The workers that have reported to the database."""
 
     template = section = "workers"
 
     def _variables(self) -> dict[str, Any]:
-        workers = sorted(self.outbox.workers(), key=lambda worker: (not worker.alive, worker.name))
+        workers = sorted(self.read_workers(), key=lambda worker: (not worker.alive, worker.name))
         running = self.outbox.find_tasks(state=TaskState.RUNNING).page(after=self.given("after"), limit=ROWS)
         return {"workers": workers, "page": running, "refresh": self.auto_refresh}
 

@@ -93,7 +93,7 @@ def where_is_it_stuck(page):
 def why_has_it_not_run(page):
     page.get_by_role("link", name="26 waiting").first.click()
     page.get_by_role("link", name="shop.export_ledger").first.click()
-    expect(page.get_by_label("Why it has not run")).to_contain_text(re.compile("worker.*exports"))
+    expect(page.get_by_label("Reasons")).to_contain_text(re.compile("worker.*exports"))
 
 
 def change_all_of_these(page):

@@ -198,7 +198,9 @@ def test_only_an_operator_is_offered_the_actions_that_apply(flower, client, send
 
 
 def test_a_step_that_is_not_stored_opens_its_chain(client, celery_app):
-    step = celery_app.task(lambda *_: None, name="shop.step", base=DurableTask, shared=False)
+    @celery_app.task(name="shop.step", base=DurableTask, shared=False)
+    def step(*_): ...
+
     chain(step.s().set(task_id="first"), step.s().set(task_id="second")).delay()
     page = loaded(client, client.get("/outbox/tasks?search=second").headers["location"])
     assert "This task is not stored" in page
