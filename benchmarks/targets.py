@@ -124,7 +124,7 @@ TARGETS = (
     Target(
         "batch throughput with the statistics of tasks vs without", 0.95, None, _figure("statistics", "rate", "median")
     ),
-    Target("slowest load of the Outbox tab at 1,000,000 effects, ms", None, 1_000, _figure("pages", "slowest")),
+    Target("slowest page or command at 1,000,000 effects, ms", None, 1_000, _figure("pages", "slowest")),
     Target(
         "PostgreSQL: a deletion vs a bare update and audit insert", None, 2, _figure("postgres", "delete", "median")
     ),

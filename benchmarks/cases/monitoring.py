@@ -10,6 +10,7 @@ from itertools import cycle
 from typing import TYPE_CHECKING, Any
 
 import httpx
+from click.testing import CliRunner
 
 from benchmarks.bench import Case, Outcome, Table, interleaved
 from benchmarks.cases.durable import BATCH
@@ -17,9 +18,10 @@ from benchmarks.cases.everyday import rate
 from benchmarks.everyday_pool import pool
 from benchmarks.figures import Spread, number, ratios
 from benchmarks.outbox_stage import outbox_stage
+from outbox_core.cli import outbox as command_line
 from outbox_core.dev import celery_programs as programs
+from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.task_runs import TOTALS
-from outbox_core.stores.effects import prefix_range
 
 if TYPE_CHECKING:
     from pymongo.database import Database
@@ -29,14 +31,19 @@ if TYPE_CHECKING:
     from benchmarks.everyday_pool import Pool
     from benchmarks.outbox_stage import OutboxStage
 
-_INDEX = "tasks_by_name"
+_INDEXES = ("tasks", "tasks_by_name")
 TENANTS = 100
 STATES = ["done"] * 5 + ["pending"] * 3 + ["failed", "paused"]
 PAGES = (
-    "", "/tasks", "/tasks?state=failed&name=task-3", "/tasks?search=absent", "/task?id=7", "/action?do=retry-tasks",
-    "/workers", "/schedules", "/events", "/effects", "/effects?state=done", "/effects?state=paused", "/effects?state=failed&tenant=tenant-7",
-    "/effects?state=done&bot=absent", "/effects?id=7", "/effect?id=tenant-7|%23task|7", "/dead", "/dead?bot=absent",
-    "/action?do=replay-all", "/subscriptions", "/consumers", "/pauses",
+    "", "/tasks", "/tasks?state=failed&name=task-3", "/tasks?name=absent", "/tasks?search=absent", "/task?id=7",
+    "/action?do=retry-tasks", "/workers", "/schedules", "/events", "/effects", "/effects?state=done",
+    "/effects?state=paused", "/effects?state=failed&tenant=tenant-7", "/effects?state=done&bot=absent", "/effects?id=7",
+    "/effect?id=tenant-7|%23task|7", "/dead", "/dead?bot=absent", "/dead?error_class=Absent", "/action?do=replay-all",
+    "/subscriptions", "/consumers", "/pauses",
+)  # fmt: skip
+COMMANDS = (
+    "tasks", "tasks list", "tasks list --state retrying", "tasks list --name absent", "tasks list --search absent",
+    "tasks show 7", "dead list --bot absent",
 )  # fmt: skip
 
 
@@ -53,13 +60,14 @@ def pages(bench: Bench) -> Outcome:
             port = _free_port()
             stage.start_program("flower", programs.flower("127.0.0.1", port), "Connected to")
             with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60) as client:
-                times.append(interleaved(bench, [(page, partial(_load_ms, client, page)) for page in PAGES]))
+                loads = [(f"/outbox{page}", partial(_load_ms, client, page)) for page in PAGES]
+                commands = [(f"outbox {words}", partial(_command_ms, stage, words)) for words in COMMANDS]
+                times.append(interleaved(bench, [*loads, *commands]))
     small, large = times
     lines = [
-        [f"`/outbox{page}`", Spread.of(large[page]).text(), number(ratios(large[page], small[page]).median)]
-        for page in PAGES
+        [f"`{page}`", Spread.of(large[page]).text(), number(ratios(large[page], small[page]).median)] for page in large
     ]
-    table = Table(f"{rows:,} effects of {TENANTS} tenants", ("page", "ms", "against 1,000 effects"), lines)
+    table = Table(f"{rows:,} effects of {TENANTS} tenants", ("page or command", "ms", "against 1,000 effects"), lines)
     return Outcome({"slowest": max(map(max, large.values()))}, [table])
 
 
@@ -71,6 +79,17 @@ def _load_ms(client: httpx.Client, page: str) -> float:
         time.sleep(0.2)
         response = client.get(f"/outbox{page}").raise_for_status()
     return 1_000 * elapsed
+
+
+def _command_ms(stage: OutboxStage, words: str) -> float:
+    """Time a command with its connection, in this process, so without the start of Python."""
+    settings = stage.outbox.settings
+    environment = {"OUTBOX_MONGO_URL": settings.mongo_url.get_secret_value(), "OUTBOX_MONGO_DB": settings.mongo_db}
+    started = time.perf_counter()
+    result = CliRunner().invoke(command_line, words.split(), env=environment, catch_exceptions=False)
+    if result.exit_code:
+        raise RuntimeError(result.output)
+    return 1_000 * (time.perf_counter() - started)
 
 
 def _fill(stage: OutboxStage, count: int) -> None:
@@ -99,7 +118,7 @@ def _fill(stage: OutboxStage, count: int) -> None:
 
 
 def statistics(bench: Bench) -> Outcome:
-    """Compare batch throughput with that of a deployment without the index of tasks and the recording of runs."""
+    """Compare batch throughput with that of a deployment without the indexes of tasks and the recording of runs."""
     workload = replace(BATCH, jobs=bench.size(BATCH.jobs, BATCH.jobs // 4))
     with (
         bench.folder("with") as first,
@@ -109,7 +128,8 @@ def statistics(bench: Bench) -> Outcome:
     ):
         for system in (recorded, bare):
             rate(system, replace(workload, jobs=1_000))
-        _database(bare)["trigger_effects"].drop_index(_INDEX)
+        for index in _INDEXES:
+            _database(bare)["trigger_effects"].drop_index(index)
         orders = cycle([(recorded, bare), (bare, recorded)])
         rounds = interleaved(bench, [("both", lambda: {one: _batch(one, workload) for one in next(orders)})])["both"]
         if _has_statistics(bare) or not _has_statistics(recorded):
@@ -133,7 +153,7 @@ def _batch(system: Pool, workload: Workload) -> tuple[float, float]:
 def _has_statistics(system: Pool) -> bool:
     database = _database(system)
     recorded = database["counters"].find_one(prefix_range(TOTALS))
-    return recorded is not None or _INDEX in database["trigger_effects"].index_information()
+    return recorded is not None or not database["trigger_effects"].index_information().keys().isdisjoint(_INDEXES)
 
 
 def _database(system: Pool) -> Database[dict[str, Any]]:
