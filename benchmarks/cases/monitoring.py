@@ -19,7 +19,6 @@ from benchmarks.figures import Spread, number, ratios
 from benchmarks.outbox_stage import outbox_stage
 from outbox_core.dev import celery_programs as programs
 from outbox_core.stores.codec.task_runs import TOTALS
-from outbox_core.stores.effects import prefix_range
 
 if TYPE_CHECKING:
     from pymongo.database import Database
@@ -131,7 +130,7 @@ def _batch(system: Pool, workload: Workload) -> tuple[float, float]:
 
 def _has_statistics(system: Pool) -> bool:
     database = _database(system)
-    recorded = database["counters"].find_one(prefix_range(TOTALS))
+    recorded = database["counters"].find_one({"_id": f"{TOTALS}queue:"})
     return recorded is not None or _INDEX in database["trigger_effects"].index_information()
 
 

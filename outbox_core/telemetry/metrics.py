@@ -167,8 +167,8 @@ class MetricsStore(Protocol):
     def total_runs(self) -> Mapping[Series, Runs]:
         """Return all runs so far, in the order in which their names and queues were first recorded."""
 
-    def task_counts(self, tenant_id: str | None, *, bounded: bool = True) -> TaskCounts:
-        """Count the unfinished and failed tasks of one or all tenants. A `bounded` count may stop early."""
+    def task_counts(self, tenant_id: str | None, budget: int) -> TaskCounts:
+        """Count the unfinished and failed tasks of one or all tenants. Beyond `budget` tasks, it may stop early."""
 
     def raised(self, conditions: Iterable[Raised]) -> None:
         """Record that these conditions are active now. Repeating the call only refreshes their time."""

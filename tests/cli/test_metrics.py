@@ -28,6 +28,7 @@ from outbox_core.events.subscribing import add_subscription
 from outbox_core.operations.metrics import COUNTERS, Snapshots, families
 from outbox_core.operations.task_families import BUCKETS
 from outbox_core.stores.mongo.client import connect
+from outbox_core.stores.mongo.schema import apply_steps
 from outbox_core.telemetry.meters import Count, Raised
 from outbox_core.telemetry.metrics import Overview
 from outbox_core.telemetry.task_runs import BOUNDS, By, Runs, Series, TaskMetrics
@@ -328,7 +329,9 @@ def test_tasks_are_exported_by_name_and_queue(harness):
 
 def test_the_exporter_works_before_the_index_of_tasks_is_built(harness):
     harness.database["trigger_effects"].drop_index("tasks_by_name")
-    assert samples_of(run("--once").stdout)["outbox_schema_steps_pending{}"] == 1
+    printed = run("--once").stdout
+    apply_steps(harness.database)
+    assert samples_of(printed)["outbox_schema_steps_pending{}"] == 1
 
 
 def test_the_runs_of_a_task_never_decrease():
@@ -348,7 +351,7 @@ def test_tasks_that_are_not_running_are_counted_from_index_keys(harness):
     found = []
     with profiled(harness.database, found):
         for tenant in (None, "acme"):
-            assert [one.tasks for one in harness.store.metrics.task_counts(tenant).counts] == [600]
+            assert [one.tasks for one in harness.store.metrics.task_counts(tenant, 1_000).counts] == [600]
     reads = [one for one in found if one["ns"].endswith(".trigger_effects")]
     assert {one["docsExamined"] for one in reads} == {0}
     assert not any(one.get("hasSortStage") for one in reads)

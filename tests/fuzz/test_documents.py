@@ -26,7 +26,9 @@ from outbox_core.lifecycle.poll import observe_lifecycle
 from outbox_core.lifecycle.ticks import prune_lifecycle
 from outbox_core.operations.explain import explain
 from outbox_core.operations.listing import list_effects
+from outbox_core.operations.metrics import exported
 from outbox_core.telemetry.meters import Alarm, Failure, Raised
+from outbox_core.telemetry.task_runs import By, Runs, Series
 from tests.effects.world import use_limiter
 from tests.fuzz.door import COLLECTIONS, Door
 from tests.fuzz.hostile import damaged, require_one_clear_line, servers_values
@@ -105,6 +107,7 @@ class World:
         harness.store.metrics.add({("settled", "done"): 3.0, ("fenced_out", ""): 1.0})
         harness.store.metrics.raised([Raised(alarm=Alarm.DEAD_EVENT, subject=ACME, text="it broke")])
         harness.store.metrics.add_activity(1, 1, [Failure("acme|first|all", "bot", "it broke")])
+        harness.store.metrics.add_runs({Series(By.NAME, "task"): Runs(succeeded=1)})
         harness.store.maintenance.remember_revoked(["task"])
         harness.acme.effects.mark_shutdown("stopped-worker")
         use_limiter(harness.store, "bot")
@@ -175,6 +178,8 @@ class World:
             lambda: store.log.of_card("c"),
             self.outbox.overview,
             self.outbox.activity,
+            self.outbox.task_summary,
+            lambda: exported(self.outbox, 20),
             lambda: self.harness.store.metrics.add({("settled", "done"): 1.0}),
             *(
                 lambda one=asked: explain(store, self.harness.limits, [], **one)

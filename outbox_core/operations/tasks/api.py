@@ -73,7 +73,9 @@ class TaskOperatorMethods(Wiring):
         from outbox_core.tasks.states import OWN_TASKS
 
         known = {name for worker in self.store.workers.all() for name in worker.tasks}
-        stored = {one.name for one in self.store.metrics.task_counts(None).counts}
+        from outbox_core.operations.tasks.summary import SUMMARY_BUDGET
+
+        stored = {one.name for one in self.store.metrics.task_counts(None, SUMMARY_BUDGET).counts}
         return sorted(name for name in known | stored if not OWN_TASKS.match(name))
 
     def default_queue(self) -> str:

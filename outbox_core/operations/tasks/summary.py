@@ -22,6 +22,10 @@ if TYPE_CHECKING:
     from outbox_core.telemetry.metrics import MetricsStore
     from outbox_core.telemetry.task_runs import RecentRuns, TaskCounts
 
+SUMMARY_BUDGET = 40_000
+EXPORT_BUDGET = 1_000_000
+"""Roughly how many stored tasks are counted. A person waits for the summary, but nobody waits for the exporter."""
+
 CHART_PERIODS = 60
 MAX_MINUTES = ACTIVITY_TTL // timedelta(minutes=1)
 
@@ -74,7 +78,7 @@ def task_summary(store: MetricsStore, minutes: int, tenant_id: str | None) -> Ta
     """Read the summary. Raises InvalidInputError if the period is not kept."""
     if type(minutes) is not int or not 1 <= minutes <= MAX_MINUTES:
         raise InvalidInputError(f"minutes: {minutes!r:.40} must be a whole number from 1 to {MAX_MINUTES}")
-    found = store.task_counts(tenant_id)
+    found = store.task_counts(tenant_id, SUMMARY_BUDGET)
     recent = store.recent_runs(found.now, minutes)
     stored = _by_series(found)
     inexact = {one.name for one in found.counts if not one.exact}
@@ -93,7 +97,7 @@ def task_summary(store: MetricsStore, minutes: int, tenant_id: str | None) -> Ta
 
 
 def task_metrics(store: MetricsStore) -> TaskMetrics:
-    """Read exact counts and the totals of all runs, with bounded labels.
+    """Read the counts of stored tasks and the totals of all runs, with bounded labels.
 
     Runs keep the names and queues that were recorded first, so that no counter decreases. Stored tasks keep the largest
     ones, and then those that have only runs, so that a gauge falls to zero instead of disappearing.
@@ -102,7 +106,7 @@ def task_metrics(store: MetricsStore) -> TaskMetrics:
     runs: dict[Series, Runs] = defaultdict(Runs)
     for series, label in _labels(totals).items():
         runs[label].add(totals[series])
-    counts = _by_series(store.task_counts(None, bounded=False))
+    counts = _by_series(store.task_counts(None, EXPORT_BUDGET))
     largest = sorted(counts, key=lambda series: (-counts[series].total(), series))
     stored: dict[Series, Counter[str]] = defaultdict(Counter)
     for series, label in _labels(dict.fromkeys([*largest, *runs])).items():

@@ -113,7 +113,7 @@ class MemoryMetricsStore:
             totals = [one for one in self._all("counters") if str(one["_id"]).startswith(TOTALS)]
             return totals_of(sorted(totals, key=lambda one: (one["since"], one["_id"])))
 
-    def task_counts(self, tenant_id: str | None, *, bounded: bool = True) -> TaskCounts:  # noqa: ARG002 - always exact
+    def task_counts(self, tenant_id: str | None, budget: int) -> TaskCounts:  # noqa: ARG002 - always exact
         with self._database.lock:
             now = self._database.clock.now()
             counts = Counter(

@@ -120,10 +120,10 @@ class MongoMetricsStore:
         with translated():
             return totals_of(self._of("counters").find(prefix_range(TOTALS)).sort([("since", 1), ("_id", 1)]))
 
-    def task_counts(self, tenant_id: str | None, *, bounded: bool = True) -> TaskCounts:
-        counter = TaskCounter(self._of("trigger_effects"), tenant_id, server_now(self._database))
+    def task_counts(self, tenant_id: str | None, budget: int) -> TaskCounts:
+        counter = TaskCounter(self._of("trigger_effects"), tenant_id, server_now(self._database), budget)
         with translated(), pymongo.timeout(_READ_S):
-            return counter.count_bounded() if bounded else counter.count_all()
+            return counter.count()
 
     def raised(self, conditions: Iterable[Raised]) -> None:
         _write(self._of("alarms"), [_alarm_upsert(one) for one in conditions])

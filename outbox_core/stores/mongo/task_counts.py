@@ -14,46 +14,37 @@ if TYPE_CHECKING:
 
     from pymongo.collection import Collection
 
-_INDEXED_STATES = (State.PENDING, State.BLOCKED, State.PAUSED, State.FAILED)
-"""The states in the index `tasks_by_name`. It omits running tasks, which halves the writes to it."""
+MAX_PAGES = {State.PENDING: 100, State.FAILED: 100, State.BLOCKED: 25, State.PAUSED: 25}
+"""For each state in the index `tasks_by_name`. It omits running tasks, which halves the writes to it."""
 
-PAGE_KEYS = 500
-MAX_PAGES = 100
-"""For each state. Each page covers at least one name."""
-
-SHARED_KEYS = 100_000
-"""The keys that are shared among the names that did not fit in their page."""
-
-MAX_RUNNING = 20_000
+PAGES_PER_BUDGET = 160
+_ONE_BATCH = 100_000
 
 
 class TaskCounter:
     """One count. It reads only index keys, except for running tasks."""
 
-    def __init__(self, effects: Collection[dict[str, Any]], tenant_id: str | None, now: datetime) -> None:
+    def __init__(self, effects: Collection[dict[str, Any]], tenant_id: str | None, now: datetime, budget: int) -> None:
         self._effects = effects
         self._tenant_id = tenant_id
         self._now = now
+        self._budget = budget
+        self._page_keys = budget // PAGES_PER_BUDGET
 
-    def count_all(self) -> TaskCounts:
-        """Count every task, however long it takes."""
-        counts = [one for state in (State.CLAIMED, *_INDEXED_STATES) for one in self._count(state, {"$gte": ""})]
-        return TaskCounts(self._now, counts)
-
-    def count_bounded(self) -> TaskCounts:
+    def count(self) -> TaskCounts:
         """Count with a bounded number of reads.
 
         Each state is read in pages. The next page skips the rest of the last name, so a backlog hides no other name.
-        The skipped names are counted again at the end, with equal shares of SHARED_KEYS.
+        The skipped names are counted again at the end, with equal shares of the budget.
         """
-        counts = self._count(State.CLAIMED, {"$gte": ""}, MAX_RUNNING)
-        complete = _total(counts) < MAX_RUNNING
+        counts = self._count(State.CLAIMED, {"$gte": ""}, self._budget)
+        complete = _total(counts) < self._budget
         skipped: list[tuple[State, list[TaskCount]]] = []
-        for state in _INDEXED_STATES:
+        for state, pages in MAX_PAGES.items():
             names = {"$gte": ""}
-            for _ in range(MAX_PAGES):
-                page = self._count(state, names, PAGE_KEYS)
-                if _total(page) < PAGE_KEYS:
+            for _ in range(pages):
+                page = self._count(state, names, self._page_keys)
+                if _total(page) < self._page_keys:
                     counts += page
                     break
                 last = max(one.name for one in page)
@@ -65,17 +56,18 @@ class TaskCounter:
         return TaskCounts(self._now, counts + self._count_again(skipped), complete)
 
     def _count_again(self, skipped: list[tuple[State, list[TaskCount]]]) -> list[TaskCount]:
+        """Count the names that filled less of their page first, because they may leave some of their share."""
         counts: list[TaskCount] = []
-        keys = SHARED_KEYS
-        for position, (state, first_page) in enumerate(skipped):
-            share = max(1, keys // (len(skipped) - position))
-            found = self._count(state, {"$eq": first_page[0].name}, share)
-            keys -= _total(found)
+        keys = self._budget
+        for position, (state, seen) in enumerate(sorted(skipped, key=lambda item: _total(item[1]))):
+            share = keys // (len(skipped) - position)
+            found = self._count(state, {"$eq": seen[0].name}, share) if share > _total(seen) else seen
+            keys -= min(share, _total(found))
             exact = _total(found) < share
             counts += [one._replace(exact=exact) for one in found]
         return counts
 
-    def _count(self, state: State, names: dict[str, str], limit: int | None = None) -> list[TaskCount]:
+    def _count(self, state: State, names: dict[str, str], limit: int) -> list[TaskCount]:
         query: dict[str, Any] = {"state": state.value, "kind": TASK, "bot_id": names}
         if self._tenant_id is not None:
             query["tenant_id"] = self._tenant_id
@@ -86,15 +78,14 @@ class TaskCounter:
         else:
             index = "tasks_by_name"
             pipeline = [{"$match": query}, {"$sort": {"bot_id": 1}}]
-        if limit is not None:
-            pipeline.append({"$limit": limit})
+        pipeline.append({"$limit": limit})
         group: dict[str, Any] = {"name": "$bot_id", "queue": "$queue"}
         if state is State.PENDING:
             group["state"] = self._pending_state()
         pipeline.append({"$group": {"_id": group, "tasks": {"$sum": 1}}})
         default = task_state({"state": state.value}, self._now).value
         counts = []
-        for found in self._effects.aggregate(pipeline, hint=index, batchSize=MAX_RUNNING):
+        for found in self._effects.aggregate(pipeline, hint=index, batchSize=_ONE_BATCH):
             key = found["_id"]
             queue = str(key.get("queue") or "")
             counts.append(TaskCount(str(key["name"]), queue, key.get("state", default), found["tasks"]))

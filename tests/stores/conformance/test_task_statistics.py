@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from outbox_core.effects.model import NewTask
+from outbox_core.effects.states import State
 from outbox_core.operations.tasks.summary import task_metrics, task_summary
 from outbox_core.stores.codec.effects import task_document
 from outbox_core.stores.codec.task_runs import Period, activity_increments
@@ -66,8 +67,8 @@ def test_stored_tasks_are_counted_by_state_name_queue_and_tenant(harness):
 
 
 def test_a_backlog_hides_no_other_name_and_not_its_own_retries(mongo_harness, monkeypatch):
-    monkeypatch.setattr(task_counts, "PAGE_KEYS", 4)
-    monkeypatch.setattr(task_counts, "SHARED_KEYS", 20)
+    monkeypatch.setattr(task_counts, "PAGES_PER_BUDGET", 5)
+    monkeypatch.setattr("outbox_core.operations.tasks.summary.SUMMARY_BUDGET", 20)
     put(mongo_harness, "a", 5)
     put(mongo_harness, "backlog", 30)
     put(mongo_harness, "backlog", retries=1)
@@ -83,7 +84,7 @@ def test_a_backlog_hides_no_other_name_and_not_its_own_retries(mongo_harness, mo
     assert [row.exact for row in summary.by_name] == [True, False, True]
     assert not summary.exact
     assert task_metrics(metrics).stored[Series(By.NAME, "backlog")] == {"waiting": 30, "retrying": 1}
-    monkeypatch.setattr(task_counts, "MAX_PAGES", 1)
+    monkeypatch.setitem(task_counts.MAX_PAGES, State.PENDING, 1)
     assert not any(row.exact for row in task_summary(metrics, 60, None).by_name)
 
 
