@@ -152,7 +152,7 @@ def _batch(system: Pool, workload: Workload) -> tuple[float, float]:
 
 def _has_statistics(system: Pool) -> bool:
     database = _database(system)
-    recorded = database["counters"].find_one(prefix_range(TOTALS))
+    recorded = database["counters"].find_one({"_id": f"{TOTALS}queue:"})
     return recorded is not None or not database["trigger_effects"].index_information().keys().isdisjoint(_INDEXES)
 
 
