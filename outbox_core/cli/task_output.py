@@ -12,6 +12,7 @@ from outbox_core.cli.explain import action_text, step_lines
 from outbox_core.cli.output import counted, echo, print_table
 from outbox_core.cli.workflow import workflow_lines
 from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.effects.workers import node_name
 from outbox_core.operations.explain.history import span
 from outbox_core.tasks.states import OWN_TASKS, TaskState
 
@@ -85,24 +86,30 @@ def _chart(periods: Sequence[tuple[int, int]]) -> str:
     return "".join(_BARS[ceil(len(_BARS) * count / max(runs)) - 1] if count else "·" for count in runs)
 
 
-def print_tasks(tasks: Sequence[StoredTask], now: datetime) -> None:
+def print_tasks(tasks: Sequence[StoredTask], now: datetime, workers: Sequence[Worker]) -> None:
     """Print a list of tasks. A column that no task needs is left out."""
-    has_tenants = any(task.tenant_id != DEFAULT_TENANT for task in tasks)
     columns: dict[str, Sequence[object]] = {
         "id": [task.task_id for task in tasks],
         "state": [task.state.value for task in tasks],
         "when": [_when(task, now) for task in tasks],
         "retries": [task.retries or "" for task in tasks],
-        "tenant": [task.tenant_id if has_tenants else "" for task in tasks],
-        "queue": [task.queue for task in tasks],
         "call": [f"{task.name}({task.arguments})" for task in tasks],
-        "worker": [task.worker if task.state is TaskState.RUNNING else "" for task in tasks],
+        "where": [_where(task, workers) for task in tasks],
         "progress": [task.progress for task in tasks],
         "error": [task.error for task in tasks],
     }
     used = {title: cells for title, cells in columns.items() if any(cells)}
     if tasks:
-        print_table(list(used), zip(*used.values(), strict=True), folds=("call", "worker", "progress", "error"))
+        print_table(list(used), zip(*used.values(), strict=True), folds=("call", "where", "progress", "error"))
+
+
+def _where(task: StoredTask, workers: Sequence[Worker]) -> str:
+    places = {
+        "worker": node_name(workers, task.worker) if task.state is TaskState.RUNNING else "",
+        "queue": task.queue,
+        "tenant": "" if task.tenant_id == DEFAULT_TENANT else task.tenant_id,
+    }
+    return ", ".join(f"{kind} {name}" for kind, name in places.items() if name)
 
 
 def _when(task: StoredTask, now: datetime) -> str:
@@ -115,7 +122,7 @@ def _when(task: StoredTask, now: datetime) -> str:
     return f"in {span(task.due_at - now)}" if task.due_at > now else f"for {span(now - task.due_at)}"
 
 
-def print_detail(detail: TaskDetail, default_queue: str) -> None:
+def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: str) -> None:
     """Print a task's state, the reasons for it, and its history."""
     task = detail.task
     explanation = detail.explanation
@@ -138,7 +145,7 @@ def print_detail(detail: TaskDetail, default_queue: str) -> None:
             (
                 f"{span(detail.now - run.claimed_at)} ago" if run.claimed_at else "",
                 span((run.ended_at or detail.now) - run.claimed_at) if run.claimed_at else "",
-                run.worker,
+                node_name(workers, run.worker),
                 f"{run.text}: {run.error}" if run.error else run.text,
             )
             for run in explanation.row.tries
