@@ -50,7 +50,7 @@ NAMED_EDGES = {
     "outbox_core/worker/health.py": (1, "any broker error makes the process not ready"),
     "tasks/consumer.py": (1, "decoding a message: whatever it raises, the message is refused"),
     "outbox_core/worker/control.py": (1, "a thread's error is passed to the thread that waits for it"),
-    "outbox_core/worker/feeder.py": (1, "publishing a task event"),
+    "outbox_core/worker/feeder.py": (2, "publishing a task event, and the result backend of a terminated task"),
     "outbox_core/worker/install.py": (1, "each transport has its own errors"),
     "outbox_core/worker/outage.py": (1, "a connection error is passed to the worker's thread"),
     "outbox_core/worker/pool_process.py": (1, "pickling a task's exception"),
@@ -148,6 +148,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "results",
         "limiters",
         "schedules",
+        "workers",
         "tenant",
         "group",
     ]
