@@ -194,6 +194,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "pending_schema",  # As above.
     }
     assert set(port_methods(WorkFinder)) == {
+        "terminated_claims",  # Only of the effects that the worker holds.
         "queues",  # Queue names only.
         "due_within",  # Tenant ids and delays only.
         "expired_tenants",  # Tenant ids only.
