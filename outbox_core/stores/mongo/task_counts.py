@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.system import SystemClock
 from outbox_core.effects.model import TASK
 from outbox_core.effects.states import State
 from outbox_core.tasks.states import TaskState, task_state
@@ -14,11 +15,16 @@ if TYPE_CHECKING:
 
     from pymongo.collection import Collection
 
-MAX_PAGES = {State.PENDING: 100, State.FAILED: 100, State.BLOCKED: 25, State.PAUSED: 25}
-"""For each state in the index `tasks_by_name`. It omits running tasks, which halves the writes to it."""
+_INDEXED_STATES = (State.PENDING, State.FAILED, State.BLOCKED, State.PAUSED)
+"""The states in the index `tasks_by_name`. It omits running tasks, which halves the writes to it."""
 
 PAGES_PER_BUDGET = 160
+MIN_PAGES = 20
+SECONDS_PER_KEY = 4e-6
+"""After MIN_PAGES, a state's pages stop when they have taken this long for each key of the budget."""
+
 _ONE_BATCH = 100_000
+_clock = SystemClock()
 
 
 class TaskCounter:
@@ -32,7 +38,7 @@ class TaskCounter:
         self._page_keys = budget // PAGES_PER_BUDGET
 
     def count(self) -> TaskCounts:
-        """Count with a bounded number of reads.
+        """Count with bounded effort.
 
         Each state is read in pages. The next page skips the rest of the last name, so a backlog hides no other name.
         The skipped names are counted again at the end, with equal shares of the budget.
@@ -40,9 +46,12 @@ class TaskCounter:
         counts = self._count(State.CLAIMED, {"$gte": ""}, self._budget)
         complete = _total(counts) < self._budget
         skipped: list[tuple[State, list[TaskCount]]] = []
-        for state, pages in MAX_PAGES.items():
+        for state in _INDEXED_STATES:
             names = {"$gte": ""}
-            for _ in range(pages):
+            deadline = _clock.monotonic() + SECONDS_PER_KEY * self._budget
+            pages = 0
+            while pages < MIN_PAGES or _clock.monotonic() < deadline:
+                pages += 1
                 page = self._count(state, names, self._page_keys)
                 if _total(page) < self._page_keys:
                     counts += page

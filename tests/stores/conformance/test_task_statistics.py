@@ -6,7 +6,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from outbox_core.effects.model import NewTask
-from outbox_core.effects.states import State
 from outbox_core.operations.tasks.summary import task_metrics, task_summary
 from outbox_core.stores.codec.effects import task_document
 from outbox_core.stores.codec.task_runs import Period, activity_increments
@@ -84,7 +83,8 @@ def test_a_backlog_hides_no_other_name_and_not_its_own_retries(mongo_harness, mo
     assert [row.exact for row in summary.by_name] == [True, False, True]
     assert not summary.exact
     assert task_metrics(metrics).stored[Series(By.NAME, "backlog")] == {"waiting": 30, "retrying": 1}
-    monkeypatch.setitem(task_counts.MAX_PAGES, State.PENDING, 1)
+    monkeypatch.setattr(task_counts, "MIN_PAGES", 1)
+    monkeypatch.setattr(task_counts, "SECONDS_PER_KEY", 0)
     assert not any(row.exact for row in task_summary(metrics, 60, None).by_name)
 
 
