@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.limits import LimiterStore
     from outbox_core.effects.pauses import PauseStore, Scope
+    from outbox_core.effects.places import WorkflowReads
     from outbox_core.effects.store import EffectStore, EffectWriter
     from outbox_core.effects.workers import WorkerStore
     from outbox_core.events.model import Event, LogEntry, Undecodable
@@ -35,7 +36,7 @@ MAX_SUBSCRIPTIONS = 50
 FINISHED_AT = {State.FAILED: "updated_at", State.DONE: "done_at"}
 """Finished effects are listed by these fields, newest first. The others are listed by `not_before`, oldest first."""
 
-OWNED = {"subscriptions": "trigger_subscriptions", "consumers": "lifecycle_consumer_cursors"}
+OWNED = {"subscriptions": "trigger_subscriptions", "consumers": "lifecycle_consumer_cursors", "schedules": "schedules"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,6 +79,10 @@ class Store(Protocol):
     @property
     def search(self) -> Search:
         """Lookups across tenants."""
+
+    @property
+    def workflows(self) -> WorkflowReads:
+        """Reads of related tasks and chords."""
 
     @property
     def results(self) -> ResultStore:

@@ -60,3 +60,8 @@ def current_workers(workers: Sequence[Worker]) -> list[Worker]:
     """Leave out each worker that is gone, if another has since taken its name."""
     latest = {worker.name: worker for worker in workers}
     return [worker for worker in workers if worker.alive or latest[worker.name] is worker]
+
+
+def node_name(workers: Sequence[Worker], worker_id: str) -> str:
+    """Return Celery's name for the worker that made a claim, or its id if it is not listed."""
+    return next((worker.name for worker in workers if worker.worker_id == worker_id), worker_id)
