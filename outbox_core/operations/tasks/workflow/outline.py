@@ -40,15 +40,12 @@ class _Outline:
         self._blame: dict[Item, str] = {}
         """Why what follows an item will not run."""
         self._roots: list[Item] = []
-        heads = {item for item in items.values() if self._is_head(item)}
+        heads = dict.fromkeys(filter(self._is_head, items.values()))
+        for item in heads:
+            self._add_member(item)
         for item in items.values():
-            if item in heads:
-                self._add_member(item)
-        for item in items.values():
-            if item not in heads and not self._is_head(item):
+            if item not in heads:
                 self._attach(item)
-            elif item not in heads:
-                self._members[items[item.group]].append(item)
         for members in self._members.values():
             members.sort(key=attrgetter("position"))
         self._mark_passed()

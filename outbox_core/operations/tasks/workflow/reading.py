@@ -6,6 +6,7 @@ Tasks are first read without their messages, because each step of a chain carrie
 from __future__ import annotations
 
 import re
+from heapq import nsmallest
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -141,15 +142,15 @@ class Records:
         keys = [key for key in self._keys if key and key not in self._done_keys]
         self._keys.clear()
         self._done_keys.update(keys)
-        room = MAX_TASKS - len(self.tasks)
         if not keys or not self.exact:
             return False
         chords = self._reads.related_chords(self.tenant_id, keys, _CHORD, _MAX_CHORDS)
         self._add_chords(chords)
-        limit = max(room, MAX_NODES) + len(self.first)
+        may_repeat = not all(key.startswith("#") for key in keys)  # A group's members were also found by their root.
+        limit = max(MAX_TASKS - (0 if may_repeat else len(self.tasks)), MAX_NODES)
         tasks = self._reads.related_tasks(self.tenant_id, keys, _OUTLINE, limit)
         self._add_tasks(tasks)
-        self.exact = len(tasks) < limit and len(self.chords) < _MAX_CHORDS
+        self.exact = len(tasks) < limit and len(self.tasks) < MAX_TASKS and len(self.chords) < _MAX_CHORDS
         return True
 
     def _read_ids(self) -> bool:
@@ -164,10 +165,10 @@ class Records:
 
     def _read_plans(self) -> bool:
         """Read the messages that are most likely to name steps that are not stored."""
-        if self._chars_left <= 0:
+        if self._chars_left <= 0 or not self._plans_left:
             return False
         unread = [one for one in self.places if one not in self.plans]
-        ranked = sorted(unread, key=self._urgency)[: self._plans_left]
+        ranked = nsmallest(self._plans_left, unread, key=self._urgency)
         if len(self.places) > MAX_NODES:
             ranked = [one for one in ranked if not self._urgency(one)[0]]
         self._plans_left -= len(ranked)
