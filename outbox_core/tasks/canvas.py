@@ -16,7 +16,7 @@ from outbox_core.common.ids import as_id
 from outbox_core.effects.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.api import transaction_of
 from outbox_core.tasks.calls import build_call
-from outbox_core.tasks.placing import place_of_message
+from outbox_core.tasks.placing import place_of_message, without_members_places
 from outbox_core.tasks.routing import routed
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.signatures import first_durable, task_of
@@ -61,7 +61,7 @@ class Canvas:
         """Store the calls. The ordinary ones are published now or, if they must wait for a commit, by a stored task."""
         has_chord = any(call.chord_write for call in self.calls)
         if follows or has_chord or transaction_of(session) is not None:
-            store_calls(self.app, [*self.calls, *map(self._relayed, self.messages)], session)
+            store_calls(self.app, [*without_members_places(self.calls), *map(self._relayed, self.messages)], session)
             return
         for message in self.messages:
             dump_body((message.args, message.kwargs), self._serializer(message))

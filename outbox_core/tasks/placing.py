@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_event_id
-from outbox_core.effects.chords import END
+from outbox_core.effects.chords import END, ChordStarted, task_ids
 from outbox_core.effects.places import Place, root_key, stored_place
 from outbox_core.tasks.plans import follow_ons, id_in, listed, membership, options_of, unfold
 from outbox_core.tasks.signatures import task_of
 from outbox_core.tasks.task import calling_task, current_attempt, is_durable
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
+    from outbox_core.effects.model import NewTask
     from outbox_core.tasks.plans import Signature
 
 _RELATING = ("root_id", "parent_id", "group_id", "chain", "link", "link_error", "replaced_task_nesting")
@@ -45,6 +47,16 @@ def place_of_chord(app: Any, chord_id: str, body: Signature) -> Place:
     group, position = membership(body, but=chord_id)
     group = "" if group == place.after else _valid(group)
     return place._replace(group=group, position=position, later=[chord_id, *place.later])
+
+
+def without_members_places(calls: Sequence[NewTask]) -> list[NewTask]:
+    """Drop the places of the calls that a new chord lists itself, to keep its transaction small."""
+    chords = [call.chord_write for call in calls if isinstance(call.chord_write, ChordStarted)]
+    members = {task_id for chord in chords for task_id in task_ids(chord.shape)}
+    return [
+        replace(call, place=None) if call.task_id in members and call.place and not call.place.later else call
+        for call in calls
+    ]
 
 
 def _place(app: Any, options: Mapping[str, Any], later: list[Signature]) -> Place:

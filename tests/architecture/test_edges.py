@@ -145,6 +145,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "metrics",
         "pauses",
         "search",
+        "workflows",
         "results",
         "limiters",
         "schedules",

@@ -233,6 +233,18 @@ def test_a_chain_has_few_index_entries_and_outlives_its_first_steps(stored):
     assert tree(stored, result.id) == [" succeeded", "value failed !", *["value never"] * 34]
 
 
+def test_a_chords_members_are_not_indexed_and_lead_to_it(stored):
+    caller = stored._task("caller", lambda _: stored.total.delay(1).id)
+    result = (stored.value.s(0) | chord([caller.si(), stored.value.s(1)], stored.total.s())).delay()
+    stored.work()
+    assert "related" not in stored.effects.find_one({"bot_id": "caller"})
+    assert same_from_every_id(stored, result.id)[2:5] == [
+        "  caller succeeded",
+        "    total succeeded",
+        "  value succeeded",
+    ]
+
+
 def test_expired_members_are_counted(stored):
     stored.broken.add(1)
     result = chord([stored.value.s(number) for number in range(4)], stored.total.s()).delay()

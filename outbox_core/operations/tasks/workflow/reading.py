@@ -84,6 +84,7 @@ class Records:
         self._keys: dict[str, None] = {}
         self._done_ids: set[str] = set()
         self._done_keys: set[str] = set()
+        self._listed: set[str] = set()
         self._reported: set[str] = set()
         self._chars_left = _MAX_MESSAGE_CHARS
         self._plans_left = MAX_NODES
@@ -122,6 +123,8 @@ class Records:
             self.chords[chord_id] = chord
             self.members[chord_id] = re.findall(r'"([^"]+)"', stored_text(chord, "shape"))
             self._add_place(chord_id, place)
+            self._want(self.members[chord_id])
+            self._listed.update(self.members[chord_id])
             if place.root:  # Its members have the same root.
                 self._done_keys.add(chord_id)
             self._keys |= dict.fromkeys((chord_id, root_key(chord_id)))
@@ -154,13 +157,16 @@ class Records:
         return True
 
     def _read_ids(self) -> bool:
-        unknown = (one for one in self._ids if one and one not in self.places and one not in self._done_ids)
-        ids = list(islice(unknown, MAX_TASKS if self.exact else 2 * MAX_NODES))
+        unknown = [one for one in self._ids if one and one not in self.places and one not in self._done_ids]
+        unknown.sort(key=self._listed.__contains__)
+        ids = unknown[: max(MAX_TASKS - len(self.tasks), 2 * MAX_NODES)]
+        self.exact = self.exact and len(ids) == len(unknown)
         self._ids.clear()
         self._done_ids.update(ids)
         if ids:
             self._add_tasks(self._reads.tasks(self.tenant_id, ids, _OUTLINE))
-            self._add_chords(self._reads.chords(self.tenant_id, ids[:_MAX_CHORDS], _CHORD))
+        if others := [one for one in ids if one not in self.tasks and one not in self._listed]:
+            self._add_chords(self._reads.chords(self.tenant_id, others[:_MAX_CHORDS], _CHORD))
         return bool(ids)
 
     def _read_plans(self) -> bool:
@@ -185,7 +191,7 @@ class Records:
         task = self.tasks.get(own_id, {})
         chord = self.chords.get(own_id, {})
         succeeded = task.get("state") == State.DONE and task.get("outcome") not in (*CANCELLED_OUTCOMES, "ignored")
-        passed = succeeded and "place" in task and not self.places[own_id].publishes
+        passed = succeeded and ("place" in task or own_id in self._listed) and not self.places[own_id].publishes
         is_first = own_id in self.first[:2]
         passed = (passed or bool(chord.get("succeeded"))) and not is_first
         return passed, not is_first, not chord, task.get("state") != State.FAILED
@@ -253,7 +259,7 @@ class Records:
 
 
 def _place_in(task_id: str, options: Mapping[str, Any]) -> Place:
-    """Return what the message of an earlier release's call says about its place."""
+    """Return the place that a message gives. A chord's member stores none, nor does an earlier release's call."""
     group, position = membership({"options": options})
     parent = id_in(options, "parent_id")
     if not group and id_in(options, "group_id"):  # A chord's body.
