@@ -6,6 +6,7 @@ Tasks are first read without their messages, because each step of a chain carrie
 from __future__ import annotations
 
 import re
+from heapq import nsmallest
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -83,6 +84,7 @@ class Records:
         self._keys: dict[str, None] = {}
         self._done_ids: set[str] = set()
         self._done_keys: set[str] = set()
+        self._listed: set[str] = set()
         self._reported: set[str] = set()
         self._chars_left = _MAX_MESSAGE_CHARS
         self._plans_left = MAX_NODES
@@ -121,6 +123,8 @@ class Records:
             self.chords[chord_id] = chord
             self.members[chord_id] = re.findall(r'"([^"]+)"', stored_text(chord, "shape"))
             self._add_place(chord_id, place)
+            self._want(self.members[chord_id])
+            self._listed.update(self.members[chord_id])
             if place.root:  # Its members have the same root.
                 self._done_keys.add(chord_id)
             self._keys |= dict.fromkeys((chord_id, root_key(chord_id)))
@@ -141,33 +145,36 @@ class Records:
         keys = [key for key in self._keys if key and key not in self._done_keys]
         self._keys.clear()
         self._done_keys.update(keys)
-        room = MAX_TASKS - len(self.tasks)
         if not keys or not self.exact:
             return False
         chords = self._reads.related_chords(self.tenant_id, keys, _CHORD, _MAX_CHORDS)
         self._add_chords(chords)
-        limit = max(room, MAX_NODES) + len(self.first)
+        may_repeat = not all(key.startswith("#") for key in keys)  # A group's members were also found by their root.
+        limit = max(MAX_TASKS - (0 if may_repeat else len(self.tasks)), MAX_NODES)
         tasks = self._reads.related_tasks(self.tenant_id, keys, _OUTLINE, limit)
         self._add_tasks(tasks)
-        self.exact = len(tasks) < limit and len(self.chords) < _MAX_CHORDS
+        self.exact = len(tasks) < limit and len(self.tasks) < MAX_TASKS and len(self.chords) < _MAX_CHORDS
         return True
 
     def _read_ids(self) -> bool:
-        unknown = (one for one in self._ids if one and one not in self.places and one not in self._done_ids)
-        ids = list(islice(unknown, MAX_TASKS if self.exact else 2 * MAX_NODES))
+        unknown = [one for one in self._ids if one and one not in self.places and one not in self._done_ids]
+        unknown.sort(key=self._listed.__contains__)
+        ids = unknown[: max(MAX_TASKS - len(self.tasks), 2 * MAX_NODES)]
+        self.exact = self.exact and len(ids) == len(unknown)
         self._ids.clear()
         self._done_ids.update(ids)
         if ids:
             self._add_tasks(self._reads.tasks(self.tenant_id, ids, _OUTLINE))
-            self._add_chords(self._reads.chords(self.tenant_id, ids[:_MAX_CHORDS], _CHORD))
+        if others := [one for one in ids if one not in self.tasks and one not in self._listed]:
+            self._add_chords(self._reads.chords(self.tenant_id, others[:_MAX_CHORDS], _CHORD))
         return bool(ids)
 
     def _read_plans(self) -> bool:
         """Read the messages that are most likely to name steps that are not stored."""
-        if self._chars_left <= 0:
+        if self._chars_left <= 0 or not self._plans_left:
             return False
         unread = [one for one in self.places if one not in self.plans]
-        ranked = sorted(unread, key=self._urgency)[: self._plans_left]
+        ranked = nsmallest(self._plans_left, unread, key=self._urgency)
         if len(self.places) > MAX_NODES:
             ranked = [one for one in ranked if not self._urgency(one)[0]]
         self._plans_left -= len(ranked)
@@ -184,7 +191,7 @@ class Records:
         task = self.tasks.get(own_id, {})
         chord = self.chords.get(own_id, {})
         succeeded = task.get("state") == State.DONE and task.get("outcome") not in (*CANCELLED_OUTCOMES, "ignored")
-        passed = succeeded and "place" in task and not self.places[own_id].publishes
+        passed = succeeded and ("place" in task or own_id in self._listed) and not self.places[own_id].publishes
         is_first = own_id in self.first[:2]
         passed = (passed or bool(chord.get("succeeded"))) and not is_first
         return passed, not is_first, not chord, task.get("state") != State.FAILED
@@ -252,7 +259,7 @@ class Records:
 
 
 def _place_in(task_id: str, options: Mapping[str, Any]) -> Place:
-    """Return what the message of an earlier release's call says about its place."""
+    """Return the place that a message gives. A chord's member stores none, nor does an earlier release's call."""
     group, position = membership({"options": options})
     parent = id_in(options, "parent_id")
     if not group and id_in(options, "group_id"):  # A chord's body.
