@@ -15,7 +15,7 @@ from outbox_core.flower.base import ROWS, Page, PerTenantPage
 from outbox_core.flower.beat import beat_entries
 from outbox_core.flower.timeline import Timeline
 from outbox_core.tasks.states import TaskState
-from outbox_core.telemetry.meters import REST
+from outbox_core.telemetry.meters import REST, Alarm
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -78,6 +78,10 @@ class SummaryPage(_TaskViewPage):
         if summary is None:
             return {"summary": None, "refresh": 1}
         waiting = [queue for queue in summary.by_queue if queue.waiting and queue.key != REST]
+        unserved = [queue for queue in waiting if not any(worker.consumes(queue.key) for worker in workers)]
+        overview = self.count("overview", self.outbox.overview)
+        warned = {(Alarm.UNCONSUMED_QUEUE, self.queue_name(queue.key)) for queue in unserved}
+        conditions = overview.conditions if overview else ()
         return {
             "summary": summary,
             "hours": hours,
@@ -86,11 +90,12 @@ class SummaryPage(_TaskViewPage):
             "tables": {"name": self._sorted(summary.by_name), "queue": self._sorted(summary.by_queue)},
             "shown": None if self.given("all") else ROWS,
             "workers": workers,
-            "unserved": [queue for queue in waiting if not any(worker.consumes(queue.key) for worker in workers)],
+            "unserved": unserved,
             "running": sorted(running, key=lambda task: task.started_at or summary.now)[:_TOP],
             "failed": failed,
             "has_tenants": self.has_tenants(),
-            "overview": self.count("overview", self.outbox.overview),
+            "overview": overview,
+            "alarms": [one for one in conditions if (one.alarm, one.subject) not in warned],
             "refresh": self.auto_refresh,
         }
 
