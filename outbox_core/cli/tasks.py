@@ -102,11 +102,12 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
         page = filters.query(outbox).page(after=after, limit=limit)
         if not page.tasks and filters.name:
             suggest_name(outbox, filters.name)
+        workers = outbox.workers()
     if as_json:
         document = {"tasks": [dataclasses.asdict(task) for task in page.tasks], "next_after": page.next_after or None}
         print_json({**document, "looked": page.looked, "stopped_early": page.stopped_early})
         return
-    print_tasks(page.tasks, page.now)
+    print_tasks(page.tasks, page.now, workers)
     if not page.next_after:
         if not page.tasks:
             say("no tasks found")
@@ -140,6 +141,7 @@ def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
             task_id = detail.task.task_id
             tenant = detail.task.tenant_id
         workflow = outbox.workflow(task_id, tenant)
+        workers = outbox.workers()
         default_queue = outbox.default_queue()
     if detail is None and workflow is None:
         raise EffectNotFoundError(
@@ -151,7 +153,7 @@ def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
         print_json({name: part and dataclasses.asdict(part) for name, part in parts.items()})
         return
     if detail is not None:
-        print_detail(detail, default_queue)
+        print_detail(detail, workers, default_queue)
     if workflow is not None:
         print_workflow(workflow, task_id, first=detail is None)
 
