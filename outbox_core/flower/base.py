@@ -266,7 +266,8 @@ class Page(BaseHandler):
         """Select tasks by a page's parameters, in which the default queue has its name."""
         terms = dict(filters)
         task_ids = [terms.pop("id")] if "id" in terms else []
-        if terms.get("queue") == self.queue_name(""):
+        # The outbox knows that name only after a worker has reported it.
+        if terms.get("queue") == self.queue_name("") and terms["queue"] != self.outbox.default_queue():
             terms["queue"] = ""
         return self.outbox.find_tasks(*task_ids, **terms)
 
