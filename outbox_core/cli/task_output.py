@@ -13,7 +13,7 @@ from outbox_core.cli.output import counted, echo, print_table
 from outbox_core.cli.workflow import workflow_lines
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.workers import node_name
-from outbox_core.operations.explain.history import span
+from outbox_core.operations.explain.history import run_end, span
 from outbox_core.tasks.states import OWN_TASKS, TaskState
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ def print_detail(detail: TaskDetail, workers: Sequence[Worker], default_queue: s
                 f"{span(detail.now - run.claimed_at)} ago" if run.claimed_at else "",
                 span((run.ended_at or detail.now) - run.claimed_at) if run.claimed_at else "",
                 node_name(workers, run.worker),
-                f"{run.text}: {run.error}" if run.error else run.text,
+                f"{run_end(run)}: {run.error}" if run.error else run_end(run),
             )
             for run in explanation.row.tries
         )

@@ -11,6 +11,7 @@ from tornado.escape import xhtml_escape
 
 from outbox_core.common.redaction import redact, redact_value
 from outbox_core.common.terminal import printable
+from outbox_core.operations.explain.history import run_end as run_end  # noqa: PLC0414 - for the templates
 from outbox_core.store import FINISHED_AT
 from outbox_core.tasks.display import is_suspended, waits_forever
 from outbox_core.tasks.states import TaskState
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from outbox_core.events.subscriptions import Subscription
-    from outbox_core.operations.explain.model import AttemptSummary
     from outbox_core.operations.tasks.model import StoredTask
 
 _MAX_PAYLOAD_CHARS = 20_000
@@ -27,16 +27,6 @@ _PRECISE_BELOW = 10
 _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60))
 _COLORS = {"done": "success", "failed": "danger", "claimed": "info", "paused": "warning", "blocked": "warning"}
 _COLORS |= {"succeeded": "success", "running": "info", "retrying": "warning"}
-_RUN_ENDS = {
-    "in hand": "running",
-    "done": "succeeded",
-    "fail": "failed",
-    "retry": "failed, to be retried",
-    "retry_task": "asked for a retry",
-    "reclaim": "its worker was lost",
-    "park_hung": "not run, because its worker was lost too often",
-    "park_malformed": "not run, because the stored call is damaged",
-}
 
 
 def as_text(value: bytes) -> str:
@@ -112,11 +102,6 @@ def latest_time(task: StoredTask) -> tuple[str, datetime | None]:
     if task.state is TaskState.RUNNING:
         return "started", task.started_at
     return ("due", task.due_at) if task.due_at else ("sent", task.created_at)
-
-
-def run_end(attempt: AttemptSummary) -> str:
-    """Say in Celery's words how a task's run ended."""
-    return _RUN_ENDS.get(attempt.ended, attempt.text)
 
 
 def number(value: object) -> str:

@@ -49,6 +49,17 @@ _OPERATORS = {
     "terminate": "terminated",
 }
 _DEFERRALS = {"RetryLater": "deferred by RetryLater", "Unknown": "had no handler for it"}
+_RUN_ENDS = {
+    "in hand": "running",
+    "done": "succeeded",
+    "drop": "cancelled, ignored or replaced",
+    "fail": "failed",
+    "retry": "failed, to be retried",
+    "retry_task": "asked for a retry",
+    "reclaim": "its worker was lost",
+    "park_hung": "not run, because its worker was lost too often",
+    "park_malformed": "not run, because the stored call is damaged",
+}
 _ENDS = {
     "reclaim": "lease expired; the effect was reclaimed",
     "retry": "failed; retry scheduled",
@@ -111,6 +122,11 @@ def describe_run(run: Mapping[str, Any]) -> RunSummary:
 def moment(value: datetime | None) -> str:
     """Format a UTC time to the second."""
     return "an unknown time" if value is None else value.strftime("%Y-%m-%d %H:%M:%SZ")
+
+
+def run_end(attempt: AttemptSummary) -> str:
+    """Say in Celery's words how a task's run ended."""
+    return _RUN_ENDS.get(attempt.ended, attempt.text)
 
 
 def span(duration: timedelta) -> str:
