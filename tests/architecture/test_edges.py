@@ -166,7 +166,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "raised",  # As above, the alarms.
         "read",  # Numbers alone.
     }
-    assert port_methods(Search) == ("count_tasks", "heads", "locate", "owners", "stretch", "tasks")  # Reads only.
+    assert port_methods(Search) == ("stretch", "tasks", "count_tasks", "heads", "locate", "owners")  # Reads only.
     # Celery finds a result by its task's id alone.
     assert port_methods(ResultStore) == ("tasks", "forget", "values", "put", "delete")
     assert set(port_methods(PauseStore)) == {

@@ -163,6 +163,10 @@ def test_the_indexes_of_what_is_busy_hold_nothing_that_is_not(databases: Databas
     )
     keys = {name: database.command("validate", name)["keysPerIndex"] for name in ("trigger_effects", "event_sequences")}
     assert keys["trigger_effects"] == {
+        "dead_by_name": 10,
+        "dead_by_error": 10,
+        "tasks": 0,
+        "tasks_by_name": 0,
         "_id_": 32,
         "live": 2,
         "queued": 2,
