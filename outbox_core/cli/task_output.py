@@ -39,7 +39,8 @@ def print_summary(summary: TaskSummary, workers: Sequence[Worker], default_queue
     names = [(one.key, one) for one in summary.by_name if one.failed or not OWN_TASKS.match(one.key)]
     queues = [(f"queue {one.key or default_queue}", one) for one in summary.by_queue]
     rows = [*names, *queues]
-    alive = [worker for worker in workers if worker.alive]
+    alive = [worker for worker in workers if worker.alive and worker.queues]
+    stopping = sum(worker.alive for worker in workers) - len(alive)
     if not rows:
         echo("No task is unfinished or failed, and none ran in this period.")
     else:
@@ -54,6 +55,8 @@ def print_summary(summary: TaskSummary, workers: Sequence[Worker], default_queue
         echo("Counting stopped early where a number ends in +.")
     processes = sum(worker.concurrency for worker in alive)
     echo(f"\n{counted(len(alive), 'live worker')}" + (f", running up to {processes} tasks." if alive else "."))
+    if stopping:
+        echo(f"{counted(stopping, 'other worker')} shutting down, or without a queue.")
     for one in summary.by_queue:
         if one.waiting and alive and not any(worker.consumes(one.key) for worker in alive):
             echo(f"No worker consumes the queue {one.key or default_queue}.")

@@ -102,7 +102,7 @@ def list_command(*, after: str, limit: int, as_json: bool, **terms: Any) -> None
         page = filters.query(outbox).page(after=after, limit=limit)
         if not page.tasks and filters.name:
             suggest_name(outbox, filters.name)
-        workers = outbox.workers()
+        workers = outbox.store.workers.all()
     if as_json:
         document = {"tasks": [dataclasses.asdict(task) for task in page.tasks], "next_after": page.next_after or None}
         print_json({**document, "looked": page.looked, "stopped_early": page.stopped_early})
@@ -141,12 +141,12 @@ def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
             task_id = detail.task.task_id
             tenant = detail.task.tenant_id
         workflow = outbox.workflow(task_id, tenant)
-        workers = outbox.workers()
+        workers = outbox.store.workers.all()
         default_queue = outbox.default_queue()
     if detail is None and workflow is None:
         raise EffectNotFoundError(
-            f"no task {task_id!r:.200} is stored: it is not durable, its transaction has not committed, "
-            "or it ended more than seven days ago"
+            f"no task {task_id!r:.200} is stored: the id is incomplete, the task is not durable, "
+            "its transaction has not committed, or it ended more than seven days ago"
         )
     if as_json:
         parts = {"detail": detail, "workflow": workflow}

@@ -238,11 +238,12 @@ class Stack:
         if not self._programs:
             return
         worker = self._programs[0]
+        worker.request_stop()  # Flower stays up, to show and stop the tasks that the worker waits for.
+        if not wait_for(lambda: not worker.running, LONG_STOP):
+            self._report("waiting for running tasks before reloading; `outbox tasks list --state running` shows them")
+            wait_for(lambda: not worker.running, timedelta.max)
         for program in self._programs:
             program.request_stop()
-        if not wait_for(lambda: not worker.running, LONG_STOP):
-            self._report("waiting for running tasks before reloading; press Ctrl-C twice to stop immediately")
-            wait_for(lambda: not worker.running, timedelta.max)
         for program in self._programs:
             program.stop()
             self._crashes.pop(program.name, None)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from difflib import get_close_matches
 from functools import partial
 from itertools import islice
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_event_id
 from outbox_core.effects.model import DEFAULT_TENANT
+from outbox_core.effects.workers import current_workers, node_name
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.flower.base import ROWS, Page, PerTenantPage
 from outbox_core.flower.beat import beat_entries
@@ -18,7 +18,7 @@ from outbox_core.tasks.states import TaskState
 from outbox_core.telemetry.meters import REST, Alarm
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
     from outbox_core.effects.workers import Worker
     from outbox_core.operations.tasks.summary import TaskFigures, TaskSummary
@@ -31,17 +31,16 @@ _STEPS = 200
 
 
 class _TaskViewPage(Page):
-    _worker_names: Mapping[str, str] = MappingProxyType({})
+    _workers: Sequence[Worker] = ()
 
     def read_workers(self) -> Sequence[Worker]:
         """Return the workers, and keep their names for `worker_name`."""
-        workers = self.outbox.workers()
-        self._worker_names = {worker.worker_id: worker.name for worker in workers}
-        return workers
+        self._workers = self.outbox.store.workers.all()
+        return current_workers(self._workers)
 
     def worker_name(self, worker_id: str) -> str:
         """Return Celery's name of the worker that made a claim, or its id if it is no longer listed."""
-        return self._worker_names.get(worker_id, worker_id)
+        return node_name(self._workers, worker_id)
 
     def summary(self, hours: int = 1) -> TaskSummary | None:
         """Return the figures of the chosen tenant or of all, or None while they are counted."""

@@ -145,7 +145,7 @@ class OperatorMethods(Wiring):
 
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
         wanted = as_id(any_id)
-        return view_workflow(self.store, wanted, tenant_id) if is_event_id(wanted) else None
+        return view_workflow(self.store, self.runtime.limits, wanted, tenant_id) if is_event_id(wanted) else None
 
     def effect(self, effect_id: str) -> Mapping[str, Any]:
         """Return an effect, with its run record under `run`. Raises EffectNotFoundError."""

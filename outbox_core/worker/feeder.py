@@ -232,6 +232,8 @@ class PoolFeeder:
         """Feed a worker without an event loop, and look again while ordinary tasks may be making room."""
         if not (self._queued or self._lost or self._terminated):
             return _IDLE_CHECK_S
+        while self.closing and self._terminated:  # The event loop has ended, and the worker waits for its pool.
+            self._terminate(self._terminated.popleft())
         if self.consumer.hub is not None:
             self._wake()
             return _IDLE_CHECK_S

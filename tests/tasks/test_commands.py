@@ -1,8 +1,10 @@
 """`outbox tasks`, on tasks that really ran."""
 
 import pytest
-from celery.exceptions import TaskRevokedError
+from celery import chord
+from celery.exceptions import ChordError, TaskRevokedError
 
+from outbox_core.effects.workers import WorkerReport
 from tests.tasks.test_operating_steps import start
 
 pytestmark = pytest.mark.promise("O12")
@@ -41,6 +43,18 @@ def test_a_cancelled_tasks_result_says_so_in_another_result_backend(flows, cli):
     with pytest.raises(TaskRevokedError, match="cancelled"):
         flows.result(later)
     assert listed(cli) == {later.id: "cancelled", sooner.id: "succeeded"}
+
+
+def test_a_chord_names_the_queue_without_a_worker_and_ends_when_that_member_is_cancelled(flows, cli, app):
+    own = {"worker_id": "w", "name": "one@here", "tasks": ["value"], "pool": "prefork", "concurrency": 1, "running": 0}
+    app.outbox.store.workers.record(WorkerReport(queues=["celery"], default_queue="celery", **own))
+    body = chord([flows.value.s(1), flows.value.s(2).set(queue="nobody")])(flows.total.s())
+    flows.work()
+    assert "no live worker consumes its queue nobody" in " ".join(cli("tasks", "show", body.id).split())
+    cli("tasks", "cancel", "--queue", "nobody", *WHY, "--yes")
+    flows.work()
+    with pytest.raises(ChordError, match="cancelled"):
+        flows.result(body)
 
 
 def test_a_step_that_is_not_stored_yet_shows_its_chain(flows, cli):

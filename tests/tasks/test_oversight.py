@@ -1,5 +1,6 @@
 """Real workers list themselves, and terminate tasks for an operator who has only MongoDB."""
 
+import signal
 import time
 
 import pytest
@@ -118,3 +119,20 @@ def test_a_task_whose_worker_died_before_terminating_it_does_not_run_again(deplo
     with pytest.raises(TaskRevokedError):
         running.get(90)
     assert len(pids(shop, running)) == 1
+
+
+def test_terminating_a_task_ends_the_warm_shutdown_that_waits_for_it(deploy):
+    shop = deploy()
+    shop.use_default_limits()
+    outbox = shop.app.outbox
+    process = shop.worker("-c2")
+    running = shop.sleep.delay(600)
+    wait_until(lambda: pids(shop, running))
+    process.signal(signal.SIGTERM)
+    wait_until(lambda: outbox.workers() and not outbox.workers()[0].queues)
+    assert "is shutting down" in outbox.task(shop.add.delay(1, 1).id).reasons[0]
+    assert outbox.find_tasks(running.id).change("terminate", by="ann", why="deploy").settled == 1
+    wait_until(lambda: process.poll() is not None)
+    assert shop.row(running)["outcome"] == "revoked"
+    with pytest.raises(TaskRevokedError):
+        running.get(10)

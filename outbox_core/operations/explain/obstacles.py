@@ -117,9 +117,10 @@ def _missing_worker(context: ExplainContext, effect: Mapping[str, Any]) -> str:
         return f"no worker is running: {last.name} {ago} ({_UNLISTED}); {start}"
     consumers = [worker for worker in live if worker.consumes(queue)]
     if not consumers:
-        consumed = _listed(name for worker in live for name in worker.queues) or "nothing"
+        consumed = _listed(name for worker in live for name in worker.queues)
+        others = f"they consume {consumed}" if consumed else "each is shutting down or has no queue"
         which = f"its queue {queue}" if queue else f"the default queue, {live[0].default_queue}"
-        return f"no live worker consumes {which}; they consume {consumed}; {start}"
+        return f"no live worker consumes {which}; {others}; {start}"
     if effect.get("revoked") or _able(consumers, effect):
         return ""
     return _unknown_name(stored_text(effect, "bot_id"), live)

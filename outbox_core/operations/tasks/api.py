@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 
     from outbox_core.operations.tasks.query import TaskQuery
 
+_NAMES_BUDGET = 2_000
+"""Index keys to count. The names are found without counting their backlogs."""
+
 
 class TaskOperatorMethods(Wiring):
     """They need only the database: no broker, and no Celery app."""
@@ -73,9 +76,8 @@ class TaskOperatorMethods(Wiring):
         from outbox_core.tasks.states import OWN_TASKS
 
         known = {name for worker in self.store.workers.all() for name in worker.tasks}
-        from outbox_core.operations.tasks.summary import SUMMARY_BUDGET
 
-        stored = {one.name for one in self.store.metrics.task_counts(None, SUMMARY_BUDGET).counts}
+        stored = {one.name for one in self.store.metrics.task_counts(None, _NAMES_BUDGET).counts}
         return sorted(name for name in known | stored if not OWN_TASKS.match(name))
 
     def default_queue(self) -> str:

@@ -126,7 +126,7 @@ class TaskChanger:
         return SettleReport(settled=count, taken=len(rows) - count)
 
     def _calls_after(self, row: Row) -> list[NewTask]:
-        return calls_after_operator(self._runtime.entropy, row, CANCELLED)
+        return calls_after_operator(self._runtime.entropy, {**row, "queue": self._consumed_queue(row)}, CANCELLED)
 
     def _consumed_queue(self, row: Row) -> str:
         """Return the task's queue, or another if it has no worker, which is a common reason to cancel."""

@@ -2,25 +2,48 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.operations.tasks.detail import task_detail
 from outbox_core.operations.tasks.workflow.graph import build_graph
 from outbox_core.operations.tasks.workflow.model import Node, WorkflowView
 from outbox_core.operations.tasks.workflow.outline import outline
 from outbox_core.operations.tasks.workflow.reading import read_workflow
 from outbox_core.operations.tasks.workflow.showing import show
+from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
+    from outbox_core.common.limits import Limits
     from outbox_core.store import Store
 
 __all__ = ["Node", "WorkflowView", "view_workflow"]
 
+_MAX_EXPLAINED = 3
 
-def view_workflow(store: Store, any_id: str, tenant_id: str | None) -> WorkflowView | None:
+
+def view_workflow(store: Store, limits: Limits, any_id: str, tenant_id: str | None) -> WorkflowView | None:
     """Return the workflow that an id belongs to, or None if it is in none."""
     records = read_workflow(store.workflows, any_id, tenant_id)
     if records is None:
         return None
     now = store.maintenance.now()
     items = outline(build_graph(records, now), records)
-    return show(items, records, now) if len(items) > 1 else None
+    if len(items) <= 1:
+        return None
+    view = show(items, records, now)
+    explained = [node.id for node in view.nodes if node.stuck and node.task][:_MAX_EXPLAINED]
+    nodes = tuple(_with_reason(store, limits, node) if node.id in explained else node for node in view.nodes)
+    return replace(view, nodes=nodes)
+
+
+def _with_reason(store: Store, limits: Limits, node: Node) -> Node:
+    """Add to the note of a task that holds up the rest why it has not run."""
+    if node.task is None or node.task.state not in {TaskState.WAITING, TaskState.PAUSED}:
+        return node
+    try:
+        reasons = task_detail(store, limits, node.task.effect_id, None).reasons
+    except (EffectNotFoundError, InvalidInputError):  # It has expired meanwhile, or is malformed.
+        return node
+    return replace(node, note="; ".join(filter(None, (node.note, *reasons[:1]))))
