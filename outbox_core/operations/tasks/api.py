@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from outbox_core.operations.tasks.query import TaskQuery
 
-_NAMES_BUDGET = 2_000
+_NAMES_BUDGET = 800
 """Index keys to count. The names are found without counting their backlogs."""
 
 

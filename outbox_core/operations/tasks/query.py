@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     Row = Mapping[str, Any]
 
-SEARCH_S = 0.5
+SEARCH_S = 0.4
 """A page ends early once it has taken this long."""
 
 FIRST_STRETCH = 1_000

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.telemetry.metrics import MetricsStore
     from outbox_core.telemetry.task_runs import RecentRuns, TaskCounts
 
-SUMMARY_BUDGET = 40_000
+SUMMARY_BUDGET = 25_000
 EXPORT_BUDGET = 1_000_000
 """Roughly how many stored tasks are counted. A person waits for the summary, but nobody waits for the exporter."""
 
