@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
+    from outbox_core.tasks.sql_rows import SqlCalls
 
 _T = TypeVar("_T")
 
@@ -33,6 +34,11 @@ class OutboxBase(ABC):
     @abstractmethod
     def _has_store(self) -> bool:
         """False if only PostgreSQL is configured."""
+
+    @property
+    @abstractmethod
+    def _sql_calls(self) -> SqlCalls:
+        """The table for calls in a SQL transaction. Raises ConfigurationError if there is none."""
 
     @abstractmethod
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:

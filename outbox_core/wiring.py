@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.retention import EventRetention
     from outbox_core.stores.postgres.store import PostgresStore
     from outbox_core.tasks.running import Tasks
+    from outbox_core.tasks.sql_rows import SqlCalls
 
 
 _T = TypeVar("_T")
@@ -130,6 +131,10 @@ class Wiring(OutboxBase):
     def _has_store(self) -> bool:
         return self._process.store is not None
 
+    @property
+    def _sql_calls(self) -> SqlCalls:
+        return self.postgres.calls
+
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
         from outbox_core.stores.mongo.sessions import in_thread
 
@@ -151,7 +156,7 @@ class Wiring(OutboxBase):
     def watch_lifecycle(self, wake: Callable[[str | None], object]) -> Callable[[], None]:
         """Call `wake` with a tenant that may have new lifecycle events, or None for any. Returns an undo function."""
         if self._settings.postgres_url and self._settings.postgres_notify and self._process.postgres:
-            return self.postgres.listener.watch(wake)
+            return self.postgres.watch_tenants(wake)
         return self.listen(lambda event: wake(event.tenant_id))
 
     def flush_meters(self) -> None:
@@ -182,6 +187,11 @@ class Wiring(OutboxBase):
         database = self.lifecycle if lifecycle else self.databases[0]
         if type(database) not in self._schema_ready:
             self._migrate(database)
+
+    def require_postgres_schema(self) -> None:
+        """Like `require_schema`, for PostgreSQL."""
+        if type(self.postgres) not in self._schema_ready:
+            self._migrate(self.postgres)
 
     def _migrate(self, database: LifecycleDatabase) -> Sequence[str]:
         applied = database.maintenance.ensure_schema()

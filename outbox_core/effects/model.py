@@ -317,6 +317,7 @@ class NewTask:
     `queue` is "" for the default queue. Within a tenant and queue, a lower `rank` runs first. `due` is a time or a
     delay. `may_exist` is false if the id was generated for this call. A task that `follows` another may have been
     revoked before it is stored. It takes over the id of a task that called `replace`, as does one that `replaces`.
+    One that was `relayed` from a SQL transaction may also have been revoked.
 
     `members` are the chords' members that cannot succeed unless this call does. See `chords` for `chord_write`.
     `launch_id` is the effect of the subscription that made the call.
@@ -333,6 +334,7 @@ class NewTask:
     may_exist: bool = True
     follows: bool = False
     replaces: bool = False
+    relayed: bool = False
     members: tuple[Member, ...] = ()
     chord_write: ChordWrite | None = None
     key: OrderingKey | None = None
@@ -358,8 +360,10 @@ class NewTask:
         return NewTask(tenant_id=self.tenant_id, task_id=task_id, bot_id=FAIL_CANVAS, message=message, queue=queue)
 
     def revocation_keys(self) -> list[str]:
-        """Return the keys under which an earlier revocation of a follow-on task is remembered."""
-        return [task_key(scope, self.task_id) for scope in (self.tenant_id, ALL_TENANTS)] if self.follows else []
+        """Return the keys under which an earlier revocation of a follow-on or relayed task is remembered."""
+        if not (self.follows or self.relayed):
+            return []
+        return [task_key(scope, self.task_id) for scope in (self.tenant_id, ALL_TENANTS)]
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.running import assigned, current_transaction
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction
+from outbox_core.tasks.sql_rows import encode_calls, is_sql_session
 from outbox_core.tasks.unique import resolve_results
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ class TaskMethods(OutboxBase):
         For an AsyncMongoClient's session, use `async with` inside the transaction.
         """
         if session is None:
-            raise InvalidInputError("session: expected a pymongo session, not None")
+            raise InvalidInputError("session: expected a pymongo session or a SQL connection, not None")
         return TaskBlock(self._store_tasks, self._in_thread, session, buffered=False)
 
     def batch(self, session: object = None) -> TaskBlock:
@@ -70,6 +71,9 @@ class TaskMethods(OutboxBase):
         return self._store_tasks(tasks, within)
 
     def _store_tasks(self, tasks: Sequence[NewTask], within: object) -> frozenset[str] | None:
+        if is_sql_session(within):
+            self._sql_calls.insert(within, list(encode_calls(tasks)))
+            return None
         return enqueue_tasks(self.store, self.runtime, tasks, within)
 
     def revoke(self, *task_ids: Id, tenant: Id | None = None) -> Sequence[Revoked]:

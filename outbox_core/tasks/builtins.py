@@ -26,6 +26,7 @@ from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.backend import EXACT_ERROR
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import PUBLISH
+from outbox_core.tasks.relay import RELAY, row_set_aside, store_rows
 from outbox_core.tasks.results import STORE_RESULT, OutboxBackend
 from outbox_core.tasks.running import UNKNOWN
 from outbox_core.tasks.serialization import decode_message
@@ -80,6 +81,7 @@ def register_builtins(app: Any) -> None:
     app.task(name=DELIVER, autoretry_for=(TransientError,), **plain)(_deliver)
     app.task(name=REVOKE_CHILDREN, autoretry_for=(TransientError,), **plain)(_revoke_children)
     app.task(name=STORE_REVOKED, autoretry_for=(Exception,), **plain)(_store_revoked)
+    app.task(name=RELAY, autoretry_for=(TransientError,), **{**plain, "max_retries": 3})(_relay)
     app.task(name=UNKNOWN, serializer="json", **shared)(_unknown)
     app.task(name=MAP, **shared)(_map)
     app.task(name=STARMAP, **shared)(_starmap)
@@ -254,6 +256,13 @@ def _store_revoked(self: _OwnTask, *tasks: list[str]) -> None:
         if not isinstance(backend, OutboxBackend):
             request = Context(id=task_id, task=bot_id, correlation_id=task_id, reply_to=reply_to or None)
             backend.mark_as_revoked(task_id, CANCELLED, request=request)
+
+
+def _relay(self: _OwnTask, age_s: float, packed: str) -> None:
+    """Store a row of a SQL transaction that the relay could not."""
+    run = self.attempt.run
+    outbox = self.app.outbox
+    store_rows(outbox.store, outbox.runtime, [row_set_aside(age_s, packed, run.now() - run.effect.created_at)])
 
 
 def _unknown(self: _OwnTask, *_args: Any, **_kwargs: Any) -> None:

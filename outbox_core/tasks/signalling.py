@@ -11,7 +11,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING
 
 from outbox_core.base import OutboxBase
-from outbox_core.common.ids import TASKS, Id, as_id, join_key, require_event_id
+from outbox_core.common.ids import TASKS, Id, as_id, join_key, require_event_id, require_id
 from outbox_core.common.payload import require_json, to_json
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.flow import OrderingKey, broker_queue
@@ -23,6 +23,7 @@ from outbox_core.effects.steps import DELIVER, MAX_SIGNAL_BYTES, MAX_SIGNALS, Si
 from outbox_core.errors import ContentionError, EffectNotFoundError, InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.api import enqueue_tasks, transaction_of
+from outbox_core.tasks.sql_rows import SqlSignal, encode_signal, is_sql_session
 
 if TYPE_CHECKING:
     from outbox_core.effects.steps import Recipient, Workflow
@@ -56,8 +57,12 @@ class SignalMethods(OutboxBase):
         require_json(value, "the signal's value", runtime.limits.max_event_bytes)
         text = json.dumps(to_json(value, "the signal's value"), ensure_ascii=False)
         signal = Signal(signal_id, require_name(name, "a signal's name"), text)
-        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
-        send_signal(self.store, runtime, tenant_id, target, signal, transaction_of(session))
+        tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
+        within = transaction_of(session)
+        if is_sql_session(within):
+            self._sql_calls.insert(within, [encode_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()))])
+        else:
+            send_signal(self.store, runtime, tenant_id, target, signal, within)
 
     async def asignal(
         self,

@@ -16,6 +16,7 @@ from outbox_core.stores.mongo.finding import Watched
 from outbox_core.worker.dispatcher import Dispatcher
 from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
 from outbox_core.worker.pool_process import PoolCall
+from outbox_core.worker.relaying import Relaying
 from outbox_core.worker.watcher import Watcher
 
 if TYPE_CHECKING:
@@ -58,6 +59,9 @@ class WorkerService:
                 outbox.store, finder, outbox.runtime, pool, watch=settings.hints, drain_in_pool=drain_in_pool
             )
             self._loops += self.dispatcher.loops
+        self._relaying = Relaying(outbox, pool) if finder is not None and settings.postgres_url else None
+        if self._relaying is not None:
+            self._loops.append(self._relaying.loop)
         if finder is not None and settings.hints and not settings.postgres_url:
             watcher = Watcher(
                 finder,
@@ -99,6 +103,8 @@ class WorkerService:
         """Close the connection without delaying the shutdown. The process may continue, as it does in tests."""
         for loop in (self._starter, *self._loops):
             loop.join(_IDLE_S)
+        if self._relaying is not None:
+            self._relaying.stop_listening()
         self.outbox.close()
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:

@@ -21,7 +21,7 @@ from tests.tasks.shop import build
 
 
 class Deployment:
-    def __init__(self, folder, stack, mongo_url, *, rabbit=False, **conf):
+    def __init__(self, folder, stack, mongo_url, *, rabbit=False, postgres_url=None, **conf):
         self.folder = folder
         self.redis = stack.enter_context(EmbeddedRedis(folder / "redis"))
         self.database = stack.enter_context(MongoClient(mongo_url))[f"test_{uuid.uuid4().hex}"]
@@ -31,7 +31,10 @@ class Deployment:
         self.environment = {**os.environ, **SHORT, "OUTBOX_MONGO_URL": mongo_url, "OUTBOX_MONGO_DB": self.database.name}
         self.environment["PYTHONPATH"] = f"{folder}{os.pathsep}{ROOT}"
         conf = {"broker": self._rabbit() if rabbit else self.redis.url, "backend": self.redis.url, **conf}
-        self.app = build(folder, settings=Settings(mongo_url=mongo_url, mongo_db=self.database.name), **conf)
+        if postgres_url:
+            self.environment["OUTBOX_POSTGRES_URL"] = postgres_url
+        settings = Settings(mongo_url=mongo_url, mongo_db=self.database.name, postgres_url=postgres_url)
+        self.app = build(folder, settings=settings, **conf)
         if hasattr(self.app, "outbox"):
             stack.callback(self.app.outbox.close)
         if results := getattr(self.app.backend, "result_consumer", None):

@@ -22,7 +22,6 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
-from outbox_core.common.ids import is_id
 from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import redact
 from outbox_core.errors import (
@@ -299,7 +298,7 @@ class Listener:
         self._running = False
 
     def watch(self, callback: Callable[[str | None], object]) -> Callable[[], None]:
-        """Call back with the tenant of each commit, or None if some may have been missed. Return an undo function."""
+        """Call back with each notification's payload, or None if some may have been missed. Return an undo function."""
         with self._lock:
             self._callbacks.append(callback)
             if not self._running:
@@ -319,7 +318,7 @@ class Listener:
             except (psycopg.Error, TransientError) as error:
                 if not reported:
                     cause = translated(error) if isinstance(error, psycopg.Error) else error
-                    _log.warning("notifications are unavailable, so consumers rely on polling: %s", cause)
+                    _log.warning("notifications are unavailable, so new work is found by polling: %s", cause)
                 reported = True
                 time.sleep(_RECONNECT_S)
 
@@ -328,8 +327,8 @@ class Listener:
         check_at = time.monotonic() + _LISTENER_CHECK_S
         while self._callbacks:
             received = {one.payload for one in connection.notifies(timeout=_RECONNECT_S, stop_after=1)}
-            for tenant_id in filter(is_id, received):
-                self._call(tenant_id)
+            for payload in received:
+                self._call(payload)
             if time.monotonic() >= check_at:
                 connection.execute(self._listen)  # The server reports nothing to an idle connection.
                 if not connection.fit:
@@ -341,9 +340,9 @@ class Listener:
             self._running = bool(self._callbacks)
             return self._running
 
-    def _call(self, tenant_id: str | None) -> None:
+    def _call(self, payload: str | None) -> None:
         for callback in tuple(self._callbacks):
             try:
-                callback(tenant_id)
+                callback(payload)
             except Exception:  # noqa: BLE001 - the other callbacks still need this thread
                 _log.exception("a notification callback failed")

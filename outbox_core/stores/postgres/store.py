@@ -7,9 +7,10 @@ from dataclasses import asdict, dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import require_id
+from outbox_core.common.ids import is_id, require_id
 from outbox_core.effects.pauses import ALL_TENANTS, Pause, PauseKind, Scope
 from outbox_core.stores.codec.metrics import active_alarm_of
+from outbox_core.stores.postgres.calls import CALLS, PostgresCalls
 from outbox_core.stores.postgres.consumers import POLLABLE, PROGRESS, REPLAYS, PostgresConsumers
 from outbox_core.stores.postgres.database import Database, Listener, Queries
 from outbox_core.stores.postgres.schema import migrate, pending, schema_sql
@@ -20,7 +21,7 @@ from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR, Overview, first_of, 
 from outbox_core.telemetry.task_runs import TaskCounts
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.common.limits import Limits
@@ -77,7 +78,16 @@ class PostgresStore:
         self.maintenance = PostgresMaintenance(self._query, names)
         self.metrics = PostgresMetrics(self._query)
         self.writer = PostgresWriter(self.database, names, notify=notify)
+        self.calls = PostgresCalls(self._query, notify=notify)
         self.listener = Listener(self.database)
+
+    def watch_tenants(self, wake: Callable[[str | None], object]) -> Callable[[], None]:
+        """Call back with the tenant of each deletion, or None if some may have been missed. Return an undo function."""
+        return self.listener.watch(lambda payload: (payload is None or is_id(payload)) and wake(payload))
+
+    def watch_calls(self, wake: Callable[[], object]) -> Callable[[], None]:
+        """Call back when calls may have been committed. Return an undo function."""
+        return self.listener.watch(lambda payload: payload in {None, CALLS} and wake())
 
     def tenant(self, tenant_id: str) -> PostgresTenant:
         query = Queries(self.database, require_id(tenant_id, "tenant"))

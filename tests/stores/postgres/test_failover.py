@@ -90,7 +90,7 @@ def test_the_listener_moves_to_the_new_primary(old, pg, monkeypatch):
     monkeypatch.setattr(database, "_LISTENER_CHECK_S", 0)
     monkeypatch.setattr(database, "_RECONNECT_S", 0.05)
     woken = []
-    pg.stack.callback(on_both(old, pg).postgres.listener.watch(woken.append))
+    pg.stack.callback(on_both(old, pg).postgres.watch_tenants(woken.append))
     wait_until(lambda: woken == [None])
     set_read_only(old)
     wait_until(lambda: woken == [None, None])

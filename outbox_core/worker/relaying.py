@@ -1,0 +1,46 @@
+"""The thread of a worker's main process that runs the relay."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from outbox_core.tasks.relay import Relay
+from outbox_core.worker.beat import TICKS_SUFFIX
+from outbox_core.worker.loop import POLL_S, Loop, Spacing
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from outbox_core.worker.api import WorkerMethods
+    from outbox_core.worker.feeder import PoolFeeder
+
+
+class Relaying:
+    """Notifications wake it. They are only hints: it also polls."""
+
+    def __init__(self, outbox: WorkerMethods, pool: PoolFeeder) -> None:
+        self._outbox = outbox
+        self._pool = pool
+        self._relay = Relay(outbox.postgres.calls, outbox.store, outbox.runtime)
+        self._spacing = Spacing()
+        self._stop_listening: Callable[[], None] | None = None
+        self.loop = Loop("relaying calls from PostgreSQL", self._step)
+
+    def _step(self) -> float:
+        if self._pool.is_stopping():
+            return POLL_S
+        outbox = self._outbox
+        outbox.require_postgres_schema()
+        if self._stop_listening is None and outbox.settings.postgres_notify:
+            self._stop_listening = outbox.postgres.watch_calls(self.loop.wake)
+        self._spacing.wait()
+        queues = sorted(name for name in self._pool.duties().queues if not name.endswith(TICKS_SUFFIX))
+        moved = self._relay.move(queues[0] if queues else "")
+        self._spacing.note(moved)
+        return 0.0 if moved else POLL_S
+
+    def stop_listening(self) -> None:
+        """Call this once the loop has stopped."""
+        stop, self._stop_listening = self._stop_listening, None
+        if stop is not None:
+            stop()
