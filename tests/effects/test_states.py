@@ -114,6 +114,11 @@ def test_each_edge_has_a_name_of_its_own_and_stands_in_the_list() -> None:
             e.fence is not Fence.NONE
             or State.CLAIMED not in e.sources
             or e.guard in {Guard.MALFORMED, Guard.RESTORED, Guard.LEASE_OVER}
+            # It only marks the row, and leaves its state, lease and attempts to the worker.
+            or (
+                e is lifecycle.TERMINATE
+                and (e.target, e.not_before, e.attempts) == (State.CLAIMED, NotBefore.KEEP, Attempts.KEEP)
+            )
         ),
         lambda e: e not in BY_OPERATORS or not {*e.sources} & {*LIVE},
         lambda e: e.attempts is not Attempts.RESET or not e.sources or e is lifecycle.REPLAY,

@@ -12,7 +12,6 @@ from outbox_core.errors import AccessDeniedError, EffectNotFoundError, InvalidIn
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.tasks.results import OutboxBackend
 from tests.harness.workers import report
-from tests.tasks.test_operating_steps import cli  # noqa: F401 - a fixture
 from tests.tasks.test_oversight import terminate
 
 pytestmark = pytest.mark.promise("O02")
@@ -208,7 +207,7 @@ def test_a_task_is_found_by_either_id_and_a_shared_id_needs_its_tenant(flows, ou
             outbox.task(invalid)
 
 
-def test_the_command_needs_a_tenant_for_anything_but_a_task(app, cli):  # noqa: F811 - the fixture
+def test_the_command_needs_a_tenant_for_anything_but_a_task(app, cli):
     result = app.task(name="job")(lambda: None).apply_async(tenant="acme", countdown=600)
     status, why, *_ = cli("explain", "task", result.id).splitlines()
     assert (status, why[:12]) == ("scheduled to run in 10 min", "- its ETA is")

@@ -179,6 +179,28 @@ def _by_operator(change):
     return act
 
 
+def _in_bulk(change):
+    def act(scene, actor):
+        write = getattr(actor.store.effects, change)
+        ids = [f"{scene.tenant}|#task|first"]
+        retry_transaction(actor.store, actor.runtime, lambda t: write(t.transaction, ids, said(operation="same")))
+        _run(scene, actor)
+
+    return act
+
+
+def _note(_scene, actor):
+    def write(opened):
+        actor.store.audit.note("effect:signalled", "first", said(operation="same"), opened.transaction)
+
+    retry_transaction(actor.store, actor.runtime, write)
+
+
+def _noted_at_most_once(scene):
+    if len(scene.raw("run_audit")) > 1:
+        yield "one operation has several audit records"
+
+
 def _terminate(scene, actor):
     """The worker that claimed the task never acts on the request."""
     scene.store.effects.claim_due(1, worker="lost", lease=actor.runtime.limits.effect_lease)
@@ -226,5 +248,10 @@ OF_TASKS = (
         _play(f"task {one}", _stored(countdown=600), _audited_with_the_change, _by_operator(one))
         for one in ("cancel", "run_now")
     ),
+    *(
+        _play(f"task {one}", _stored(countdown=600), _audited_with_the_change, _in_bulk(one))
+        for one in ("cancel_many", "run_many_now")
+    ),
+    _play("audited signal", lambda _: None, _noted_at_most_once, _note),
     _play("task terminate", _stored(), _audited_with_the_change, _terminate),
 )
