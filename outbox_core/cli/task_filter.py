@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import astuple, dataclass
-from difflib import get_close_matches
 from typing import TYPE_CHECKING
 
 import click
@@ -11,6 +10,7 @@ import click
 from outbox_core.cli.options import parse_time, stacked
 from outbox_core.common.terminal import say
 from outbox_core.effects.model import task_bot_id
+from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -65,11 +65,5 @@ class TaskFilter:
 
 def suggest_name(outbox: Outbox, name: str) -> None:
     """Name the tasks that may have been meant, unless this one is known."""
-    names = outbox.task_names()
-    if task_bot_id(name) in names:
-        return
-    # A task's name begins with its module, which people leave out.
-    short = {one.rpartition(".")[2]: one for one in names}
-    close = get_close_matches(name, names, cutoff=0.8) or [short[one] for one in get_close_matches(name, short)]
-    if close:
+    if close := similar_names(task_bot_id(name), outbox.task_names()):
         say(f"no task is named {name!r}; did you mean {' or '.join(close)}?")

@@ -14,7 +14,7 @@ from outbox_core.cli.workflow import workflow_lines
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.workers import node_name
 from outbox_core.operations.explain.history import run_end, span
-from outbox_core.tasks.states import OWN_TASKS, TaskState
+from outbox_core.tasks.states import TaskState, is_built_in
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -36,7 +36,7 @@ _WHOLE_FROM = 10
 
 def print_summary(summary: TaskSummary, workers: Sequence[Worker], default_queue: str) -> None:
     """Print the stored tasks and the recent runs of each name and queue."""
-    names = [(one.key, one) for one in summary.by_name if one.failed or not OWN_TASKS.match(one.key)]
+    names = [(one.key, one) for one in summary.by_name if one.failed or not is_built_in(one.key)]
     queues = [(f"queue {one.key or default_queue}", one) for one in summary.by_queue]
     rows = [*names, *queues]
     alive = [worker for worker in workers if worker.alive and worker.queues]

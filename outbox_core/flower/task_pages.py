@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from difflib import get_close_matches
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -14,6 +13,7 @@ from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.flower.base import ROWS, Page, PerTenantPage
 from outbox_core.flower.beat import beat_entries
 from outbox_core.flower.timeline import Timeline
+from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import TaskState
 from outbox_core.telemetry.meters import REST, Alarm
 
@@ -161,11 +161,7 @@ class TasksPage(_TaskViewPage):
         if not name:
             return []
         names = {*counted, *self.capp.tasks, *(self.count("names", self.outbox.task_names) or ())}
-        if name in names:
-            return []
-        return sorted(one for one in names if one.endswith(f".{name}"))[:3] or get_close_matches(
-            name, names, cutoff=0.75
-        )
+        return similar_names(name, names)
 
 
 class TaskPage(_TaskViewPage):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime, timedelta
+from difflib import get_close_matches
 from typing import Any
 
 from outbox_core.common.payload import stored_text
@@ -52,6 +53,18 @@ def one_line(text: str) -> str:
     """Return text as one short line. It is redacted first, because a cut secret is not recognized."""
     line = " ".join(redact(text).encode(errors="backslashreplace").decode().split())
     return line if len(line) <= _MAX_LINE_CHARS else line[: _MAX_LINE_CHARS - 1] + "…"
+
+
+def similar_names(name: str, names: Collection[str]) -> list[str]:
+    """Return up to three task names that may have been meant. People often leave out a name's module."""
+    if name in names:
+        return []
+    by_function = {one.rpartition(".")[2]: one for one in sorted(names)}
+    function = name.rpartition(".")[2]
+    if function in by_function:
+        return sorted(one for one in names if one.rpartition(".")[2] == function)[:3]
+    near_functions = [by_function[one] for one in get_close_matches(function, by_function, cutoff=0.8)]
+    return near_functions or get_close_matches(name, names, cutoff=0.8)
 
 
 def hides_arguments(effect: Mapping[str, Any]) -> bool:

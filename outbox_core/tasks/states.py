@@ -75,3 +75,8 @@ def task_state(effect: Mapping[str, Any], now: datetime) -> TaskState:
         return TaskState.RETRYING
     due = effect.get("not_before")
     return TaskState.SCHEDULED if isinstance(due, datetime) and due > now else TaskState.WAITING
+
+
+def is_built_in(name: str) -> bool:
+    """Return whether a name is one of `OWN_TASKS`."""
+    return OWN_TASKS.match(name) is not None

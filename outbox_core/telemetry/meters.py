@@ -15,8 +15,9 @@ from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import DropReason, bounded
 from outbox_core.effects.states import DONE
 from outbox_core.errors import OutboxError, UnreachableError
+from outbox_core.tasks.states import is_built_in
 from outbox_core.telemetry.context import LogThrottle
-from outbox_core.telemetry.task_runs import MAX_SERIES, By, Runs, Series, is_built_in
+from outbox_core.telemetry.task_runs import MAX_SERIES, By, Runs, Series
 
 if TYPE_CHECKING:
     from outbox_core.common.system import Clock

@@ -46,11 +46,6 @@ class Timing(NamedTuple):
     run: float
 
 
-def is_built_in(name: str) -> bool:
-    """Return whether a task is the outbox's own."""
-    return name.startswith("outbox.")
-
-
 @dataclass(slots=True)
 class Histogram:
     """Durations, counted by bucket number, and their sum."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from datetime import datetime, timedelta
-from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import split_key
@@ -13,6 +12,7 @@ from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.limits import TENANT_LIMIT
 from outbox_core.effects.states import State
 from outbox_core.operations.explain.history import span
+from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import task_state
 
 if TYPE_CHECKING:
@@ -136,9 +136,7 @@ def _able(workers: Iterable[Worker], effect: Mapping[str, Any]) -> list[Worker]:
 def _unknown_name(name: str, live: Sequence[Worker]) -> str:
     if elsewhere := _listed(worker.name for worker in live if name in worker.tasks):
         return f"no worker of its queue has the durable task {name}; add the queue to {elsewhere}, or deploy the task"
-    known = sorted({task for worker in live for task in worker.tasks})
-    same_function = [task for task in known if task.rpartition(".")[2] == name.rpartition(".")[2]]
-    near = same_function or get_close_matches(name, known, n=1, cutoff=0.8)
+    near = similar_names(name, {task for worker in live for task in worker.tasks})
     suggestion = f" (did you mean {near[0]}?)" if near else ""
     return f"no live worker has a durable task named {name}{suggestion}; import it in a worker, and restart that worker"
 

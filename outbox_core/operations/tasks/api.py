@@ -73,12 +73,12 @@ class TaskOperatorMethods(Wiring):
 
     def task_names(self) -> Sequence[str]:
         """Return the names of the application's tasks that workers know, or that are unfinished or failed."""
-        from outbox_core.tasks.states import OWN_TASKS
+        from outbox_core.tasks.states import is_built_in
 
         known = {name for worker in self.store.workers.all() for name in worker.tasks}
 
         stored = {one.name for one in self.store.metrics.task_counts(None, _NAMES_BUDGET).counts}
-        return sorted(name for name in known | stored if not OWN_TASKS.match(name))
+        return sorted(name for name in known | stored if not is_built_in(name))
 
     def default_queue(self) -> str:
         """Return the name of the queue whose tasks are stored without one, as workers last reported it."""

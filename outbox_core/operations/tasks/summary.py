@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.flow import broker_queue
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.states import TaskState, is_built_in
 from outbox_core.telemetry.meters import REST
 from outbox_core.telemetry.metrics import ACTIVITY_TTL
-from outbox_core.telemetry.task_runs import MAX_SERIES, By, Histogram, Runs, Series, TaskMetrics, is_built_in
+from outbox_core.telemetry.task_runs import MAX_SERIES, By, Histogram, Runs, Series, TaskMetrics
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.operations.tasks.workflow.model import MAX_NODES, NEVER, NOT_STORED, ORDINARY, Node, WorkflowView
 from outbox_core.tasks.display import one_line
-from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.states import TaskState, is_built_in
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -64,8 +64,7 @@ def show(items: list[Item], records: Records, now: datetime) -> WorkflowView:
 
 
 def _is_hidden(item: Item) -> bool:
-    is_builtin = item.name == _ACCUMULATE or (item.name.startswith("outbox.") and item.name not in _MAPS)
-    return is_builtin and not item.stuck
+    return (item.name == _ACCUMULATE or is_built_in(item.name)) and not item.stuck
 
 
 def _choose(items: list[Item], asked_id: str) -> set[Item]:
