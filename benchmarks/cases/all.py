@@ -18,6 +18,7 @@ from benchmarks.cases import (
     postgres,
     retention,
     sender,
+    sql,
     steps,
     throughput,
     ticks,
@@ -27,6 +28,7 @@ from benchmarks.cases import (
 CASES = (
     *dispatcher.CASES,
     *durable.CASES,
+    *sql.CASES,
     *chords.CASES,
     *steps.CASES,
     *everyday.CASES,

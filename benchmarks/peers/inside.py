@@ -12,7 +12,7 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Listener
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -71,6 +71,29 @@ def take_orders(enqueue: Callable[[int, int], object], unfinished: Callable[[], 
         unfinished: asks the store how many jobs in it are not done for good.
     """
     put_in = 0
+
+    def carry_out(order: tuple[Any, ...]) -> object:
+        nonlocal put_in
+        match order:
+            case ("enqueue", first, count):
+                enqueue(first, count)
+                put_in += count
+                return None
+            case ("settled",):
+                return put_in - unfinished()
+            case ("publish", number):
+                began = time.time()
+                enqueue(number, 1)
+                put_in += 1
+                return began, time.time()
+            case _:
+                raise ValueError(f"no such order: {order}")
+
+    serve(carry_out)
+
+
+def serve(carry_out: Callable[[tuple[Any, ...]], object]) -> None:
+    """Answer each order of the benchmark with its result or its traceback, until the benchmark disconnects."""
     with Listener(family="AF_UNIX") as listener:
         _write_whole(Path(os.environ[ADDRESS]), str(listener.address))
         with listener.accept() as benchmark:
@@ -80,20 +103,7 @@ def take_orders(enqueue: Callable[[int, int], object], unfinished: Callable[[], 
                 except EOFError:
                     return
                 try:
-                    match order:
-                        case ("enqueue", first, count):
-                            enqueue(first, count)
-                            put_in += count
-                            answer: object = None
-                        case ("settled",):
-                            answer = put_in - unfinished()
-                        case ("publish", number):
-                            began = time.time()
-                            enqueue(number, 1)
-                            answer = (began, time.time())
-                            put_in += 1
-                        case _:
-                            raise ValueError(f"no such order: {order}")  # noqa: TRY301 - it is answered like any other
+                    answer = carry_out(order)
                 except Exception:  # noqa: BLE001 - whatever it is, who ordered is told
                     benchmark.send((False, traceback.format_exc()))
                 else:

@@ -64,13 +64,13 @@ class Peer(ABC):
     @contextmanager
     def deploy(self, folder: Path, cache: Path, processes: int) -> Iterator[PeerDeployment]:
         """Start the server, who puts jobs in, and the workers; ready when each worker process says so."""
-        python = _python(self._home, cache)
+        python = interpreter(self._home, cache)
         ready = folder / "ready"
         for made in (ready, folder / "ledger"):
             made.mkdir(exist_ok=True)
         # Supervisors of their own: workers end before who puts jobs in, and that before the server.
         with self._server(folder / "server") as server, Supervisor() as supervisor:
-            environment = _environment(self._home) | {
+            environment = environment_of(self._home) | {
                 URL: server.url,
                 READY: str(ready),
                 ADDRESS: str(folder / "orders.address"),
@@ -199,8 +199,8 @@ def install(home: Path, cache: Path) -> None:
         return
     environment.parent.mkdir(parents=True, exist_ok=True)
     pip = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-input", "-r", str(requirements)]
-    for argv in ([sys.executable, "-m", "venv", "--clear", str(environment)], [str(_python(home, cache)), *pip]):
-        done = subprocess.run(argv, check=False, capture_output=True, text=True, env=_environment(home))
+    for argv in ([sys.executable, "-m", "venv", "--clear", str(environment)], [str(interpreter(home, cache)), *pip]):
+        done = subprocess.run(argv, check=False, capture_output=True, text=True, env=environment_of(home))
         if done.returncode != 0:
             last = (done.stderr.strip() or done.stdout.strip()).splitlines()[-1:]
             raise Unavailable(f"{home.name} cannot be installed: {''.join(last)}")
@@ -220,11 +220,12 @@ def versions(home: Path, *names: str) -> str:
     return ", ".join(f"{name} {pins[name]}" for name in names)
 
 
-def _python(home: Path, cache: Path) -> Path:
+def interpreter(home: Path, cache: Path) -> Path:
+    """Returns the Python of a peer's environment."""
     return (cache / home.name / "venv" / "bin" / "python").absolute()
 
 
-def _environment(home: Path) -> dict[str, str]:
+def environment_of(home: Path) -> dict[str, str]:
     """Returns our environment without what steers Python, and with the peer's own modules on its path."""
     ours = {name: value for name, value in os.environ.items() if not name.startswith(_NOT_THEIRS)}
     return ours | {"PYTHONPATH": os.pathsep.join((str(home), str(_TREE))), "PYTHONUNBUFFERED": "1"}

@@ -10,8 +10,12 @@ import pytest
 PEERS = Path(__file__).parents[2] / "benchmarks" / "peers"
 HOMES = sorted(file.parent for file in PEERS.glob("*/requirements.txt"))
 THEIRS = sorted(file for home in HOMES for file in home.glob("*.py") if file.name != "__init__.py")
-# Both are loaded in the peers' environments, where only the standard library is sure to be.
-SHARED = {"benchmarks.ledger": PEERS.parent / "ledger.py", "benchmarks.peers.inside": PEERS / "inside.py"}
+# These are loaded in the peers' environments, where only the standard library is sure to be.
+SHARED = {
+    "benchmarks.ledger": PEERS.parent / "ledger.py",
+    "benchmarks.peers.inside": PEERS / "inside.py",
+    "benchmarks.peers.sql_sender": PEERS / "sql_sender.py",
+}
 
 
 def modules_of(file: Path) -> set[str]:
