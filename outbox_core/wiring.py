@@ -18,6 +18,8 @@ from outbox_core.handlers import observers, projectors, registry
 from outbox_core.lifecycle.listeners import ProcessListeners
 from outbox_core.runtime import RunScope, Runtime, no_scope
 from outbox_core.settings import Settings, secrets_of
+from outbox_core.tasks.sql_rows import is_sql_session
+from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
 from outbox_core.telemetry.context import Spans
 from outbox_core.telemetry.meters import StoredMeters
 
@@ -138,7 +140,13 @@ class Wiring(OutboxBase):
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
         from outbox_core.stores.mongo.sessions import in_thread
 
-        return await in_thread(call, session)
+        if not is_sql_session(session):
+            return await in_thread(call, session)
+        session = unscoped(session)
+        if not is_async_sql_session(session):
+            return call(session)  # It may belong to this thread.
+        async with self._sql_calls.deferring(session, awaits=False):
+            return call(session)
 
     def close(self) -> None:
         """Close this process's connection. The next use reconnects."""

@@ -17,6 +17,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.events.append import append_events, append_in_session, check_event, new_event
 from outbox_core.events.model import NewEvent
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.tasks.sql_rows import is_sql_session
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -33,6 +34,13 @@ _T = TypeVar("_T")
 
 _EVENT_FIELDS = tuple(inspect.signature(new_event).parameters)[1:]
 _ANY_TIME = datetime(2000, 1, 1, tzinfo=UTC)
+
+
+def _refuse_sql(session: object) -> None:
+    if is_sql_session(session):
+        raise InvalidInputError(
+            "session: an event cannot be appended in a SQL transaction; call a task in it that appends the event"
+        )
 
 
 class EventMethods(OutboxBase):
@@ -57,6 +65,7 @@ class EventMethods(OutboxBase):
 
         Append last, because the tenant's drain waits for the transaction to end.
         """
+        _refuse_sql(session)
         if not isinstance(events, Iterable):
             raise InvalidInputError(f"events: expected a list of events, not {events!r:.80}")
         new_events = [event if isinstance(event, NewEvent) else self._new_event(event) for event in events]
@@ -66,12 +75,14 @@ class EventMethods(OutboxBase):
 
     async def aappend(self, tenant: Id, *, session: object = None, **event: Any) -> Appended:  # noqa: ANN401 - as append
         """Like `append`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
+        _refuse_sql(session)
         return await self._in_thread(lambda usable: self.append(tenant, session=usable, **event), session)
 
     async def aappend_many(
         self, tenant: Id, events: Iterable[NewEvent | Mapping[str, Any]], *, session: object = None
     ) -> Sequence[Appended]:
         """Like `append_many`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
+        _refuse_sql(session)
         return await self._in_thread(lambda usable: self.append_many(tenant, events, session=usable), session)
 
     def _new_event(self, fields: object) -> NewEvent:

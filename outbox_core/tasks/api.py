@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    nullcontext,
+    suppress,
+)
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
@@ -19,6 +26,7 @@ from outbox_core.effects.running import assigned, current_transaction
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction
 from outbox_core.tasks.sql_rows import encode_calls, is_sql_session
+from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
 from outbox_core.tasks.unique import resolve_results
 
 if TYPE_CHECKING:
@@ -31,6 +39,7 @@ if TYPE_CHECKING:
 
     Write = Callable[[Sequence[NewTask], object], object]
     InThread = Callable[[Callable[[object], None], object], Awaitable[None]]
+    Defer = Callable[..., AbstractAsyncContextManager[None]]
 
 
 _KEYS_PER_REVOKE = 10_000
@@ -44,19 +53,23 @@ class TaskMethods(OutboxBase):
     def using(self, session: object) -> TaskBlock:
         """Return a context manager in which task calls join the session's transaction.
 
-        For an AsyncMongoClient's session, use `async with` inside the transaction.
+        For an asynchronous session, use `async with` inside the transaction.
         """
         if session is None:
             raise InvalidInputError("session: expected a pymongo session or a SQL connection, not None")
-        return TaskBlock(self._store_tasks, self._in_thread, session, buffered=False)
+        return TaskBlock(self._store_tasks, self._in_thread, self._deferring, session, buffered=False)
 
     def batch(self, session: object = None) -> TaskBlock:
         """Return a context manager that buffers task calls and stores them in bulk. It also supports `async with`.
 
         The calls are stored by the time the block ends, even if it raises. They are atomic only in a transaction:
-        that of `session`, or the one that was current when the block began.
+        that of `session`, or the one that was current when the block began. A synchronous SQL session is
+        written at once instead, so that its savepoints apply.
         """
-        return TaskBlock(self._store_tasks, self._in_thread, session, buffered=True)
+        return TaskBlock(self._store_tasks, self._in_thread, self._deferring, session, buffered=True)
+
+    def _deferring(self, session: object, *, awaits: bool) -> AbstractAsyncContextManager[None]:
+        return self._sql_calls.deferring(session, awaits=awaits)
 
     def enqueue(self, task: NewTask, session: object = None) -> None:
         """Store a call that `DurableTask` has built, in the current batch and transaction if there are any."""
@@ -174,18 +187,27 @@ def transaction_of(session: object) -> object:
 class TaskBlock:
     """The context manager of `Outbox.using` and `Outbox.batch`.
 
-    `async with` always buffers, and writes only at the end, so that a call never blocks the event loop.
+    `async with` always buffers, and writes only at the end, so that a call never blocks the event loop. Calls
+    in a SQL transaction are left to `SqlCalls`, because a savepoint or a commit may come before the end.
     """
 
-    def __init__(self, write: Write, in_thread: InThread, session: object, *, buffered: bool) -> None:
+    def __init__(self, write: Write, in_thread: InThread, defer: Defer, session: object, *, buffered: bool) -> None:
         self._write = write
         self._in_thread = in_thread
-        self._session = session
+        self._defer = defer
+        self._session = unscoped(session)
         self._buffered = buffered
         self._within: object = None
         self._open = self._awaited = False
         self._tasks: list[NewTask] = []
         self._stack = ExitStack()
+        self._deferred = AsyncExitStack()
+        self._awaits = True
+
+    def without_awaits(self) -> TaskBlock:
+        """Declare that the body awaits nothing, so that an asynchronous SQL connection need not be watched."""
+        self._awaits = False
+        return self
 
     def add(self, write: Write, tasks: Sequence[NewTask], within: object) -> bool:
         """Buffer calls, unless they are for another outbox or transaction, which may end before this block does."""
@@ -213,7 +235,7 @@ class TaskBlock:
             holder = [self._session]
             self._stack.enter_context(assigned(current_transaction, holder))
             self._stack.callback(holder.clear)
-        if self._buffered or self._awaited:
+        if (self._buffered or self._awaited) and not is_sql_session(self._within):
             self._open = True
             self._stack.enter_context(assigned(current_batch, self))
 
@@ -223,10 +245,13 @@ class TaskBlock:
 
     async def __aenter__(self) -> None:
         self._awaited = True
+        if is_async_sql_session(within := transaction_of(self._session)):
+            await self._deferred.enter_async_context(self._defer(within, awaits=self._awaits))
         self.__enter__()
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         with self._close(kind):
+            await self._deferred.aclose()
             if self._tasks:
                 await self._in_thread(self._flush, self._within)
 

@@ -17,7 +17,7 @@ from outbox_core.errors import DefinitiveError, InvalidInputError, InvariantErro
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-    from contextlib import AbstractContextManager
+    from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
     from outbox_core.effects.chords import ChordWrite
 
@@ -25,7 +25,7 @@ FORMAT = 1
 MAX_ROW_BYTES = 10_000_000
 """The table's check constraint."""
 
-_SQL_LIBRARIES = frozenset({"psycopg", "psycopg2", "sqlalchemy", "django"})
+_SQL_LIBRARIES = frozenset({"psycopg", "psycopg2", "psycopg_pool", "asyncpg", "sqlite3", "sqlalchemy", "django"})
 
 
 class SqlRow(NamedTuple):
@@ -48,6 +48,9 @@ class SqlCalls(Protocol):
 
     def insert(self, session: object, payloads: Sequence[str]) -> None:
         """Add rows in a caller's transaction. Raises InvalidInputError or ConfigurationError if it is unsuitable."""
+
+    def deferring(self, session: object, *, awaits: bool) -> AbstractAsyncContextManager[None]:
+        """Let `insert` take an asynchronous session. `awaits` means that the block may use the session too."""
 
     def taken(self, limit: int) -> AbstractContextManager[Sequence[SqlRow]]:
         """Yield the first rows, and delete them unless the block raises. Yields none while another relay has any."""

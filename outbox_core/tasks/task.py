@@ -132,8 +132,8 @@ class DurableTask(Task):
             return super().apply_async(*args, **options)
 
     async def aapply_async(self, *args: Any, session: object = None, **options: Any) -> Any:
-        """Like `apply_async`, without blocking the event loop. `session` may belong to an AsyncMongoClient."""
-        async with outbox_of(self).batch(session):
+        """Like `apply_async`, without blocking the event loop. `session` may be asynchronous."""
+        async with outbox_of(self).batch(session).without_awaits():
             return self.apply_async(*args, **options)
 
     async def adelay(self, /, *args: Any, **kwargs: Any) -> Any:

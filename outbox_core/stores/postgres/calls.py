@@ -11,6 +11,7 @@ from outbox_core.tasks.sql_rows import Backlog, SqlRow
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+    from contextlib import AbstractAsyncContextManager
 
     from outbox_core.stores.postgres.database import Queries
 
@@ -32,13 +33,13 @@ class PostgresCalls:
 
     def __init__(self, query: Queries, *, notify: bool) -> None:
         self._query = query
-        database = query.database
-        insert = database.qualified("INSERT INTO OUTBOX.calls (payload) VALUES {values}")
-        notifying = f"WITH added AS ({insert}) SELECT pg_notify('{database.schema}', '{CALLS}')"
-        self._connections = CallersConnections(query, notifying if notify else insert)
+        self._connections = CallersConnections(query, CALLS if notify else None)
 
     def insert(self, session: object, payloads: Sequence[str]) -> None:
         self._connections.insert(session, payloads)
+
+    def deferring(self, session: object, *, awaits: bool) -> AbstractAsyncContextManager[None]:
+        return self._connections.deferring(session, awaits=awaits)
 
     @contextmanager
     def taken(self, limit: int) -> Iterator[Sequence[SqlRow]]:

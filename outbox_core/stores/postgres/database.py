@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import select
 import threading
 import time
@@ -60,6 +61,7 @@ _SET_UP = f"SELECT current_setting('transaction_read_only'), {_UNREPORTED}; SET 
 
 _RECONNECT_S = 1.0
 _LISTENER_CHECK_S = 5.0
+_POOLER_PROBES = 10
 _log = logging.getLogger("outbox.lifecycle")
 
 
@@ -68,12 +70,18 @@ def quoted(*names: str) -> str:
     return sql.Identifier(*names).as_string().replace("%", "%%")
 
 
+def summary(error: BaseException) -> str:
+    """Return any driver's error as one line without secrets."""
+    primary = getattr(getattr(error, "diag", None), "message_primary", None)
+    return "PostgreSQL: " + " ".join(redact(primary or str(error)).split())[:300]
+
+
 def translated(error: psycopg.Error, *, user_code: bool = False) -> OutboxError:
     """Return the error to raise for a driver error. Unknown errors are transient.
 
     `user_code` means that the application's triggers and constraints ran, which can raise any SQLSTATE.
     """
-    text = "PostgreSQL: " + " ".join(redact(error.diag.message_primary or str(error)).split())[:300]
+    text = summary(error)
     if isinstance(error, _CONFLICTS):
         return ContentionError(text)
     if isinstance(error, errors.InsufficientPrivilege):
@@ -152,6 +160,17 @@ class Database:
     def qualified(self, statement: str) -> str:
         """Replace the `OUTBOX.` before table names with the configured schema."""
         return statement.replace(" OUTBOX.", f" {self._quoted_schema}.")
+
+    def is_at(self, host: str, port: int, name: str) -> bool:
+        """Return whether the URL names this server and database. False does not prove that it is another."""
+        options = self._options
+        if options.get("dbname") != name or "hostaddr" in options or "service" in options:
+            return False
+        hosts = options.get("host", "").split(",")
+        ports = str(options.get("port") or os.environ.get("PGPORT", "")).split(",")
+        if len(ports) == 1:
+            ports *= len(hosts)
+        return (host, str(port)) in zip(hosts, (one or "5432" for one in ports), strict=False)
 
     def connect(self) -> OwnConnection:
         """Open a connection that the caller closes, preferring a writable host. Raises UnreachableError."""
@@ -284,6 +303,11 @@ def _is_demoted(connection: OwnConnection, error: psycopg.Error) -> bool:
     return isinstance(error, errors.ReadOnlySqlTransaction) and not connection.closed and connection.refuses_writes
 
 
+def _backend(connection: OwnConnection) -> int:
+    ((pid,),) = connection.execute("SELECT pg_backend_pid()").fetchall()
+    return int(pid)
+
+
 class Listener:
     """Receives the writers' notifications, which only shorten the wait for the next poll.
 
@@ -311,6 +335,10 @@ class Listener:
         while self._is_needed():
             try:
                 with self._database.connect() as connection:
+                    if self._is_shared(connection):
+                        connection.close()
+                        self._stand_by()
+                        continue
                     connection.execute(self._listen)
                     reported = False
                     self._call(None)
@@ -321,6 +349,23 @@ class Listener:
                     _log.warning("notifications are unavailable, so new work is found by polling: %s", cause)
                 reported = True
                 time.sleep(_RECONNECT_S)
+
+    def _is_shared(self, connection: OwnConnection) -> bool:
+        """Detect a transaction pooler. After LISTEN, it would pass the notifications to its other clients."""
+        backend = _backend(connection)
+        if backend == connection.info.backend_pid:
+            return False
+        # Only a session pooler keeps a backend for this client, and from all others.
+        with self._database.connect() as other:
+            return any(
+                _backend(connection) != backend or _backend(other) == backend or _backend(connection) != backend
+                for _ in range(_POOLER_PROBES)
+            )
+
+    def _stand_by(self) -> None:
+        _log.info("OUTBOX_POSTGRES_URL leads to a transaction pooler, so new work is found by polling")
+        while self._callbacks:
+            time.sleep(_RECONNECT_S)
 
     def _receive(self, connection: OwnConnection) -> None:
         """Pass notifications on until nobody needs them, or the server turns out to be read-only."""

@@ -1,26 +1,158 @@
-"""Callers' connections: check that a call can be stored in one, and run the insert."""
+"""Insert calls in a caller's transaction, once its database is known to be the outbox's and to accept them."""
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.errors import InvalidInputError
+from psycopg import sql
+
+from outbox_core.errors import (
+    AccessDeniedError,
+    ConfigurationError,
+    ContentionError,
+    InvalidInputError,
+    OutboxError,
+    TransientError,
+)
+from outbox_core.stores.postgres.callers import FAILED, MUST_AWAIT, async_caller_of, caller_of
+from outbox_core.stores.postgres.database import quoted, summary
+from outbox_core.stores.postgres.deferred import Deferred, deferred_for
+from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import AsyncIterator, Iterator, Sequence
 
+    from outbox_core.stores.postgres.callers import Address, Caller
     from outbox_core.stores.postgres.database import Queries
+
+_CHUNK_ROWS = 1_000
+_CHUNK_BYTES = 4_000_000
+_CONFLICTS = frozenset({"40001", "40P01", "55P03"})
+
+_IDENTITY = "pg_catalog.concat(current_database(), ' ', extract(epoch FROM pg_postmaster_start_time()))"
+
+# This reads only catalogues, so it cannot fail and abort the caller's transaction. The last column is null if there is
+# no table.
+_CHECK = f"""SELECT {_IDENTITY}, current_user::text, (
+    SELECT has_schema_privilege(n.oid, 'USAGE') AND has_column_privilege(c.oid, 'payload', 'INSERT')
+    FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.relname = 'calls' AND n.nspname = %s
+)"""
 
 
 class CallersConnections:
-    """Runs `statement`, with one value for each row in place of `{values}`, in callers' transactions."""
+    """Adds rows to the table of calls. Each insert sends `notification`, if there is one, when it commits."""
 
-    def __init__(self, query: Queries, statement: str) -> None:
+    def __init__(self, query: Queries, notification: str | None) -> None:
         self._query = query
-        self._statement = statement
+        self._schema = query.database.schema
+        self._before = f"INSERT INTO {quoted(self._schema, 'calls')} (payload) VALUES "
+        self._after = ""
+        if notification is not None:
+            arguments = sql.SQL(", ").join([self._schema, notification]).as_string().replace("%", "%%")
+            self._before = f"WITH added AS ({self._before}"
+            self._after = f") SELECT pg_catalog.pg_notify({arguments})"
+        self._checked: set[Address] = set()
 
-    def insert(self, session: Any, payloads: Sequence[str]) -> None:  # noqa: ANN401 - any library's connection
-        if not hasattr(session, "cursor"):
-            raise InvalidInputError(f"session: expected a connection, not a {type(session).__name__}")
-        with session.cursor() as cursor:
-            cursor.execute(self._statement.format(values=", ".join(["(%s)"] * len(payloads))), list(payloads))
+    def insert(self, session: object, payloads: Sequence[str]) -> None:
+        """Insert at once, so that savepoints apply. For an asynchronous session, add to its `deferring` block."""
+        session = unscoped(session)
+        if is_async_sql_session(session):
+            deferred = deferred_for(self, session)
+            if deferred is None:
+                raise InvalidInputError(MUST_AWAIT)
+            deferred.add(payloads)
+            return
+        caller = caller_of(session)
+        with self._explained(caller) as address:
+            if address not in self._checked:
+                self._check(address, caller.run(_CHECK, [self._schema], fetch=True))
+            for statement, values in self._inserts(payloads):
+                caller.run(statement, values)
+
+    @asynccontextmanager
+    async def deferring(self, session: object, *, awaits: bool) -> AsyncIterator[None]:
+        """Let synchronous code insert with an asynchronous session. `awaits` means that the block may use it too."""
+        deferred = deferred_for(self, session)
+        if deferred is not None and deferred.is_current():  # Sharing its buffer keeps the calls in order.
+            async with deferred.flushing():
+                yield
+            return
+        caller = await async_caller_of(session)
+        with self._explained(caller) as address:
+            if address not in self._checked:
+                found = await caller.arun(_CHECK, [self._schema], fetch=True)
+                await asyncio.to_thread(self._check, address, found)
+        deferred = Deferred(self, session, caller, partial(self._ainsert, caller))
+        with deferred.opened(watch=awaits):
+            async with deferred.flushing():
+                yield
+
+    async def _ainsert(self, caller: Caller, payloads: Sequence[str]) -> None:
+        caller.require_transaction()
+        with self._explained(caller):
+            for statement, values in self._inserts(payloads):
+                await caller.arun(statement, values)
+
+    def _inserts(self, payloads: Sequence[str]) -> Iterator[tuple[str, Sequence[str]]]:
+        start = size = 0
+        for end, payload in enumerate(payloads, 1):
+            size += len(payload)
+            if end == len(payloads) or end - start == _CHUNK_ROWS or size >= _CHUNK_BYTES:
+                yield self._before + ", ".join(["(%s)"] * (end - start)) + self._after, payloads[start:end]
+                start = end
+                size = 0
+
+    def _check(self, address: Address, found: Sequence[Any]) -> None:
+        identity, role, granted = found
+        if not self._query.database.is_at(address.host, address.port, address.database):
+            (own,) = self._query(f"SELECT {_IDENTITY} AS identity")
+            if own["identity"] != identity:
+                raise InvalidInputError(
+                    f"session: it is connected to {address.host}:{address.port}/{address.database}, but workers relay "
+                    "calls only from the database of OUTBOX_POSTGRES_URL"
+                )
+        if granted is None:
+            raise self._no_table()
+        if not granted:
+            raise self._no_privilege(role)
+        self._checked.add(address)
+
+    @contextmanager
+    def _explained(self, caller: Caller) -> Iterator[Address]:
+        """Translate the driver's error, and keep it as the cause."""
+        address = caller.address
+        try:
+            yield address
+        except caller.errors as error:
+            self._checked.discard(address)
+            cause = caller.failed(error)
+            raise self._translated(cause, address) from cause
+
+    def _translated(self, error: BaseException, address: Address) -> OutboxError:
+        match getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
+            case "42P01" | "3F000":
+                return self._no_table()
+            case "42501":
+                return self._no_privilege(address.user)
+            case "25006":
+                return InvalidInputError("session: its transaction is read-only, so it cannot store a call")
+            case "25P02":
+                return InvalidInputError(f"session: {FAILED}")
+            case code:
+                return ContentionError(summary(error)) if code in _CONFLICTS else TransientError(summary(error))
+
+    def _no_table(self) -> OutboxError:
+        return ConfigurationError(
+            f"the database has no table {self._schema}.calls: run `outbox schema`, or Django's `migrate`"
+        )
+
+    def _no_privilege(self, role: str) -> OutboxError:
+        schema, grantee = (sql.Identifier(name).as_string() for name in (self._schema, role))
+        return AccessDeniedError(
+            f"role {role!r} may not store calls: GRANT USAGE ON SCHEMA {schema} TO {grantee}; "
+            f"GRANT INSERT ON {schema}.calls TO {grantee}"
+        )

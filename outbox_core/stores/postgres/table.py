@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -12,7 +11,6 @@ from uuid import UUID
 from weakref import WeakKeyDictionary
 
 import psycopg
-from psycopg.pq import TransactionStatus
 from psycopg.rows import dict_row
 
 from outbox_core.boards.model import Card
@@ -28,8 +26,10 @@ from outbox_core.errors import (
     TransientError,
 )
 from outbox_core.lifecycle.events import CARD_DELETED, EVENT_TYPES, PriorStatus, event_type
+from outbox_core.stores.postgres.callers import caller_of
 from outbox_core.stores.postgres.database import quoted, translated
 from outbox_core.stores.postgres.stream import APPEND, event_of
+from outbox_core.tasks.sql_sessions import is_async_sql_session, is_loaded_instance, unscoped
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -378,26 +378,12 @@ def _run(connection: Connection, statement: str, /, **values: object) -> list[Ro
 
 def _driver_connection(given: Any) -> Connection:  # noqa: ANN401 - SQLAlchemy is optional
     """Return the psycopg connection that holds the caller's transaction. Raises InvalidInputError."""
-    if (orm := sys.modules.get("sqlalchemy.orm")) and isinstance(given, (orm.Session, orm.scoped_session)):
+    if is_loaded_instance(given := unscoped(given), "sqlalchemy.orm", "Session"):
         given.flush()
-        try:
-            given = given.connection()
-        except sys.modules["sqlalchemy.exc"].UnboundExecutionError:
-            raise InvalidInputError(
-                'connection: the session has no single engine; pass session.connection({"mapper": YourModel})'
-            ) from None
-    if (engine := sys.modules.get("sqlalchemy.engine")) and isinstance(given, engine.Connection):
-        if not given.in_transaction():
-            given.begin()  # Otherwise its commit() would do nothing.
-        given = given.connection.driver_connection
-    if not isinstance(given, psycopg.Connection):
+    driver = None if is_async_sql_session(given) else caller_of(given, "connection").driver
+    if not isinstance(driver, psycopg.Connection):
         raise InvalidInputError(
             "connection: expected a synchronous psycopg 3 connection, or a SQLAlchemy session or connection on "
-            f"postgresql+psycopg://, not {type(given).__module__}.{type(given).__name__}"
+            f"postgresql+psycopg://, not {type(driver or given).__module__}.{type(driver or given).__name__}"
         )
-    status = given.pgconn.transaction_status
-    if status in (TransactionStatus.UNKNOWN, TransactionStatus.INERROR):
-        raise InvalidInputError("connection: it is closed, or its transaction has failed")
-    if status == TransactionStatus.IDLE and given.autocommit:
-        raise InvalidInputError("connection: it is outside a transaction; use `with connection.transaction():`")
-    return given
+    return driver
