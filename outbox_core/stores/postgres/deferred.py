@@ -8,6 +8,7 @@ which they were added, as if they had been inserted at once.
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from importlib import import_module
@@ -73,6 +74,17 @@ class Deferred:
             payloads, self._payloads = self._payloads, []
             await self._write(payloads)
 
+    async def flush_first(self) -> None:
+        """Flush before the caller's statement. Cancelling that statement must not drop rows, so it waits for this."""
+        if not self._payloads:
+            return
+        flush = asyncio.ensure_future(self.flush())
+        try:
+            await asyncio.shield(flush)
+        except asyncio.CancelledError:
+            await asyncio.gather(flush, return_exceptions=True)
+            raise
+
     @asynccontextmanager
     async def flushing(self) -> AsyncIterator[None]:
         """Flush at the end of the block, even if it raises. A failed insert does not hide the block's error."""
@@ -132,7 +144,7 @@ class Deferred:
 
     def _before_statement(self, *_: object) -> None:
         if self._payloads:
-            greenlets().await_only(self.flush())
+            greenlets().await_only(self.flush_first())
 
     def _before_commit(self, connection: Any, *_: object) -> None:
         self._ended = True
@@ -159,7 +171,7 @@ class _FlushingLock:
 
     async def __aenter__(self) -> None:
         for block in tuple(self.blocks):
-            await block.flush()
+            await block.flush_first()
         await self.original.acquire()
 
     async def __aexit__(self, *_: object) -> None:
