@@ -16,6 +16,7 @@ from outbox_core.common.user_code import require_callbacks
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import observers, projectors, registry
 from outbox_core.lifecycle.listeners import ProcessListeners
+from outbox_core.lifecycle.placement import Placement
 from outbox_core.runtime import RunScope, Runtime, no_scope
 from outbox_core.settings import Settings, secrets_of
 from outbox_core.telemetry.context import Spans
@@ -84,6 +85,7 @@ class Wiring(OutboxBase):
         self.tasks: Tasks = tasks or {}
         self._substitute: Wiring | None = None
         self._schema_ready: set[type] = set()
+        self._placement = Placement(self._postgres_holds_consumers)
         self._resources = PerProcess(self._open)
 
     @property
@@ -109,13 +111,46 @@ class Wiring(OutboxBase):
 
     @property
     def lifecycle(self) -> LifecycleDatabase:
-        """The database of the consumers: PostgreSQL if it is configured, otherwise MongoDB."""
-        return self._process.postgres or self.store
+        """The database of the consumers: PostgreSQL if it is the only one or has an observed table, otherwise MongoDB.
+
+        With both URLs and no OUTBOX_POSTGRES_TABLE, the first use asks PostgreSQL, and may raise TransientError.
+        """
+        if self._may_observe_postgres and (self._must_observe_postgres or self._placement.require()):
+            return self.postgres
+        return self.store
+
+    @property
+    def is_lifecycle_known(self) -> bool:
+        """Whether `lifecycle` needs no query."""
+        return not self._may_observe_postgres or self._must_observe_postgres or self._placement.answer is not None
+
+    def _postgres_holds_consumers(self) -> bool:
+        return self.postgres.maintenance.holds_consumers()
+
+    @property
+    def _may_observe_postgres(self) -> bool:
+        return self._process.postgres is not None
+
+    @property
+    def _must_observe_postgres(self) -> bool:
+        return self._process.store is None or bool(self._settings.postgres_table)
+
+    @property
+    def _observed_postgres(self) -> PostgresStore | None:
+        """PostgreSQL if it holds the consumers, or None if it does not or cannot say."""
+        if self._may_observe_postgres and (self._must_observe_postgres or self._placement.presume()):
+            return self.postgres
+        return None
+
+    @property
+    def main_database(self) -> Store | PostgresStore:
+        """MongoDB, or PostgreSQL if it is the only database."""
+        return self._process.store or self.postgres
 
     @property
     def databases(self) -> Sequence[Store | PostgresStore]:
-        """The configured databases, MongoDB first."""
-        return [one for one in (self._process.store, self._process.postgres) if one is not None]
+        """The databases that hold effects or consumers, MongoDB first. One that only has calls to relay is left out."""
+        return [one for one in (self._process.store, self._observed_postgres) if one is not None]
 
     @property
     def runtime(self) -> Runtime:
@@ -155,9 +190,19 @@ class Wiring(OutboxBase):
 
     def watch_lifecycle(self, wake: Callable[[str | None], object]) -> Callable[[], None]:
         """Call `wake` with a tenant that may have new lifecycle events, or None for any. Returns an undo function."""
-        if self._settings.postgres_url and self._settings.postgres_notify and self._process.postgres:
-            return self.postgres.watch_tenants(wake)
-        return self.listen(lambda event: wake(event.tenant_id))
+        postgres = self._observed_postgres if self._settings.postgres_notify else None
+        if postgres is not None:
+            return postgres.watch_tenants(wake)
+        stop_listening = self.listen(lambda event: wake(event.tenant_id))
+        if self.is_lifecycle_known or not self._settings.postgres_notify:
+            return stop_listening
+        stop_watching = self.postgres.watch_tenants(wake)
+
+        def stop_both() -> None:
+            stop_listening()
+            stop_watching()
+
+        return stop_both
 
     def flush_meters(self) -> None:
         """Write this process's buffered metrics, if it has connected."""
@@ -176,15 +221,27 @@ class Wiring(OutboxBase):
 
         Raises ConfigurationError if the database is unsuitable.
         """
-        return [step for database in self.databases for step in self._migrate(database)]
+        return [
+            step
+            for database in (self._process.store, self._process.postgres)
+            if database
+            for step in self._migrate(database)
+        ]
 
     def pending_schema(self) -> Sequence[str]:
         """Return the schema steps that are not applied yet."""
+        store = self._process.store
+        postgres = self._process.postgres
+        steps = store.maintenance.pending_schema() if store else ()
+        return [*steps, *(postgres.maintenance.pending_migrations() if postgres else ())]
+
+    def blocking_schema(self) -> Sequence[str]:
+        """Return the pending steps that effects or consumers need, which excludes the relay's table."""
         return [step for database in self.databases for step in database.maintenance.pending_schema()]
 
     def require_schema(self, *, lifecycle: bool = False) -> None:
         """Ensure the schema of the effects' or the consumers' database, unless that has already succeeded."""
-        database = self.lifecycle if lifecycle else self.databases[0]
+        database = self.lifecycle if lifecycle else self.main_database
         if type(database) not in self._schema_ready:
             self._migrate(database)
 

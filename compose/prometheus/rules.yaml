@@ -43,6 +43,23 @@ groups:
           summary: Effects of {{ $labels.tenant }} have been due for {{ $value | humanizeDuration }}.
           runbook: docs/runbook.md#outboxbacklogold
 
+      - alert: OutboxRelayStuck
+        # Calls are normally relayed within a second of their commit. Their age includes their transaction.
+        expr: outbox_relay_oldest_seconds > 60
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: A call has waited in PostgreSQL for {{ $value | humanizeDuration }}.
+          runbook: docs/runbook.md#outboxrelaystuck
+
+      - alert: OutboxRelayUnreadable
+        expr: outbox_relay_up == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The relay's backlog cannot be read from PostgreSQL.
+          runbook: docs/runbook.md#outboxrelayunreadable
+
       - alert: OutboxDrainStuck
         # A gap delays a drain for GAP_GRACE (30 s), and a failing event for POISON_TICKS (about 100 s).
         expr: outbox_oldest_undrained_seconds > 300

@@ -326,3 +326,24 @@ tests:
         exp_alerts:
           - exp_labels: {namespace: 'live', kind: 'launch', severity: 'warning'}
             exp_annotations: {summary: 'Dead letters of kind launch are increasing.', runbook: docs/runbook.md#outboxdeadletters}
+  - interval: 1m
+    input_series:
+      - {series: 'outbox_relay_oldest_seconds', values: '0+60x60'}
+      - {series: 'outbox_relay_up', values: '1 0 1x60'}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: OutboxRelayStuck, exp_alerts: []}
+      - {eval_time: 4m, alertname: OutboxRelayUnreadable, exp_alerts: []}
+      - eval_time: 5m
+        alertname: OutboxRelayStuck
+        exp_alerts:
+          - exp_labels: {severity: 'critical'}
+            exp_annotations: {summary: 'A call has waited in PostgreSQL for 5m 0s.', runbook: docs/runbook.md#outboxrelaystuck}
+  - interval: 1m
+    input_series:
+      - {series: 'outbox_relay_up', values: '0x60'}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: OutboxRelayUnreadable
+        exp_alerts:
+          - exp_labels: {severity: 'warning'}
+            exp_annotations: {summary: "The relay's backlog cannot be read from PostgreSQL.", runbook: docs/runbook.md#outboxrelayunreadable}

@@ -84,7 +84,8 @@ def schema(ctx: click.Context, *, check: bool, sql: bool, shard: bool, roles: bo
 def _apply(outbox: Outbox) -> list[str]:
     """Unlike a worker's start, also look for missing validators when no step is pending."""
     applied = complete_schema(mongo_database(outbox)) if outbox.settings.uses_mongo else ()
-    return [*applied, *outbox.ensure_schema()]
+    migrated = outbox.postgres.maintenance.ensure_schema(strict=True) if outbox.settings.postgres_url else ()
+    return [*applied, *migrated, *outbox.ensure_schema()]
 
 
 def _print_extra(extra: dict[str, list[str]]) -> None:
@@ -125,7 +126,7 @@ def restored(*, why: str, by: str, as_json: bool) -> None:
 @json_option
 @click.pass_context
 def doctor(ctx: click.Context, *, role: str, as_json: bool) -> None:
-    """Check connections, replica set, privileges, schema, ticks, broker, bots and alarms. Changes no stored data.
+    """Check connections, replica set, privileges, schema, ticks, relay, broker, bots and alarms. Changes no data.
 
     Run it with a worker's settings and code. For your own app, use `celery -A APP outbox doctor`. Exits with 1 if any
     check is an error.

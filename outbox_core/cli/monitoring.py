@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry, generate_latest, start_http_ser
 
 from outbox_core.cli.opening import opened, warn_if_unknown_tenant
 from outbox_core.cli.options import default_tenant_option, json_option
-from outbox_core.cli.output import fields_of, instant_text, print_json, print_table, table_text
+from outbox_core.cli.output import fields_of, instant_text, print_json, print_table, relay_fields, table_text
 from outbox_core.cli.pausing import pause_document
 from outbox_core.common.terminal import say
 from outbox_core.dev.supervisor import StopRequested, stop_signals
@@ -134,6 +134,7 @@ def metrics(*, host: str, port: int, interval: float, top: int, once: bool, as_j
       "alarms": {ALARM: N},
       "conditions": [{"alarm", "subject", "text", "since"}],
       "counts": [{"name", "label", "value"}]}
+    With PostgreSQL, also "relay": {"rows", "oldest_seconds", "error"}.
     """  # noqa: D301 - click's no-wrap marker
     with opened(needs_schema=False) as outbox:
         if as_json:
@@ -177,6 +178,7 @@ def _overview_document(overview: Overview) -> Mapping[str, Any]:
     plain = {name: value for name, value in fields_of(overview).items() if name in copied}
     return {
         **plain,
+        **relay_fields(overview.relay),
         "rows": [{"state": state, "tenant": tenant, "rows": count} for (state, tenant), count in overview.rows.items()],
         "oldest_due_seconds": _seconds(overview.oldest_due),
         "oldest_undrained_seconds": _seconds(overview.oldest_undrained),

@@ -34,7 +34,7 @@ def opened(*, needs_schema: bool = True, lifecycle: bool = False) -> Iterator[Ou
     outbox = app.outbox if app else Outbox.from_settings()
     set_up_logs(outbox.settings.log_format)
     try:
-        if needs_schema and (outbox.lifecycle if lifecycle else outbox.databases[0]).maintenance.pending_schema():
+        if needs_schema and (outbox.lifecycle if lifecycle else outbox.main_database).maintenance.pending_schema():
             raise ConfigurationError("the database schema is not up to date: run `outbox schema` first")
         yield outbox
     finally:

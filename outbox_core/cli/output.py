@@ -19,6 +19,8 @@ from outbox_core.common.terminal import say as say  # noqa: PLC0414 - a released
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from outbox_core.telemetry.metrics import RelayBacklog
+
 
 def echo(text: str) -> None:
     """Print plain text on stdout."""
@@ -64,6 +66,15 @@ def print_traceback(traceback: object) -> None:
     """Print a stored traceback, if there is one, with its line breaks."""
     if traceback:
         echo(f"\nLast failure:\n{traceback}")
+
+
+def relay_fields(backlog: RelayBacklog | None) -> dict[str, object]:
+    """Return the JSON key of the relay's backlog, or none without PostgreSQL."""
+    if backlog is None:
+        return {}
+    if backlog.error:
+        return {"relay": {"rows": None, "oldest_seconds": None, "error": backlog.error}}
+    return {"relay": {"rows": backlog.rows, "oldest_seconds": backlog.oldest.total_seconds(), "error": None}}
 
 
 def print_json(document: Mapping[str, Any]) -> None:

@@ -12,13 +12,14 @@ import click
 
 from outbox_core.cli.opening import opened
 from outbox_core.cli.options import json_option, options_text, parse_time
-from outbox_core.cli.output import print_json
+from outbox_core.cli.output import echo, print_json, relay_fields
 from outbox_core.cli.signal import signal
 from outbox_core.cli.task_changes import change_commands
 from outbox_core.cli.task_filter import TaskFilter, filter_options, suggest_name, tenant_option
 from outbox_core.cli.task_output import print_detail, print_summary, print_tasks, print_workflow
 from outbox_core.common.terminal import say
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.operations.relay import backlog_notice, unknown_task_hint
 
 if TYPE_CHECKING:
     from outbox_core.outbox import Outbox
@@ -45,6 +46,7 @@ def tasks(
     FIGURES has "key", the number of tasks in each unfinished state and
     "failed", and for the period "succeeded", "errors", "rate" (a minute),
     "wait_p50", "wait_p95", "run_p50", "run_p95" (seconds) and "chart".
+    With PostgreSQL, also "relay": {"rows", "oldest_seconds", "error"}.
     """  # noqa: D301 - click's no-wrap marker
     if ctx.invoked_subcommand is not None:
         _refuse_options(ctx)
@@ -59,10 +61,13 @@ def tasks(
             if name is not None and not by_name:
                 suggest_name(outbox, name)
         workers = outbox.workers()
+        backlog = outbox.relay_backlog()
     if as_json:
-        print_json(dataclasses.asdict(summary))
-    else:
-        print_summary(summary, workers, default_queue)
+        print_json({**dataclasses.asdict(summary), **relay_fields(backlog)})
+        return
+    print_summary(summary, workers, default_queue)
+    if backlog is not None:
+        echo(backlog_notice(backlog))
 
 
 def _refuse_options(ctx: click.Context) -> None:
@@ -143,11 +148,12 @@ def show(*, task_id: str, tenant: str | None, as_json: bool) -> None:
         workflow = outbox.workflow(task_id, tenant)
         workers = outbox.store.workers.all()
         default_queue = outbox.default_queue()
-    if detail is None and workflow is None:
-        raise EffectNotFoundError(
-            f"no task {task_id!r:.200} is stored: the id is incomplete, the task is not durable, "
-            "its transaction has not committed, or it ended more than seven days ago"
-        )
+        if detail is None and workflow is None:
+            raise EffectNotFoundError(
+                f"no task {task_id!r:.200} is stored: the id is incomplete, the task is not durable, "
+                "its transaction has not committed, or it ended more than seven days ago"
+                + unknown_task_hint(outbox.relay_backlog())
+            )
     if as_json:
         parts = {"detail": detail, "workflow": workflow}
         print_json({name: part and dataclasses.asdict(part) for name, part in parts.items()})

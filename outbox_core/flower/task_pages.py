@@ -14,6 +14,7 @@ from outbox_core.errors import EffectNotFoundError, InvalidInputError
 from outbox_core.flower.base import ROWS, Page, PerTenantPage
 from outbox_core.flower.beat import beat_entries
 from outbox_core.flower.timeline import Timeline
+from outbox_core.operations.relay import backlog_notice, needs_attention, unknown_task_hint
 from outbox_core.tasks.states import TaskState
 from outbox_core.telemetry.meters import REST, Alarm
 
@@ -81,6 +82,7 @@ class SummaryPage(_TaskViewPage):
         overview = self.count("overview", self.outbox.overview)
         warned = {(Alarm.UNCONSUMED_QUEUE, self.queue_name(queue.key)) for queue in unserved}
         conditions = overview.conditions if overview else ()
+        backlog = self.count("relay", self.outbox.relay_backlog)
         return {
             "summary": summary,
             "hours": hours,
@@ -94,6 +96,8 @@ class SummaryPage(_TaskViewPage):
             "failed": failed,
             "has_tenants": self.has_tenants(),
             "overview": overview,
+            "relay": backlog and backlog_notice(backlog),
+            "relay_warns": backlog and needs_attention(backlog),
             "alarms": [one for one in conditions if (one.alarm, one.subject) not in warned],
             "refresh": self.auto_refresh,
         }
@@ -182,9 +186,10 @@ class TaskPage(_TaskViewPage):
         workflow = self.outbox.workflow(task_id, tenant)
         try:
             detail = self.outbox.task(task_id, tenant)
-        except EffectNotFoundError:
+        except EffectNotFoundError as error:
             if workflow is None:
-                raise
+                hint = unknown_task_hint(self.count("relay", self.outbox.relay_backlog))
+                raise EffectNotFoundError(f"{error}{hint}") from None
             detail = None
         self.read_workers()
         states = {node.state for node in workflow.nodes} if workflow else set()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, cast
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from outbox_core.operations.tasks.workflow import WorkflowView
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
-    from outbox_core.telemetry.metrics import Activity, Overview
+    from outbox_core.telemetry.metrics import Activity, Overview, RelayBacklog
 
 
 _TENANT_PAGE = 1_000
@@ -58,7 +59,14 @@ class OperatorMethods(Wiring):
         if top < 1:
             raise InvalidInputError(f"top must be at least 1, not {top}")
         first, *others = (database.metrics.read(top) for database in self.databases)
-        return with_consumers(first, others[0]) if others else first
+        return replace(with_consumers(first, others[0]) if others else first, relay=self.relay_backlog())
+
+    def relay_backlog(self) -> RelayBacklog | None:
+        """Return the calls that wait in PostgreSQL for the relay, or None if PostgreSQL is not configured."""
+        from outbox_core.operations.relay import read_backlog
+
+        postgres = self._process.postgres
+        return None if postgres is None else read_backlog(postgres.calls)
 
     def tenants(self, *, having: str | None = None, after: str = "") -> Iterator[str]:
         """Yield the tenants with events or tasks in order, or those `having` subscriptions, consumers or schedules."""
@@ -67,7 +75,7 @@ class OperatorMethods(Wiring):
         if having not in (None, *OWNED):
             raise InvalidInputError(f"having: {having!r:.40} must be one of {', '.join(OWNED)}")
         read: Callable[[str, int], Sequence[str]]
-        if having == "consumers" and self._process.postgres:
+        if having == "consumers" and self._observed_postgres:
             read = self.postgres.maintenance.consumer_tenants
         else:
             read = partial(self.store.search.owners, having) if having else self.store.maintenance.tenants
@@ -185,7 +193,7 @@ class OperatorMethods(Wiring):
     def _letters(self) -> LetterSource:
         from outbox_core.operations.dead_letters import BothDatabases
 
-        return BothDatabases(self.store, self.lifecycle) if len(self.databases) > 1 else self.lifecycle
+        return BothDatabases(self.store, self.lifecycle) if len(self.databases) > 1 else self.main_database
 
     def dead_letters(  # noqa: PLR0913 - the terms of a filter
         self,
@@ -394,7 +402,7 @@ class PauseMethods(Wiring):
     def paused(self) -> Sequence[Pause]:
         """Return all active pauses."""
         store = self._process.store
-        postgres = self._process.postgres
+        postgres = self._observed_postgres
         pauses = store.pauses.all() if store else ()
         if postgres:
             pauses = [*(one for one in pauses if one.scope.kind is not PauseKind.CONSUMER), *postgres.pauses()]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 from outbox_core.effects.flow import broker_queue
 from outbox_core.errors import OutboxError
 from outbox_core.handlers import load_bots, registry
+from outbox_core.operations.relay import LATE, REMEDY, backlog_text, read_backlog
 from outbox_core.stores.mongo.admin import bots_in_use, data_members, missing_privileges
 
 if TYPE_CHECKING:
@@ -80,6 +81,8 @@ class Doctor:
                 break
         else:
             named_queues = self._in_use.queues if mongo else ()
+        if self._outbox.settings.postgres_url:
+            yield "relay", self._relay()
         yield "queues", self._queues(named_queues)
         if missing := self._missing_settings():
             text = "workers can exit or hang when Redis fails"
@@ -120,7 +123,7 @@ class Doctor:
         return _finding(missing, "the user may not", fix) or CheckResult("ok", f"sufficient for the {self._role} role")
 
     def _schema(self) -> CheckResult:
-        pending = list(self._outbox.pending_schema())
+        pending = list(self._outbox.blocking_schema())
         return _finding(pending, "missing steps:", "run `outbox schema`") or CheckResult("ok", "up to date")
 
     def _bots(self) -> CheckResult:
@@ -160,6 +163,29 @@ class Doctor:
         active = [f"{condition.alarm} ({condition.subject})" for condition in self._overview.conditions]
         fix = "see docs/runbook.md; an alarm ends 15 minutes after its cause"
         return _finding(active, "active:", fix, "warning") or CheckResult("ok", "none")
+
+    def _relay(self) -> CheckResult:
+        calls = self._outbox.postgres.calls
+        try:
+            obstacle = calls.obstacle(self._role)
+            only_observes = obstacle and not obstacle.used and self._outbox.lifecycle is self._outbox.postgres
+        except OutboxError as error:
+            return CheckResult("error", str(error), "check the server, and the address and user in OUTBOX_POSTGRES_URL")
+        if obstacle and only_observes:
+            return CheckResult("warning", obstacle.text, f"to call tasks in SQL transactions, {obstacle.fix}")
+        if obstacle:
+            return CheckResult("error", obstacle.text, obstacle.fix)
+        if self._role == "application" and calls.obstacle("monitor"):
+            return CheckResult("ok", "sufficient privileges for the application role")
+        return self._backlog()
+
+    def _backlog(self) -> CheckResult:
+        backlog = read_backlog(self._outbox.postgres.calls)
+        if backlog.error:
+            return CheckResult("error", backlog_text(backlog), "check the server")
+        if backlog.oldest >= LATE:
+            return CheckResult("warning", backlog_text(backlog), REMEDY)
+        return CheckResult("ok", backlog_text(backlog))
 
     def _queues(self, named: Sequence[str]) -> CheckResult:
         try:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
     from outbox_core.operations.api import OperatorMethods
-    from outbox_core.telemetry.metrics import Overview
+    from outbox_core.telemetry.metrics import Overview, RelayBacklog
     from outbox_core.telemetry.task_runs import Runs, Series
 
     Samples = Mapping[tuple[str, ...], float]
@@ -188,6 +188,17 @@ def families(overview: Overview) -> Iterator[Metric]:
             counter.add_metric((label_value,) if label else (), value)
         yield counter
     yield from task_families(overview.tasks)
+    if overview.relay is not None:
+        yield from _relay_families(overview.relay)
+
+
+def _relay_families(backlog: RelayBacklog) -> Iterator[Metric]:
+    """An unreadable backlog has no samples, because zero would mean that nothing waits."""
+    yield GaugeMetricFamily("outbox_relay_up", "Whether the relay's backlog could be read.", float(not backlog.error))
+    if not backlog.error:
+        yield GaugeMetricFamily("outbox_relay_rows", "Calls that wait in PostgreSQL for the relay.", backlog.rows)
+        age = backlog.oldest.total_seconds()
+        yield GaugeMetricFamily("outbox_relay_oldest_seconds", "Age of the first call that waits for the relay.", age)
 
 
 def exported(outbox: OperatorMethods, top: int) -> Overview:
@@ -195,7 +206,7 @@ def exported(outbox: OperatorMethods, top: int) -> Overview:
     overview = outbox.overview(top)
     if overview.schema_steps_pending:
         return overview
-    return replace(overview, tasks=task_metrics(outbox.databases[0].metrics))
+    return replace(overview, tasks=task_metrics(outbox.main_database.metrics))
 
 
 def _never_fewer(before: Mapping[Series, Runs], now: Mapping[Series, Runs]) -> dict[Series, Runs]:

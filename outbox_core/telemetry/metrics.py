@@ -28,6 +28,15 @@ ALARM_ACTIVE_FOR = timedelta(minutes=15)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RelayBacklog:
+    """The rows that wait in PostgreSQL and the age of the first, or the `error` that kept them from being read."""
+
+    rows: int = 0
+    oldest: timedelta = timedelta(0)
+    error: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Overview:
     """Metrics at server time `now`. Per-tenant values list the top tenants, with the others under `REST`.
 
@@ -41,6 +50,7 @@ class Overview:
     - `alarms`, `conditions`: the number of active conditions, and the first few of each alarm.
     - `counts`: worker counters by name and label.
     - `tasks`: figures by task name and queue. Only the exporter reads them.
+    - `relay`: the calls from SQL transactions that wait for the relay, or None without PostgreSQL.
 
     Paused work is counted, but affects no age except `oldest_pause`. Data beyond the read limits is omitted.
     """
@@ -66,6 +76,7 @@ class Overview:
     conditions: Sequence[ActiveAlarm] = ()
     counts: Mapping[tuple[str, str], float] = field(default_factory=dict)
     tasks: TaskMetrics = field(default_factory=TaskMetrics)
+    relay: RelayBacklog | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

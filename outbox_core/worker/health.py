@@ -115,7 +115,7 @@ class HealthFile:
         if not self._store_checked:
             try:
                 with closing(Outbox.from_settings(self._settings)) as outbox:  # Short-lived, because workers fork.
-                    self._store_checked = not outbox.pending_schema()
+                    self._store_checked = not outbox.blocking_schema()
             except OutboxError as error:
                 return str(error)
         return "" if self._store_checked else "the schema is not up to date"

@@ -235,6 +235,7 @@ class Installation:
         try:
             for step in self.outbox.ensure_schema():
                 _logger.info("schema step applied: %s", step)
+            _ = self.outbox.lifecycle  # Pool processes inherit the answer, and so need no PostgreSQL for it.
         except ConfigurationError:
             raise
         except UnreachableError as error:
@@ -268,6 +269,10 @@ class Installation:
             consumers = ", ".join(sorted(observers.ids())) or "none"
             _logger.info("outbox ready: database %s, bots: %s; observers: %s", database, bots, consumers)
             _logger.info("durable tasks: %s", ", ".join(durable_names(self.app)) or "none")
+            if not self.settings.uses_mongo and durable_names(self.app):
+                _logger.warning(
+                    "this worker has only PostgreSQL, so it neither relays nor runs durable tasks; set OUTBOX_MONGO_URL"
+                )
             for pattern in unused_patterns(self.app):
                 _logger.warning("durable=%r matches none of this worker's tasks", pattern)
             if missing := self.missing_settings():

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.relay import Relay
 from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.loop import POLL_S, Loop, Spacing
@@ -13,6 +16,10 @@ if TYPE_CHECKING:
 
     from outbox_core.worker.api import WorkerMethods
     from outbox_core.worker.feeder import PoolFeeder
+
+_BLOCKED_S = 5.0
+
+_log = logging.getLogger("outbox.relay")
 
 
 class Relaying:
@@ -24,20 +31,38 @@ class Relaying:
         self._relay = Relay(outbox.postgres.calls, outbox.store, outbox.runtime)
         self._spacing = Spacing()
         self._stop_listening: Callable[[], None] | None = None
+        self._usable = False
+        self._reported: object = None
         self.loop = Loop("relaying calls from PostgreSQL", self._step)
 
     def _step(self) -> float:
         if self._pool.is_stopping():
             return POLL_S
         outbox = self._outbox
-        outbox.require_postgres_schema()
+        if not (self._usable or self._check_table()):
+            return _BLOCKED_S
+        self._usable = False  # After an error, check again.
         if self._stop_listening is None and outbox.settings.postgres_notify:
             self._stop_listening = outbox.postgres.watch_calls(self.loop.wake)
         self._spacing.wait()
         queues = sorted(name for name in self._pool.duties().queues if not name.endswith(TICKS_SUFFIX))
         moved = self._relay.move(queues[0] if queues else "")
+        self._usable = True
         self._spacing.note(moved)
         return 0.0 if moved else POLL_S
+
+    def _check_table(self) -> bool:
+        """Return whether the table can be used. Each obstacle is logged once, because consumers alone need no relay."""
+        calls = self._outbox.postgres.calls
+        obstacle = calls.obstacle("worker")
+        if obstacle and self._reported is None:
+            with suppress(AccessDeniedError):
+                self._outbox.require_postgres_schema()
+            obstacle = calls.obstacle("worker")
+        if obstacle and obstacle != self._reported:
+            _log.warning("this worker cannot relay calls from SQL transactions: %s; %s", obstacle.text, obstacle.fix)
+        self._reported = obstacle
+        return obstacle is None
 
     def stop_listening(self) -> None:
         """Call this once the loop has stopped."""

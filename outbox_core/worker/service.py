@@ -62,17 +62,20 @@ class WorkerService:
         self._relaying = Relaying(outbox, pool) if finder is not None and settings.postgres_url else None
         if self._relaying is not None:
             self._loops.append(self._relaying.loop)
-        if finder is not None and settings.hints and not settings.postgres_url:
+        if finder is not None and settings.hints and not (settings.postgres_url and settings.postgres_table):
             watcher = Watcher(
                 finder,
                 Watched.LIFECYCLE,
                 on_insert=lambda inserted: self._polls.wake(inserted.tenant_id),
                 on_missed=lambda: self.ticker.receive("consumers_tick"),
-                is_wanted=self._polls.is_wanted,
+                is_wanted=self._watches_cards,
                 is_busy=lambda: False,
                 spacing=Spacing(),
             )
             self._loops.append(watcher.loop)
+        self._locator = Loop("asking PostgreSQL whether it holds the consumers", self._locate_consumers)
+        if settings.postgres_url:
+            self._loops.append(self._locator)
         self._starter = Loop("preparing the database", self._start_when_ready)
 
     def start(self) -> None:
@@ -82,18 +85,27 @@ class WorkerService:
     def _start_when_ready(self) -> float:
         self.outbox.require_schema()
         self._starter.stop()
-        settings = self.outbox.settings
-        if settings.postgres_url and settings.hints and observers.ids():
-            self._stop_listening = self.outbox.watch_lifecycle(self._polls.wake)
         for loop in self._loops:
             loop.start()
         return 0.0
+
+    def _locate_consumers(self) -> float:
+        """This has its own thread, so that an outage of PostgreSQL delays no tick."""
+        outbox = self.outbox
+        if outbox.lifecycle is outbox.postgres and outbox.settings.hints and observers.ids():
+            self._stop_listening = outbox.watch_lifecycle(self._polls.wake)
+        self._locator.stop()
+        self.ticker.receive("consumers_tick")
+        return 0.0
+
+    def _watches_cards(self) -> bool:
+        outbox = self.outbox
+        return self._polls.is_wanted() and outbox.is_lifecycle_known and outbox.lifecycle is outbox.store
 
     def stop(self) -> None:
         """Stop every thread, and store what remains. Call this once the pool has stopped."""
         for loop in (self._starter, *self._loops):
             loop.stop()
-        self._stop_listening()
         if self.dispatcher is not None:
             self.dispatcher.flush(self.outbox.settings.limits.effect_lease.total_seconds())
         self.outbox.flush_meters()
@@ -103,6 +115,7 @@ class WorkerService:
         """Close the connection without delaying the shutdown. The process may continue, as it does in tests."""
         for loop in (self._starter, *self._loops):
             loop.join(_IDLE_S)
+        self._stop_listening()
         if self._relaying is not None:
             self._relaying.stop_listening()
         self.outbox.close()
@@ -190,7 +203,8 @@ class Ticker:
         self._passes.append(position)
 
     def _consumers_tick(self) -> None:
-        if self._pool.duties().consumers:  # It reserves the consumers for this worker.
+        # The tick reserves the consumers for this worker.
+        if self._pool.duties().consumers and self._outbox.is_lifecycle_known:
             self._outbox.consumers_tick()
 
     def _step(self) -> float:

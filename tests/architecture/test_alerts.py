@@ -16,7 +16,7 @@ from ruamel.yaml import YAML
 
 from outbox_core.operations.metrics import families
 from outbox_core.telemetry.meters import Alarm
-from outbox_core.telemetry.metrics import Overview
+from outbox_core.telemetry.metrics import Overview, RelayBacklog
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "compose" / "prometheus"
@@ -47,7 +47,8 @@ def alerts() -> list[dict[str, Any]]:
 def served() -> set[str]:
     """The names of the series that the exporter serves, whatever there is to show."""
     suffixes = {"gauge": "", "counter": "_total", "histogram": "_bucket"}
-    return OWN | {family.name + suffixes[family.type] for family in families(Overview(now=datetime.now(UTC)))}
+    overview = Overview(now=datetime.now(UTC), relay=RelayBacklog())
+    return OWN | {family.name + suffixes[family.type] for family in families(overview)}
 
 
 ALERTS = [rule["alert"] for rule in alerts()]

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from outbox_core.errors import AccessDeniedError
+from outbox_core.stores.postgres.schema import table_access
 from outbox_core.stores.postgres.sessions import CallersConnections
 from outbox_core.tasks.sql_rows import Backlog, SqlRow
 
@@ -25,6 +27,23 @@ SELECT id, payload, greatest(clock_timestamp() - created_at, '0') AS age FROM (
     SELECT *, sum(octet_length(payload)) OVER (ORDER BY id) - octet_length(payload) AS before
     FROM (SELECT * FROM OUTBOX.calls ORDER BY id LIMIT %(limit)s) first
 ) sized WHERE before < %(bytes)s ORDER BY id"""
+
+_COUNTED = 100_000
+
+# Beyond the counted rows, the range of ids stands for their number. Rollbacks make it too high.
+_BACKLOG = """SELECT greatest(now() - created_at, '0') AS oldest, (SELECT max(id) FROM OUTBOX.calls) - id + 1 AS ids,
+    (SELECT count(*) FROM (SELECT FROM OUTBOX.calls ORDER BY id LIMIT %(counted)s) first) AS counted
+FROM (SELECT id, created_at FROM OUTBOX.calls ORDER BY id LIMIT 1) oldest"""
+
+_PRIVILEGES = {"application": ("INSERT",), "worker": ("SELECT", "DELETE"), "monitor": ("SELECT",)}
+
+
+class Obstacle(NamedTuple):
+    """Why a role cannot use the table. `used` is False only if no call is waiting."""
+
+    text: str
+    fix: str
+    used: bool
 
 
 class PostgresCalls:
@@ -58,5 +77,28 @@ class PostgresCalls:
                 query(delete, transaction, ids=[row["id"] for row in found])
 
     def backlog(self) -> Backlog:
-        statement = """SELECT count(*) AS rows, greatest(now() - min(created_at), '0') AS oldest FROM OUTBOX.calls"""
-        return Backlog(**self._query(statement)[0])
+        if obstacle := self.obstacle("monitor"):
+            if obstacle.used:
+                raise AccessDeniedError(f"{obstacle.text}; {obstacle.fix}")
+            return Backlog(0, timedelta(0))
+        found = self._query(_BACKLOG, counted=_COUNTED)
+        if not found:
+            return Backlog(0, timedelta(0))
+        (row,) = found
+        return Backlog(row["counted"] if row["counted"] < _COUNTED else row["ids"], row["oldest"])
+
+    def obstacle(self, duty: str) -> Obstacle | None:
+        """Return what keeps this connection's role from the duty of an application, a worker or a monitor."""
+        schema = self._query.database.schema
+        table = table_access(self._query, "calls").get("calls")
+        if table is None:
+            return Obstacle(
+                f"there is no table {schema}.calls", "run `outbox schema` as the schema's owner", used=False
+            )
+        needed = [] if table.usable else [f'USAGE ON SCHEMA "{schema}"']
+        if missing := [privilege for privilege in _PRIVILEGES[duty] if privilege not in table.granted]:
+            needed.append(f'{", ".join(missing)} ON "{schema}".calls')
+        if not needed:
+            return None
+        grants = " ".join(f'GRANT {one} TO "{table.role}";' for one in needed)
+        return Obstacle(f"role {table.role!r} lacks a privilege for {schema}.calls", f"run `{grants}`", table.used)

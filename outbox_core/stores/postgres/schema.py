@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from textwrap import indent
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from outbox_core.errors import ConfigurationError
 from outbox_core.stores.postgres.database import quoted
@@ -14,7 +14,16 @@ if TYPE_CHECKING:
     from outbox_core.stores.postgres.database import Database, Queries
 
 MIGRATIONS = {path.stem: path for path in sorted(Path(__file__).with_name("migrations").glob("*.sql"))}
+CALLS_MIGRATION = "0003_calls"
+"""Only the relay needs it."""
+
 _OLDEST_SERVER = 150_000
+
+# Any role may run this.
+_TABLES = """SELECT relname, pg_relation_size(c.oid) > 0 AS used, current_user AS role,
+    has_schema_privilege(n.oid, 'USAGE') AS usable,
+    ARRAY(SELECT p FROM unnest('{SELECT,INSERT,DELETE}'::text[]) p WHERE has_table_privilege(c.oid, p)) AS granted
+FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE nspname = %(schema)s AND relname = ANY(%(names)s)"""
 
 # CREATE SCHEMA IF NOT EXISTS would need a privilege on the database even if the schema exists.
 _REGISTRY = """SELECT pg_advisory_xact_lock(hashtext('effect-outbox schema'));
@@ -31,6 +40,26 @@ END IF; END $$;
 """
 
 
+class TableAccess(NamedTuple):
+    """What a role may do with one of the outbox's tables. `used` is False only if the table is empty."""
+
+    used: bool
+    role: str
+    usable: bool
+    granted: list[str]
+
+    @property
+    def readable(self) -> bool:
+        """Whether the role may select from it."""
+        return self.usable and "SELECT" in self.granted
+
+
+def table_access(query: Queries, *names: str, transaction: Transaction | None = None) -> dict[str, TableAccess]:
+    """Describe those of the named tables that exist."""
+    rows = query(_TABLES, transaction, schema=query.database.schema, names=list(names))
+    return {row["relname"]: TableAccess(row["used"], row["role"], row["usable"], row["granted"]) for row in rows}
+
+
 def schema_sql(database: Database) -> str:
     """Return a script that applies whichever migrations a database lacks."""
     return database.qualified(f"BEGIN;\n{_registry(database)}{''.join(map(_step, MIGRATIONS))}COMMIT;")
@@ -38,9 +67,11 @@ def schema_sql(database: Database) -> str:
 
 def pending(query: Queries, transaction: Transaction | None = None) -> list[str]:
     """Return the names of the migrations that are not registered."""
-    exists = "SELECT 1 FROM pg_tables WHERE schemaname = %(schema)s AND tablename = 'migrations'"
-    if not query(exists, transaction, schema=query.database.schema):
+    tables = table_access(query, "migrations", "calls", transaction=transaction)
+    if "migrations" not in tables:
         return list(MIGRATIONS)
+    if not tables["migrations"].readable:  # A role that only sends or relays calls needs no other table.
+        return [] if "calls" in tables else [CALLS_MIGRATION]
     applied = {row["name"] for row in query("SELECT name FROM OUTBOX.migrations", transaction)}
     return [name for name in MIGRATIONS if name not in applied]
 

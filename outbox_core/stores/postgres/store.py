@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from dataclasses import asdict, dataclass
 from datetime import timedelta
@@ -9,11 +10,12 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import is_id, require_id
 from outbox_core.effects.pauses import ALL_TENANTS, Pause, PauseKind, Scope
+from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.metrics import active_alarm_of
 from outbox_core.stores.postgres.calls import CALLS, PostgresCalls
 from outbox_core.stores.postgres.consumers import POLLABLE, PROGRESS, REPLAYS, PostgresConsumers
 from outbox_core.stores.postgres.database import Database, Listener, Queries
-from outbox_core.stores.postgres.schema import migrate, pending, schema_sql
+from outbox_core.stores.postgres.schema import CALLS_MIGRATION, migrate, pending, schema_sql, table_access
 from outbox_core.stores.postgres.stream import PostgresStream
 from outbox_core.stores.postgres.table import OBSERVED, ObservedTable, PostgresWriter, TableNames, TableRows
 from outbox_core.telemetry.meters import REST
@@ -51,6 +53,8 @@ WITH due AS (
 SELECT tenant_id, consumer_id FROM chosen WHERE state = 'work'"""
 
 _ZERO = timedelta(0)
+
+_log = logging.getLogger("outbox.bootstrap")
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,17 +172,42 @@ class PostgresMaintenance:
             ORDER BY tenant_id LIMIT %(limit)s"""
         return [row["tenant_id"] for row in self._query(statement, after=after, limit=limit)]
 
-    def ensure_schema(self) -> list[str]:
-        """Apply pending migrations. If a table is configured, check it first and record it afterwards."""
+    def holds_consumers(self) -> bool:
+        """Return whether the schema has an observed table, a consumer or a stream. Any role may ask."""
+        tables = table_access(self._query, "observed_table", "consumers", "sequences")
+        return any(
+            self._query(f"SELECT 1 FROM OUTBOX.{name} LIMIT 1") if table.readable else table.used
+            for name, table in tables.items()
+        )
+
+    def ensure_schema(self, *, strict: bool = False) -> list[str]:
+        """Apply pending migrations. If a table is configured, check it first and record it afterwards.
+
+        Unless `strict`, a role that may not create the relay's table leaves that migration pending.
+        """
         table = self._names.inspect(self._query) if self._names.table else None
-        applied = migrate(self._query)
+        try:
+            applied = migrate(self._query)
+        except AccessDeniedError:
+            if strict or self.pending_schema():
+                raise
+            _log.info("migration %s is pending; run `outbox schema` as the schema's owner", CALLS_MIGRATION)
+            applied = []
         if table:
             self._query("INSERT INTO OUTBOX.observed_table VALUES (%(name)s) ON CONFLICT DO NOTHING", name=table.sql)
             table.require_observed(self._query(OBSERVED))
         return applied
 
     def pending_schema(self) -> list[str]:
+        return _consumers_pending(self._query)
+
+    def pending_migrations(self) -> list[str]:
+        """Unlike `pending_schema`, include the one that consumers do not need."""
         return pending(self._query)
+
+
+def _consumers_pending(query: Queries) -> list[str]:
+    return [name for name in pending(query) if name != CALLS_MIGRATION]
 
 
 class PostgresMetrics:
@@ -218,7 +247,7 @@ class PostgresMetrics:
     def read(self, top: int) -> Overview:
         query = self._query
         now = query("SELECT now()")[0]["now"]
-        if steps := pending(query):
+        if steps := _consumers_pending(query):
             return Overview(now=now, schema_steps_pending=len(steps))
         consumers = {(row["tenant_id"], row["consumer_id"]): row for row in query(PROGRESS)}
         waiting = {key: row["waiting_since"] for key, row in consumers.items() if not row["paused_at"]}
