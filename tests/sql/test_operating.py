@@ -274,6 +274,6 @@ def test_a_worker_that_relays_is_woken_for_consumers_of_cards(deploy):
     boards = outbox.boards("acme")
     boards.create_board("b", ["todo"])
     for count, card in enumerate(("one", "two"), 1):
-        boards.create_card(card, board="b", column="todo")
+        boards.create_card("b", "title", card_id=card)
         boards.delete_card(card)
         wait_until(lambda count=count: len(seen.read_text()) == count, 20)
