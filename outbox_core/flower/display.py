@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
@@ -11,18 +12,22 @@ from tornado.escape import xhtml_escape
 
 from outbox_core.common.redaction import redact, redact_value
 from outbox_core.common.terminal import printable
+from outbox_core.effects.states import LIVE, State
 from outbox_core.operations.explain.history import run_end as run_end  # noqa: PLC0414 - for the templates
 from outbox_core.store import FINISHED_AT
 from outbox_core.tasks.display import is_suspended, waits_forever
 from outbox_core.tasks.states import TaskState
+from outbox_core.telemetry.meters import REST
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.operations.tasks.model import StoredTask
+    from outbox_core.telemetry.metrics import Overview
 
 _MAX_PAYLOAD_CHARS = 20_000
+_BUSIEST = 10
 _PRECISE_BELOW = 10
 _UNITS = (("d", 86_400), ("h", 3_600), ("min", 60))
 _COLORS = {"done": "success", "failed": "danger", "claimed": "info", "paused": "warning", "blocked": "warning"}
@@ -118,3 +123,12 @@ def terms(subscription: Subscription) -> str:
     """Summarize which events a subscription matches."""
     given = {**asdict(subscription.match), "repo": [subscription.repo] * bool(subscription.repo)}
     return short("; ".join(f"{name}: {', '.join(values)}" for name, values in given.items() if values) or "all events")
+
+
+def busiest_tenants(overview: Overview) -> list[str]:
+    """Return the tenants with the most unfinished work."""
+    backlog = Counter[str](overview.undrained)
+    for (state, tenant), count in overview.rows.items():
+        backlog[tenant] += count if state in (*LIVE, State.BLOCKED) else 0
+    backlog.pop(REST, None)
+    return [tenant for tenant, _ in backlog.most_common(_BUSIEST)]

@@ -14,7 +14,6 @@ from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import EffectNotFoundError, LetterNotFoundError
 from outbox_core.flower.base import ROWS, Page, PerTenantPage
 from outbox_core.flower.task_pages import TaskPage
-from outbox_core.telemetry.meters import REST
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -41,19 +40,14 @@ class OverviewPage(Page):
         if overview is None:
             return {"overview": None, "refresh": 1}
         totals = Counter[str]()
-        backlog = Counter[str]()
-        for (state, tenant), count in overview.rows.items():
+        for (state, _tenant), count in overview.rows.items():
             totals[state] += count
-            backlog[tenant] += count if state in (*LIVE, State.BLOCKED) else 0
-        backlog.update(overview.undrained)
-        backlog.pop(REST, None)
         overdue = overview.ticks_overdue.get("sweep")
         hours = 24 if self.given("hours") == "24" else 1
         failures = {failure.effect_id: (period.minute, failure) for period in activity for failure in period.failures}
         return {
             "overview": overview,
             "totals": totals,
-            "busiest": [tenant for tenant, _ in backlog.most_common(_TOP)],
             "last_tick": None if overdue is None else overdue + limits.sweep_tick * TICK_SHARE,
             "ticks_late": overdue is None or overdue > 3 * limits.sweep_tick,
             "hours": hours,
