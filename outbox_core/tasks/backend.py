@@ -74,6 +74,18 @@ class DurableBackend(Backend):
             _logger.warning("the result backend failed, and the tasks are stored regardless: %r", error)
         return result
 
+    def iter_native(self, result: Any, *args: Any, **options: Any) -> Any:
+        """Wait for a group's results, which its canvas may not have subscribed to."""
+        self._subscribe(result.results)
+        return super().iter_native(result, *args, **options)
+
+    def _subscribe(self, results: Iterable[Any]) -> None:
+        for result in results:
+            if hasattr(result, "results"):
+                self._subscribe(result.results)
+            elif not getattr(result, "_cache", True):
+                self.add_pending_result(result, weak=True)
+
     def ensure_chords_allowed(self) -> None:
         """Allow a stored chord with any backend, or none."""
         if canvas_of(self.app) is None:

@@ -20,6 +20,7 @@ from outbox_core.tasks.placing import place_of_message, without_members_places
 from outbox_core.tasks.routing import routed
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.signatures import first_durable, task_of
+from outbox_core.tasks.sql_rows import is_sql_session
 from outbox_core.tasks.task import current_attempt, current_canvas, is_durable, remote_task
 
 if TYPE_CHECKING:
@@ -111,7 +112,8 @@ def store_calls(app: Any, calls: Sequence[NewTask], session: object = None) -> f
 @contextmanager
 def collected(app: Any, queue: str, session: object = None, *, follows: bool = False) -> Iterator[None]:
     """Collect the block's calls, and send them unless it raises. With `follows`, they wait for a task's outcome."""
-    canvas = Canvas(app, queue, subscribes=not follows)
+    # A SQL transaction must not wait for the result backend, so its results are subscribed to when they are awaited.
+    canvas = Canvas(app, queue, subscribes=not follows and not is_sql_session(transaction_of(session)))
     with assigned(current_canvas, canvas):
         yield
     canvas.send(session, follows=follows)

@@ -37,3 +37,14 @@ def test_calls_do_not_wait_for_servers_that_are_down(server, connection, has_mon
                     took[name] = time.monotonic() - started
             assert connection.execute("SELECT count(*) FROM outbox.calls").fetchone() == (6,)
             assert max(took.values()) < 0.9, took
+
+
+def test_a_group_is_subscribed_to_when_it_is_awaited(deploy, connection):
+    shop = deploy()
+    shop.worker()
+    add = shop.add
+    with connection.transaction(), shop.app.outbox.using(connection):
+        flat = group(add.s(1, 1), add.s(2, 2)).delay()
+        nested = group(add.s(1, 2), add.s(1, 1) | group(add.s(2), add.s(3))).delay()
+    assert flat.get(15) == [2, 4]
+    assert nested.get(15) == [3, [4, 5]]
