@@ -130,7 +130,8 @@ class Attempt:
         """Call Celery's `replace`, which sends the replacement and raises Ignore."""
         self._replacing = True
         try:
-            with self.following():
+            # Ignore rolls back the transaction of a `using` block, so the replacement must not join it.
+            with assigned(current_transaction, self._transaction), self.following():
                 try:
                     return call_replace()
                 except Ignore as error:

@@ -1,7 +1,7 @@
 """Calls in the transactions of asynchronous SQL sessions."""
 
 import asyncio
-from contextlib import aclosing, asynccontextmanager
+from contextlib import asynccontextmanager
 
 import psycopg
 import pytest

@@ -1,7 +1,6 @@
 """The application and the workers both behind PgBouncer, with its default settings."""
 
 import asyncio
-import getpass
 import os
 import shutil
 import subprocess
