@@ -41,14 +41,20 @@ class Address(NamedTuple):
 
 
 class Caller:
-    """A caller's psycopg connection. `owner` is the SQLAlchemy or Django connection that holds it, if any.
-
-    Statements are never prepared, because a transaction pooler may not keep them.
-    """
+    """A caller's psycopg connection. `owner` is the SQLAlchemy or Django connection that holds it, if any."""
 
     def __init__(self, driver: Any, owner: Any = None) -> None:
         self.driver = driver
         self.owner = owner
+        self._prepare: bool | None = False
+
+    def allow_prepared(self) -> None:
+        """Let psycopg prepare statements as the caller has configured it. A transaction pooler may not keep them."""
+        self._prepare = None
+
+    def is_direct(self, backend_pid: int) -> bool:
+        """Return whether this is a psycopg connection to that backend. A pooler reports a process id of its own."""
+        return isinstance(self.driver, psycopg.BaseConnection) and self.driver.info.backend_pid == backend_pid
 
     @property
     def errors(self) -> tuple[type[Exception], ...]:
@@ -75,13 +81,13 @@ class Caller:
 
     def run(self, statement: str, values: Sequence[str], *, fetch: bool = False) -> Any:
         """Run a statement with `%s` placeholders. With `fetch`, return its first row."""
-        cursor = psycopg.Cursor(self.driver, row_factory=tuple_row).execute(statement, values, prepare=False)
+        cursor = psycopg.Cursor(self.driver, row_factory=tuple_row).execute(statement, values, prepare=self._prepare)
         return cursor.fetchone() if fetch else None
 
     async def arun(self, statement: str, values: Sequence[str], *, fetch: bool = False) -> Any:
         """Like `run`, for an asynchronous driver."""
         cursor = psycopg.AsyncCursor(self.driver, row_factory=tuple_row)
-        await cursor.execute(statement, values, prepare=False)
+        await cursor.execute(statement, values, prepare=self._prepare)
         return await cursor.fetchone() if fetch else None
 
     def failed(self, error: BaseException) -> BaseException:

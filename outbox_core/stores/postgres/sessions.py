@@ -36,7 +36,7 @@ _IDENTITY = "pg_catalog.concat(current_database(), ' ', extract(epoch FROM pg_po
 
 # This reads only catalogues, so it cannot fail and abort the caller's transaction. The last column is null if there is
 # no table.
-_CHECK = f"""SELECT {_IDENTITY}, current_user::text, (
+_CHECK = f"""SELECT {_IDENTITY}, pg_backend_pid(), current_user::text, (
     SELECT has_schema_privilege(n.oid, 'USAGE') AND has_column_privilege(c.oid, 'payload', 'INSERT')
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
     WHERE c.relname = 'calls' AND n.nspname = %s
@@ -55,7 +55,8 @@ class CallersConnections:
             arguments = sql.SQL(", ").join([self._schema, notification]).as_string().replace("%", "%%")
             self._before = f"WITH added AS ({self._before}"
             self._after = f") SELECT pg_catalog.pg_notify({arguments})"
-        self._checked: set[Address] = set()
+        self._checked: dict[Address, bool] = {}
+        """The addresses that passed the check, and whether each is known to have no pooler."""
 
     def insert(self, session: object, payloads: Sequence[str]) -> None:
         """Insert at once, so that savepoints apply. For an asynchronous session, add to its `deferring` block."""
@@ -69,7 +70,7 @@ class CallersConnections:
         caller = caller_of(session)
         with self._explained(caller) as address:
             if address not in self._checked:
-                self._check(address, caller.run(_CHECK, [self._schema], fetch=True))
+                self._check(caller, caller.run(_CHECK, [self._schema], fetch=True))
             for statement, values in self._inserts(payloads):
                 caller.run(statement, values)
 
@@ -85,7 +86,7 @@ class CallersConnections:
         with self._explained(caller) as address:
             if address not in self._checked:
                 found = await caller.arun(_CHECK, [self._schema], fetch=True)
-                await asyncio.to_thread(self._check, address, found)
+                await asyncio.to_thread(self._check, caller, found)
         deferred = Deferred(self, session, caller, partial(self._ainsert, caller))
         with deferred.opened(watch=awaits):
             async with deferred.flushing():
@@ -106,8 +107,9 @@ class CallersConnections:
                 start = end
                 size = 0
 
-    def _check(self, address: Address, found: Sequence[Any]) -> None:
-        identity, role, granted = found
+    def _check(self, caller: Caller, found: Sequence[Any]) -> None:
+        address = caller.address
+        identity, backend_pid, role, granted = found
         if not self._query.database.is_at(address.host, address.port, address.database):
             (own,) = self._query(f"SELECT {_IDENTITY} AS identity")
             if own["identity"] != identity:
@@ -119,16 +121,18 @@ class CallersConnections:
             raise self._no_table()
         if not granted:
             raise self._no_privilege(role)
-        self._checked.add(address)
+        self._checked[address] = caller.is_direct(backend_pid)
 
     @contextmanager
     def _explained(self, caller: Caller) -> Iterator[Address]:
         """Translate the driver's error, and keep it as the cause."""
         address = caller.address
+        if self._checked.get(address):
+            caller.allow_prepared()
         try:
             yield address
         except caller.errors as error:
-            self._checked.discard(address)
+            self._checked.pop(address, None)
             cause = caller.failed(error)
             raise self._translated(cause, address) from cause
 
