@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 from outbox_core.common.ids import Id, as_id
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
@@ -39,6 +39,10 @@ class OutboxBase(ABC):
     @abstractmethod
     def _sql_calls(self) -> SqlCalls:
         """The table for calls in a SQL transaction. Raises ConfigurationError if there is none."""
+
+    @abstractmethod
+    def _stored_in_sql(self, within: object, payloads: Callable[[], Iterable[str]]) -> bool:
+        """Add rows to the table of calls and return True, unless a write in this transaction belongs in the store."""
 
     @abstractmethod
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.dev import EmbeddedMongo
-from outbox_core.settings import Settings
+from outbox_core.settings import Settings, load_settings
+from outbox_core.tasks import framework
 from outbox_core.worker.install import install
 
 if TYPE_CHECKING:
@@ -34,12 +35,23 @@ def outbox_durable() -> Sequence[str]:
 
 
 @pytest.fixture
-def celery_outbox(celery_app: Celery, outbox_mongo_url: str, outbox_durable: Sequence[str]) -> Iterator[Outbox]:
-    """Install an outbox with an empty database in `celery_app`."""
-    settings = Settings.model_validate({"mongo_url": outbox_mongo_url, "mongo_db": f"test_{token_hex(8)}"})
+def celery_outbox(
+    request: pytest.FixtureRequest, celery_app: Celery, outbox_mongo_url: str, outbox_durable: Sequence[str]
+) -> Iterator[Outbox]:
+    """Install an outbox with an empty database in `celery_app`. With pytest-django, it also uses the test database."""
+    values: dict[str, object] = {"mongo_url": outbox_mongo_url, "mongo_db": f"test_{token_hex(8)}"}
+    if framework.current().is_testing and {"db", "transactional_db"} & _django_fixtures(request):
+        request.getfixturevalue("django_db_setup")
+        values |= load_settings().model_dump(include={"postgres_url", "postgres_schema"})
+    settings = Settings.model_validate(values)
     with closing(install(celery_app, settings, durable=outbox_durable)) as outbox:
         outbox.ensure_schema()
+        outbox.stores_directly = True
         yield outbox
+
+
+def _django_fixtures(request: pytest.FixtureRequest) -> set[str]:
+    return {"db"} if request.node.get_closest_marker("django_db") else set(request.fixturenames)
 
 
 @pytest.fixture(autouse=True)

@@ -1,4 +1,4 @@
-"""Load and validate a deployment's settings from OUTBOX_* environment variables.
+"""Load and validate a deployment's settings from OUTBOX_* environment variables, and from a Django project's settings.
 
 Each field of `common.limits.Limits`, which defines the defaults, is set by OUTBOX_<NAME>.
 """
@@ -12,14 +12,17 @@ import ipaddress
 import json
 import os
 import re
+import sys
 from contextlib import suppress
 from dataclasses import fields
 from datetime import timedelta
 from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import unquote, unquote_plus, urlsplit
 
-from pydantic import BeforeValidator, Field, InstanceOf, SecretStr, ValidationError
+from pydantic import BeforeValidator, Field, InstanceOf, PrivateAttr, SecretStr, ValidationError
 from pydantic_settings import BaseSettings, NoDecode, SettingsConfigDict
 
 from outbox_core.common.ids import is_id
@@ -229,24 +232,24 @@ def _one_of(*choices: str) -> BeforeValidator:
     return BeforeValidator(check)
 
 
-def _parse_limits() -> tuple[dict[str, Any], list[str]]:
-    """Return the limits that the environment sets, and a message for each invalid one."""
+def _parse_limits(variables: Mapping[str, str]) -> tuple[dict[str, Any], list[str]]:
+    """Return the limits that the variables set, and a message for each invalid one."""
     limits: dict[str, Any] = {}
     problems = []
     for name, default in _limit_defaults().items():
-        if (variable := f"{PREFIX}{name.upper()}") in os.environ:
+        if (variable := f"{PREFIX}{name.upper()}") in variables:
             parse: Callable[[str], object] = (
                 parse_duration if isinstance(default, timedelta) else partial(parse_count, example=default)
             )
             try:
-                limits[name] = parse(os.environ[variable])
+                limits[name] = parse(variables[variable])
             except ValueError as error:
                 problems.append(f"{variable}: {error}")
     return limits, problems
 
 
 def _limits_from_environment() -> Limits:
-    limits, problems = _parse_limits()
+    limits, problems = _parse_limits(os.environ)
     if problems:
         raise ConfigurationError("; ".join(problems))
     return Limits(**limits)
@@ -275,6 +278,7 @@ class Settings(BaseSettings):
     postgres_tenant_column: Annotated[str, BeforeValidator(_sql_name)] = "tenant_id"
     postgres_deleted_at_column: Annotated[str, BeforeValidator(_sql_name)] = "deleted_at"
     postgres_notify: Annotated[bool, BeforeValidator(_switch)] = True
+    django_database: str = ""
     bots: Annotated[tuple[str, ...], NoDecode, BeforeValidator(_modules)] = ()
     hints: Annotated[bool, BeforeValidator(_switch)] = True
     github_secret: Annotated[SecretStr | None, BeforeValidator(_github_secret)] = None
@@ -286,6 +290,7 @@ class Settings(BaseSettings):
     audit_retention: Annotated[timedelta | None, BeforeValidator(_audit_retention)] = None
     health_file: str = ""
     limits: InstanceOf[Limits] = Field(default_factory=_limits_from_environment)
+    _postgres_is_derived: bool = PrivateAttr(default=False)
 
     @property
     def has_mongo_url(self) -> bool:
@@ -294,20 +299,45 @@ class Settings(BaseSettings):
 
     @property
     def uses_mongo(self) -> bool:
-        """False if PostgreSQL is the only configured database."""
-        return self.postgres_url is None or self.has_mongo_url
+        """False if PostgreSQL is the only configured database. A URL that comes from Django's does not count."""
+        return self.postgres_url is None or self.has_mongo_url or self._postgres_is_derived
+
+    def with_django(self, alias: str, url: str) -> Settings:
+        """Return a copy that stores calls in one of Django's databases, and uses the same MongoDB."""
+        copy = self.model_copy(update={"django_database": alias, "postgres_url": SecretStr(url)})
+        copy._postgres_is_derived = self.uses_mongo  # noqa: SLF001 - the same class
+        return copy
 
 
 def load_settings() -> Settings:
     """Read settings from the environment. Raises ConfigurationError naming every invalid variable in one line.
 
-    Unknown OUTBOX_* variables are rejected as typos, except OUTBOX_TEST_* and OUTBOX_DEV_*.
+    Unknown OUTBOX_* variables are rejected as typos, except OUTBOX_TEST_* and OUTBOX_DEV_*. In a Django project that
+    has `outbox_core.django` in INSTALLED_APPS, Django's settings take precedence.
     """
-    limits, invalid_limits = _parse_limits()
-    problems = [*_unknown(name for name in os.environ if name.startswith(PREFIX)), *invalid_limits]
+    settings: Settings | None = None
+    if may_use_django():
+        settings = import_module("outbox_core.django.conf").project_settings()
+    return settings or parse_settings({})
+
+
+def may_use_django() -> bool:
+    """Return whether this process has Django settings, without loading them."""
+    if os.environ.get("DJANGO_SETTINGS_MODULE"):
+        return find_spec("django") is not None
+    return bool(getattr(getattr(sys.modules.get("django.conf"), "settings", None), "configured", False))
+
+
+def parse_settings(overrides: Mapping[str, str]) -> Settings:
+    """Read the environment, with `overrides` in place of its variables. Raises ConfigurationError."""
+    variables = {**os.environ, **overrides}
+    limits, invalid_limits = _parse_limits(variables)
+    problems = [*_unknown(name for name in variables if name.startswith(PREFIX)), *invalid_limits]
+    by_field = {name.removeprefix(PREFIX).lower(): value for name, value in overrides.items()}
+    given: dict[str, Any] = {name: by_field[name] for name in by_field.keys() & Settings.model_fields.keys()}
     settings: Settings | None = None
     try:
-        settings = Settings(limits=Limits())
+        settings = Settings(**{**given, "limits": Limits()})
     except ValidationError as error:
         problems += _error_messages(error)
     if problems or settings is None:

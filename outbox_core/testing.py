@@ -18,6 +18,7 @@ from outbox_core.errors import ConfigurationError
 from outbox_core.events.model import Event
 from outbox_core.local import LocalOutbox
 from outbox_core.stores.memory.database import MemoryClock
+from outbox_core.testing_sql import KitCalls
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -81,6 +82,7 @@ class OutboxTest:
     default to everything registered. Pass `outbox`, a full `Outbox`, to the code under test. Retries have no jitter.
 
     For durable tasks, use `with OutboxTest(app=app)`: in the block, the app's outbox and results are in memory.
+    A call in a SQL transaction is written to PostgreSQL, and reaches the kit if that transaction commits.
     """
 
     def __init__(
@@ -108,11 +110,14 @@ class OutboxTest:
             at_once=False,
             tasks=None if app is None else app.outbox.tasks,
         )
+        self._sql = KitCalls(self.outbox, None if app is None else app.outbox)
+        self.outbox.test_calls = self._sql
 
     def __enter__(self) -> Self:
         if (app := self._app) is not None:
             self._redirections.enter_context(app.outbox.redirected(self.outbox))
             self._redirections.enter_context(_results_in_memory(app))
+        self._redirections.enter_context(self._sql.watching())
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -137,6 +142,7 @@ class OutboxTest:
         """Move the clock forward without running anything. Raises ValueError if `delta` is negative."""
         if delta < timedelta(0):
             raise ValueError(f"advance: the clock only moves forward; got {delta}")
+        self._sql.collect()
         self._clock.advance(delta)
 
     def drain_and_run_all(self) -> list[Ran]:
@@ -146,7 +152,7 @@ class OutboxTest:
         bot that triggers itself.
         """
         before = {effect.effect_id: effect.claims for effect in self._all_effects()}
-        self.outbox.settle_all()
+        self._sql.settle_all()
         return [effect for effect in self._all_effects() if effect.claims > before.get(effect.effect_id, 0)]
 
     def run_to_the_end(self, within: timedelta = timedelta(days=2)) -> list[Ran]:
@@ -251,6 +257,7 @@ class OutboxTest:
             raise AssertionError(f"{what}: {len(found)} times, not {times}\n{_format_effects(self._all_effects())}")
 
     def _all_effects(self) -> list[Ran]:
+        self._sql.collect()
         database = self.outbox.twin.database
         with database.lock:
             stored = list(database.documents("trigger_effects").values())

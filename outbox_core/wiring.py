@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import socket
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING, TypeVar
 
 from outbox_core.base import OutboxBase
@@ -18,11 +19,13 @@ from outbox_core.handlers import observers, projectors, registry
 from outbox_core.lifecycle.listeners import ProcessListeners
 from outbox_core.runtime import RunScope, Runtime, no_scope
 from outbox_core.settings import Settings, secrets_of
+from outbox_core.tasks import framework
+from outbox_core.tasks.sql_rows import is_sql_session
 from outbox_core.telemetry.context import Spans
 from outbox_core.telemetry.meters import StoredMeters
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from outbox_core.effects.hints import Hints
     from outbox_core.lifecycle.events import LifecycleEvent
@@ -63,7 +66,7 @@ class Wiring(OutboxBase):
 
     def __init__(
         self,
-        settings: Settings,
+        settings: Settings | Callable[[], Settings],
         *,
         hints: Hints,
         offers: Hints,
@@ -72,10 +75,17 @@ class Wiring(OutboxBase):
         scope: RunScope = no_scope,
         tasks: Tasks | None = None,
     ) -> None:
-        """Configure the outbox without connecting. Most callers use `from_settings`."""
-        self._settings = settings
-        register_secrets(secrets_of(settings))
-        self._listeners = outlets or ProcessListeners(settings.limits.audit_bound)
+        """Configure the outbox without connecting. Most callers use `from_settings`.
+
+        If `settings` is a function, it is called on first use.
+        """
+        self._source = settings
+        if isinstance(settings, Settings):
+            self._settings = self._load_settings()
+            self._listeners = outlets or ProcessListeners(settings.limits.audit_bound)
+        self.stores_directly = False
+        """Set in a worker, whose calls outside a transaction never pass through PostgreSQL."""
+        self.test_calls: SqlCalls | None = None
         self._hints = hints
         self._offers = offers
         require_callbacks(stopping=stopping, scope=scope)
@@ -85,6 +95,25 @@ class Wiring(OutboxBase):
         self._substitute: Wiring | None = None
         self._schema_ready: set[type] = set()
         self._resources = PerProcess(self._open)
+
+    @cached_property
+    def _settings(self) -> Settings:
+        return self._load_settings()
+
+    @cached_property
+    def _listeners(self) -> ProcessListeners:
+        return ProcessListeners(self._settings.limits.audit_bound)
+
+    def _load_settings(self) -> Settings:
+        settings = self._source if isinstance(self._source, Settings) else self._source()
+        register_secrets(secrets_of(settings))
+        return settings
+
+    def reload_settings(self) -> None:
+        """Close the connections and read the settings again on next use, unless they were given as an object."""
+        if not isinstance(self._source, Settings) and vars(self).pop("_settings", None) is not None:
+            self._schema_ready.clear()
+            self.close()
 
     @property
     def settings(self) -> Settings:
@@ -133,7 +162,25 @@ class Wiring(OutboxBase):
 
     @property
     def _sql_calls(self) -> SqlCalls:
-        return self.postgres.calls
+        return (self._substitute or self).test_calls or self.postgres.calls
+
+    def _stored_in_sql(self, within: object, payloads: Callable[[], Iterable[str]]) -> bool:
+        if within is not None and not is_sql_session(within):
+            return False
+        host = framework.current()
+        direct = self.stores_directly or (self._substitute or self).test_calls is not None
+        if host.is_testing and not direct:
+            # A test's calls stay in its database, which cannot be dropped while the outbox is connected to it.
+            with closing(self.postgres.database), host.joined(within) as session:
+                if session is not None:
+                    self._sql_calls.insert(session, list(payloads()))
+        elif within is not None:
+            self._sql_calls.insert(within, list(payloads()))
+        elif self._settings.django_database and not (self._settings.has_mongo_url or direct):
+            self.postgres.calls.insert_and_commit(list(payloads()))
+        else:
+            return False
+        return True
 
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
         from outbox_core.stores.mongo.sessions import in_thread
@@ -223,7 +270,7 @@ class Wiring(OutboxBase):
         clock = SystemClock()
         entropy = SystemEntropy()
         spans = _spans(settings.traces)
-        postgres = _postgres(settings)
+        postgres = open_postgres(settings)
         store = retention = finder = None
         disconnect: Callable[[], None] = lambda: None  # noqa: E731 - replaced below
         if postgres is None or settings.uses_mongo:
@@ -258,7 +305,8 @@ class Wiring(OutboxBase):
         return ProcessResources(store, runtime, meters, disconnect, postgres, retention, finder)
 
 
-def _postgres(settings: Settings) -> PostgresStore | None:
+def open_postgres(settings: Settings) -> PostgresStore | None:
+    """Return the PostgreSQL store, if there is a URL, without connecting. Raises ConfigurationError."""
     if settings.postgres_url is None:
         return None
     try:

@@ -54,6 +54,8 @@ def checked_environment(changes: Mapping[str, str]) -> dict[str, str]:
     with _environment(changes):
         settings = load_settings()
         found = {name: value for name, value in os.environ.items() if name.startswith(PREFIX)}
+    if settings.django_database and settings.has_mongo_url:  # It may come from Django's settings.
+        found["OUTBOX_MONGO_URL"] = settings.mongo_url.get_secret_value()
     load_bots(settings.bots)
     registry.check(settings.limits)
     return found

@@ -18,7 +18,8 @@ from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.running import assigned, current_transaction
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction
-from outbox_core.tasks.sql_rows import encode_calls, is_sql_session
+from outbox_core.tasks import framework
+from outbox_core.tasks.sql_rows import encode_calls
 from outbox_core.tasks.unique import resolve_results
 
 if TYPE_CHECKING:
@@ -71,8 +72,7 @@ class TaskMethods(OutboxBase):
         return self._store_tasks(tasks, within)
 
     def _store_tasks(self, tasks: Sequence[NewTask], within: object) -> frozenset[str] | None:
-        if is_sql_session(within):
-            self._sql_calls.insert(within, list(encode_calls(tasks)))
+        if self._stored_in_sql(within, partial(encode_calls, tasks)):
             return None
         return enqueue_tasks(self.store, self.runtime, tasks, within)
 
@@ -162,13 +162,13 @@ def _enqueue_with_retries(
 
 
 def transaction_of(session: object) -> object:
-    """Return the session if there is one, and otherwise the current transaction or None."""
+    """Return the session if there is one, and otherwise the outbox's current transaction, Django's or None."""
     if session is not None:
         return session
     current = current_transaction.get()
     if isinstance(current, list):  # The holder of a `using` block, which is empty once the block has ended.
-        return next(iter(current), None)
-    return current
+        current = next(iter(current), None)
+    return framework.current().transaction() if current is None else current
 
 
 class TaskBlock:

@@ -28,6 +28,7 @@ from outbox_core.errors import (
     RetryLater,
     UnclearCommitError,
 )
+from outbox_core.tasks import framework
 from outbox_core.tasks.backend import extend_backend
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.calls import ChordResults
@@ -148,11 +149,17 @@ class Attempt:
             return False
         if (call.task_id, call.bot_id) == (effect.event_id, effect.bot_id) and not self._replacing:
             self._retry = replace(call, key=None)  # The effect keeps its key and position.
-        elif self.is_ending and current_transaction.get() in (None, self._transaction):
+        elif self.is_ending and not self._in_other_transaction():
             self.run.follow_ons.append(replace(call, follows=True))
         else:
             return False
         return True
+
+    def _in_other_transaction(self) -> bool:
+        """Return whether a handler has begun a transaction. A replacement is kept even if `atomic()` rolls back."""
+        if current_transaction.get() not in (None, self._transaction):
+            return True
+        return current_transaction.get() is None and not self._replacing and bool(framework.current().transaction())
 
     def trace(self, tracer: Callable[..., Any], request: dict[str, Any]) -> Outcome:
         """Run the task. Raises if its transaction was fenced out or its commit is unclear."""

@@ -40,10 +40,13 @@ _PUBLISHING = (
 )  # fmt: skip
 """Options for delivering a message to the broker, which a stored call does not need."""
 
+RANK = "outbox_rank"
+"""An internal option that sets the stored rank, whatever `priority` means on the broker."""
+
 _KNOWN = frozenset({
     *_REQUEST_FIELDS, *_FOLLOW_ONS, *_PUBLISHING, *UNIQUE_OPTIONS,
     "task_id", "tenant", "countdown", "eta", "expires", "retries", "headers", "time_limit", "soft_time_limit", "queue",
-    "priority", "serializer", "add_to_parent", "result_cls", "task_type", "ordering_key", "chord", "durable",
+    "priority", "serializer", "add_to_parent", "result_cls", "task_type", "ordering_key", "chord", "durable", RANK,
 })  # fmt: skip
 """Any other option becomes one of the request's `properties`, as in Celery."""
 
@@ -117,7 +120,7 @@ def _build(
             queue=task.outbox_flow.stored_queue(options["queue"], bot_id),
             key=key,
             unique=unique,
-            rank=_rank(task.app, options.get("priority", 0)),
+            rank=options.get(RANK) or _rank(task.app, options.get("priority", 0)),
             retries=_count("retries", options.get("retries", 0), 2**31),
             due=due,
             may_exist="task_id" in options,

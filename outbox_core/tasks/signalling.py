@@ -23,7 +23,7 @@ from outbox_core.effects.steps import DELIVER, MAX_SIGNAL_BYTES, MAX_SIGNALS, Si
 from outbox_core.errors import ContentionError, EffectNotFoundError, InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.api import enqueue_tasks, transaction_of
-from outbox_core.tasks.sql_rows import SqlSignal, encode_signal, is_sql_session
+from outbox_core.tasks.sql_rows import SqlSignal, encode_signal
 
 if TYPE_CHECKING:
     from outbox_core.effects.steps import Recipient, Workflow
@@ -59,9 +59,8 @@ class SignalMethods(OutboxBase):
         signal = Signal(signal_id, require_name(name, "a signal's name"), text)
         tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
         within = transaction_of(session)
-        if is_sql_session(within):
-            self._sql_calls.insert(within, [encode_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()))])
-        else:
+        sent = SqlSignal(target, signal, tenant_id, current_tenant.get())
+        if not self._stored_in_sql(within, lambda: [encode_signal(sent)]):
             send_signal(self.store, runtime, tenant_id, target, signal, within)
 
     async def asignal(

@@ -20,6 +20,7 @@ from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.effects.running import acting_for, assigned, current_tenant, current_transaction
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
+from outbox_core.tasks import framework
 from outbox_core.tasks.unique import UNIQUE_OPTIONS, UniqueOptions
 
 if TYPE_CHECKING:
@@ -141,12 +142,12 @@ class DurableTask(Task):
         return await self.aapply_async(args, kwargs)
 
     def delay_on_commit(self, /, *args: Any, **kwargs: Any) -> None:
-        """Call `delay` after Django's transaction commits. The two are not atomic."""
-        import_module("django.db.transaction").on_commit(partial(self.delay, *args, **kwargs))
+        """Call `delay` in Django's transaction or, without `outbox_core.django`, after it commits."""
+        _on_commit(self, partial(self.delay, *args, **kwargs))
 
     def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
-        """Call `apply_async` after Django's transaction commits. The two are not atomic."""
-        import_module("django.db.transaction").on_commit(partial(self.apply_async, *args, **options))
+        """Like `delay_on_commit`, for `apply_async`."""
+        _on_commit(self, partial(self.apply_async, *args, **options))
 
     def replace(self, sig: Any) -> Any:
         """Replace the running task. The replacement is stored with its outcome, and takes over its id."""
@@ -158,6 +159,17 @@ class DurableTask(Task):
 
 class _NoTransactionError(ConfigurationError, AttributeError):
     """Also an AttributeError, so that tools can inspect a task's attributes."""
+
+
+def _on_commit(task: DurableTask, call: Callable[[], object]) -> None:
+    host = framework.current()
+    if not host.joins_default_database or task.app.conf.task_always_eager or not is_durable(task):
+        import_module("django.db.transaction").on_commit(call)
+    elif (connection := host.transaction()) is None:
+        call()
+    else:
+        with outbox_of(task).using(connection):  # Even inside a MongoDB transaction.
+            call()
 
 
 def is_durable(task: Any) -> bool:
@@ -203,6 +215,9 @@ def prepare_task(task: Any) -> None:
         task.outbox_async = True
         _await_inside_pydantic(task, function)
         setattr(task, name, _blocking(task, function))
+    for method in ("delay_on_commit", "apply_async_on_commit"):
+        if getattr(getattr(task, method), "__module__", "") == "celery.contrib.django.task":  # An earlier base class.
+            setattr(type(task), method, getattr(DurableTask, method))
     _wrap_call(type(task))
 
 

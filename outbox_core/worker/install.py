@@ -21,7 +21,7 @@ from outbox_core.effects.hints import NoHints
 from outbox_core.errors import ConfigurationError, OutboxError, UnreachableError
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
 from outbox_core.outbox import Outbox
-from outbox_core.settings import load_settings
+from outbox_core.settings import load_settings, may_use_django, parse_settings
 from outbox_core.tasks.handler import AppTasks
 from outbox_core.tasks.revoking import extend_control
 from outbox_core.tasks.selection import durable_names, parse_patterns, patterns_of, select_tasks, unused_patterns
@@ -59,12 +59,18 @@ def install(app: Celery, settings: Settings | None = None, *, durable: str | Ite
     if not hasattr(app, "outbox"):
         if _has_running_worker(app):
             raise ConfigurationError("install() must be called before the app's worker starts; move it beside Celery()")
-        Installation(app, settings or load_settings())
+        Installation(app, settings or _default_settings())
     outbox: Outbox = app.outbox
-    if settings not in (None, outbox.settings):
+    if settings is not None and settings != outbox.settings:
         raise ConfigurationError("install() was already called for this app with other settings")
     select_tasks(app, patterns)
     return outbox
+
+
+def _default_settings() -> Settings | Callable[[], Settings]:
+    """Check the environment now, but read Django's settings later: Django may be importing them."""
+    settings = parse_settings({})
+    return load_settings if may_use_django() else settings
 
 
 def _has_running_worker(app: Celery) -> bool:
@@ -92,9 +98,7 @@ class Installation:
     An app with `dedicated_queues` instead routes and schedules the ticks itself. `scope` wraps each run of a handler.
     """
 
-    def __init__(self, app: Any, settings: Settings) -> None:
-
-        self.settings = settings
+    def __init__(self, app: Any, settings: Settings | Callable[[], Settings]) -> None:
         self.in_worker = False
         self.dedicated_queues: DutyQueues | None = None
         self.scope: RunScope = self._task_scope
@@ -123,6 +127,11 @@ class Installation:
         self.connect(signals.worker_ready, self._on_ready)
         self.connect(signals.worker_process_shutdown, self._flush)
         self.connect(signals.worker_shutdown, self._flush)
+
+    @property
+    def settings(self) -> Settings:
+        """The outbox's settings."""
+        return self.outbox.settings
 
     @property
     def duty_queues(self) -> DutyQueues:
@@ -198,6 +207,7 @@ class Installation:
         from outbox_core.worker.pool_process import outboxes
 
         self.in_worker = True
+        self.outbox.stores_directly = True
         hostname, hard_limit_s, soft_limit_s = json.loads(os.environ[_WORKER])
         self.tasks.hostname = hostname
         self.tasks.time_limits = (hard_limit_s, soft_limit_s)

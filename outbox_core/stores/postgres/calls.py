@@ -40,6 +40,16 @@ class PostgresCalls:
     def insert(self, session: object, payloads: Sequence[str]) -> None:
         self._connections.insert(session, payloads)
 
+    def insert_and_commit(self, payloads: Sequence[str]) -> None:
+        """Add rows in a transaction of the outbox's own."""
+        with self._query.atomic() as transaction:
+            self.insert(transaction.session, payloads)
+
+    def remove(self, payloads: Sequence[str]) -> list[tuple[int, str]]:
+        """Delete the committed rows with these payloads, and return their ids and payloads. For the test kit."""
+        delete = "DELETE FROM OUTBOX.calls WHERE payload = ANY(%(payloads)s) RETURNING id, payload"
+        return [(row["id"], row["payload"]) for row in self._query(delete, payloads=list(payloads))]
+
     @contextmanager
     def taken(self, limit: int) -> Iterator[Sequence[SqlRow]]:
         query = self._query

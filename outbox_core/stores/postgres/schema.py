@@ -10,11 +10,13 @@ from outbox_core.errors import ConfigurationError
 from outbox_core.stores.postgres.database import quoted
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from outbox_core.common.transactions import Transaction
     from outbox_core.stores.postgres.database import Database, Queries
 
 MIGRATIONS = {path.stem: path for path in sorted(Path(__file__).with_name("migrations").glob("*.sql"))}
-_OLDEST_SERVER = 150_000
+OLDEST_SERVER = 150_000
 
 # CREATE SCHEMA IF NOT EXISTS would need a privilege on the database even if the schema exists.
 _REGISTRY = """SELECT pg_advisory_xact_lock(hashtext('effect-outbox schema'));
@@ -33,7 +35,12 @@ END IF; END $$;
 
 def schema_sql(database: Database) -> str:
     """Return a script that applies whichever migrations a database lacks."""
-    return database.qualified(f"BEGIN;\n{_registry(database)}{''.join(map(_step, MIGRATIONS))}COMMIT;")
+    return f"BEGIN;\n{steps_sql(database, MIGRATIONS)}COMMIT;"
+
+
+def steps_sql(database: Database, names: Iterable[str]) -> str:
+    """Return statements, for one transaction, that apply whichever of these migrations a database lacks."""
+    return database.qualified(_registry(database) + "".join(map(_step, names)))
 
 
 def pending(query: Queries, transaction: Transaction | None = None) -> list[str]:
@@ -50,7 +57,7 @@ def migrate(query: Queries) -> list[str]:
     if not pending(query):
         return []
     with query.atomic() as transaction:
-        if transaction.session.info.server_version < _OLDEST_SERVER:
+        if transaction.session.info.server_version < OLDEST_SERVER:
             raise ConfigurationError("PostgreSQL 15 or newer is required")
         query(_registry(query.database), transaction)
         names = pending(query, transaction)

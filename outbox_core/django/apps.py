@@ -1,0 +1,106 @@
+"""Connect the outbox to Django: its transactions, system checks and test databases."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Any
+
+from celery import _state, current_app, signals
+from django.apps import AppConfig
+from django.conf import settings as django_settings
+from django.core import checks
+from django.core.signals import setting_changed
+from django.db.backends.signals import connection_created
+from django.db.models.signals import post_migrate
+
+from outbox_core.django.conf import database_alias, is_testing
+from outbox_core.django.transactions import Django
+from outbox_core.errors import ConfigurationError
+from outbox_core.settings import PREFIX, load_settings
+from outbox_core.tasks import framework
+from outbox_core.wiring import open_postgres
+
+_NOT_INSTALLED = (
+    "no Celery app has an outbox; call install(app) in your celery.py, and import it in the project's __init__.py"
+)
+
+
+class OutboxConfig(AppConfig):
+    """The app in INSTALLED_APPS."""
+
+    name = "outbox_core.django"
+    label = "effect_outbox"
+    verbose_name = "Outbox"
+
+    def ready(self) -> None:
+        """Make calls join `atomic()` blocks."""
+        self._django = Django()
+        self._test_database = None
+        framework.register(self._django)
+        checks.register(check_outbox)
+        setting_changed.connect(self._on_setting_changed)
+        connection_created.connect(self._on_connection)
+        post_migrate.connect(self._after_migrate, sender=self)
+        if "outbox_core.django" in str(getattr(django_settings, "TASKS", "")):
+            signals.worker_init.connect(_register_tasks)
+
+    def _on_setting_changed(self, setting: str, **_: Any) -> None:
+        if setting.startswith(PREFIX):
+            self._django.alias = database_alias()
+            _reload_settings()
+
+    def _on_connection(self, connection: Any, **_: Any) -> None:
+        """Follow the test runner, which renames the database."""
+        name = connection.settings_dict["NAME"]
+        if is_testing() and connection.alias == self._django.alias and name != self._test_database:
+            self._test_database = name
+            _reload_settings()
+
+    def _after_migrate(self, using: str, **_: Any) -> None:
+        if is_testing() and using == self._django.alias and not _settings_error():
+            import_module("outbox_core.django.schema").apply_all(using)
+
+
+def _register_tasks(**_: Any) -> None:
+    import_module("outbox_core.django.running").register_imported()
+
+
+def _installed_apps() -> list[Any]:
+    apps = [current_app._get_current_object(), *_state._get_active_apps()]  # noqa: SLF001 - Celery has no public list
+    return [app for app in dict.fromkeys(apps) if hasattr(app, "outbox")]
+
+
+def installed_app() -> Any:
+    """Return the Celery app that has an outbox, preferring the current one. Raises ConfigurationError."""
+    if not (apps := _installed_apps()):
+        raise ConfigurationError(_NOT_INSTALLED)
+    return apps[0]
+
+
+def _reload_settings() -> None:
+    for app in _installed_apps():
+        app.outbox.reload_settings()
+
+
+def _settings_error() -> str:
+    try:
+        open_postgres(load_settings())
+    except ConfigurationError as error:
+        return str(error)
+    return ""
+
+
+def check_outbox(**_: Any) -> list[Any]:
+    """Report invalid settings, an unsuitable database and a missing `install`, without connecting."""
+    if error := _settings_error():
+        return [checks.Error(error, id="effect_outbox.E001")]
+    apps = _installed_apps()
+    if not apps:
+        return [checks.Error(_NOT_INSTALLED, id="effect_outbox.E002")]
+    if all(app.outbox.settings.postgres_url is None for app in apps):
+        message = (
+            "the outbox does not use Django's settings; "
+            "call install(app) without settings, after DJANGO_SETTINGS_MODULE is set"
+        )
+        return [checks.Error(message, id="effect_outbox.E003")]
+    return []

@@ -1,0 +1,136 @@
+"""The backend for Django's tasks framework."""
+
+from __future__ import annotations
+
+import json
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from celery import states
+from django.conf import settings as django_settings
+from django.db import connections
+from django.utils import timezone
+from kombu.utils.uuid import uuid
+
+from outbox_core.common.ids import is_event_id
+from outbox_core.django import running
+from outbox_core.django.apps import installed_app
+from outbox_core.django.conf import database_alias, is_testing
+from outbox_core.django.tasks_api import BaseTaskBackend, TaskResultDoesNotExist, base, signals
+from outbox_core.effects.model import task_bot_id
+from outbox_core.operations.tasks.model import stored_task
+from outbox_core.tasks import framework
+from outbox_core.tasks.calls import RANK
+from outbox_core.tasks.serialization import decode_message
+from outbox_core.tasks.sql_rows import SqlSignal, decode_row
+from outbox_core.tasks.states import TaskState
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+
+class OutboxBackend(BaseTaskBackend):  # type: ignore[valid-type]
+    """Stores each call as a durable task, in the current `atomic()` block if there is one."""
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def validate_task(self, task: Any) -> None:
+        """Also register the task with Celery. Django calls this when a task is declared."""
+        super().validate_task(task)
+        running.register(task)
+
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        """Store a call and return its result. Raises InvalidInputError or TransientError."""
+        self.validate_task(task)
+        app = installed_app()
+        header = running.header_of(task)
+        result = running.new_result(task, uuid(), header, args, kwargs)
+        options = {"task_id": result.id, "headers": {running.HEADER: header}, RANK: -int(task.priority)}
+        if task.queue_name != base.DEFAULT_TASK_QUEUE_NAME:
+            options["queue"] = task.queue_name
+        if task.run_after is not None:
+            options["eta"] = (
+                task.run_after if timezone.is_aware(task.run_after) else timezone.make_aware(task.run_after)
+            )
+        runner = app.tasks[task.module_path]
+        if not app.conf.task_always_eager:
+            runner.apply_async(result.args, result.kwargs, **options)
+            signals.task_enqueued.send(type(self), task_result=result)
+            return result
+        signals.task_enqueued.send(type(self), task_result=result)
+        running.mark_started(result, timezone.now(), "eager", 0)
+        ran = runner.apply_async(result.args, result.kwargs, **options)
+        _mark_ended(result, timezone.now(), {"status": ran.state, "result": ran.result, "traceback": ran.traceback})
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        """Return the result of a stored call, or of one that waits for the relay. Raises TaskResultDoesNotExist."""
+        app = installed_app()
+        result = None
+        if is_event_id(result_id):
+            # The relay may move the call between the first two reads.
+            result = _stored(app, result_id) or _unrelayed(app, result_id) or _stored(app, result_id)
+        if result is None:
+            raise TaskResultDoesNotExist(result_id)
+        return result
+
+
+def _result(app: Any, result_id: str, bot_id: str, message: str) -> Any:
+    """Return None for a call of any other task."""
+    for name, task in list(running.declared.items()):
+        if task_bot_id(name) == bot_id:
+            call = decode_message(message, app, "json")
+            return running.new_result(task, result_id, call.get(running.HEADER), call["args"], call["kwargs"])
+    return None
+
+
+def _unrelayed(app: Any, result_id: str) -> Any:
+    """Read through Django's connection, which also sees the calls of its open transaction."""
+    schema = app.outbox.settings.postgres_schema
+    select = f'SELECT payload FROM "{schema}".calls WHERE strpos(payload, %s) > 0 ORDER BY id'  # noqa: S608 - validated
+    with connections[database_alias()].cursor() as cursor:
+        cursor.execute(select, [f'"task_id":{json.dumps(result_id)}'])
+        contents = [decode_row(payload, timedelta(0)) for (payload,) in cursor.fetchall()]
+    for calls in contents:
+        for call in () if isinstance(calls, SqlSignal) else calls:
+            if call.task_id == result_id:
+                return _result(app, result_id, call.bot_id, call.message)
+    return None
+
+
+def _stored(app: Any, result_id: str) -> Any:
+    if is_testing() and not (framework.current().has_kit or app.outbox.stores_directly):
+        return None  # A test's calls stay in its database.
+    store = app.outbox.store
+    for found in store.results.tasks([result_id]):
+        for effect in store.tenant(found["tenant_id"]).effects.rows([found["_id"]]).values():
+            if result := _result(app, result_id, effect["bot_id"], effect["message"]):
+                _describe(app, result, stored_task(effect, store.maintenance.now()))
+                return result
+    return None
+
+
+def _describe(app: Any, result: Any, stored: Any) -> None:
+    if stored.started_at is not None:
+        running.mark_started(result, _local(stored.started_at), stored.worker, stored.retries)
+    if stored.finished_at is not None:
+        meta = app.tasks[result.task.module_path].backend.get_task_meta(result.id, cache=False)
+        if meta["status"] in states.READY_STATES:
+            _mark_ended(result, _local(stored.finished_at), meta)
+            return
+    if stored.state is not TaskState.RUNNING:
+        running.update(result, status=base.TaskResultStatus.READY)
+
+
+def _mark_ended(result: Any, at: datetime, meta: Any) -> None:
+    if meta["status"] in states.PROPAGATE_STATES:
+        running.mark_failed(result, at, meta["result"], meta["traceback"])
+    else:
+        running.mark_succeeded(result, at, meta["result"])
+
+
+def _local(moment: datetime) -> Any:
+    return moment if django_settings.USE_TZ else timezone.make_naive(moment)

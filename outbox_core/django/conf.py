@@ -1,0 +1,95 @@
+"""Read the outbox's settings from Django's. This needs no `django.setup()`."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import sys
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from django.conf import settings as django_settings
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from outbox_core.errors import ConfigurationError
+from outbox_core.settings import PREFIX, Settings, parse_settings
+
+_APP_NAMES = frozenset({"outbox_core.django", "outbox_core.django.apps.OutboxConfig"})
+_ALIAS = "OUTBOX_DJANGO_DATABASE"
+_PARAMETERS = {"NAME": "dbname", "USER": "user", "PASSWORD": "password", "HOST": "host", "PORT": "port"}
+_NOT_FOR_LIBPQ = frozenset({
+    "assume_role", "autocommit", "client_encoding", "context", "cursor_factory", "isolation_level", "pool",
+    "prepare_threshold", "row_factory", "server_side_binding",
+})  # fmt: skip
+
+_log = logging.getLogger("outbox.django")
+
+
+def project_settings() -> Settings | None:
+    """Return the settings, or None if the project lacks the app. Raises ConfigurationError."""
+    try:
+        installed = django_settings.INSTALLED_APPS
+    except Exception as error:  # noqa: BLE001 - user code; a process that needs Django fails by itself
+        _log.warning("Django's settings do not load (%s: %s); using only the environment", type(error).__name__, error)
+        return None
+    if _APP_NAMES.isdisjoint(installed):
+        return None
+    given = {name: getattr(django_settings, name) for name in dir(django_settings) if name.startswith(PREFIX)}
+    settings = parse_settings({name: _text(value) for name, value in given.items() if value is not None})
+    alias = database_alias()
+    url = _url(_database(alias))
+    if settings.postgres_url is not None and not is_testing():
+        url = settings.postgres_url.get_secret_value()
+    return settings.with_django(alias, url)
+
+
+def database_alias() -> str:
+    """Return the key in DATABASES of the database whose transactions calls join."""
+    return str(getattr(django_settings, _ALIAS, None) or os.environ.get(_ALIAS) or DEFAULT_DB_ALIAS)
+
+
+def is_testing() -> bool:
+    """Return whether a test runner has called `setup_test_environment`."""
+    state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
+    return hasattr(state, "saved_data")
+
+
+def _text(value: object) -> str:
+    """Return a setting as its environment variable would hold it."""
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    if isinstance(value, timedelta):
+        return f"{value.total_seconds():.3f}s"
+    if isinstance(value, Mapping):
+        return json.dumps(dict(value), default=str)
+    if isinstance(value, list | tuple | set | frozenset):
+        return ",".join(map(str, value))
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)
+
+
+def _database(alias: str) -> Mapping[str, Any]:
+    if alias not in connections:
+        raise ConfigurationError(f"{_ALIAS}: DATABASES has no {alias!r:.80}; use one of {', '.join(connections)}")
+    database: Mapping[str, Any] = connections[alias].settings_dict
+    if connections[alias].vendor != "postgresql":
+        raise ConfigurationError(
+            f"outbox_core.django needs PostgreSQL, but DATABASES[{alias!r}] uses {database['ENGINE']}; "
+            f"change it, or name another database in {_ALIAS}"
+        )
+    return database
+
+
+def _url(database: Mapping[str, Any]) -> str:
+    """Put everything in the query, which can also hold a socket's folder, several hosts or a service."""
+    options = database["OPTIONS"]
+    parameters = {name: value for name, value in options.items() if name not in _NOT_FOR_LIBPQ and value is not None}
+    parameters |= {name: database[key] for key, name in _PARAMETERS.items() if database[key]}
+    if "dbname" in options:  # As in Django, it overrides NAME.
+        parameters["dbname"] = options["dbname"]
+    if role := options.get("assume_role"):
+        escaped = role.replace("\\", "\\\\").replace(" ", "\\ ")
+        parameters["options"] = f"{parameters.get('options', '')} -c role={escaped}".lstrip()
+    return "postgresql:///?" + urlencode(parameters, quote_via=quote)

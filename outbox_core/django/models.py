@@ -1,0 +1,1 @@
+"""Django sends `post_migrate` only for an app with this module. The tables have no models."""

@@ -1,0 +1,93 @@
+"""Find the `atomic()` block that a call joins."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
+
+from outbox_core.django.conf import database_alias, is_testing
+from outbox_core.tasks.framework import Framework
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+
+def _in_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+class Django(Framework):
+    """Implements `Framework`. Django has a connection for each thread, and another inside an event loop."""
+
+    def __init__(self) -> None:
+        self.alias = database_alias()
+        self._collect: Callable[[], object] | None = None
+        self._enclosing: Sequence[object] = ()
+
+    @property
+    def is_testing(self) -> bool:  # noqa: D102 - see Framework
+        return is_testing()
+
+    @property
+    def has_kit(self) -> bool:  # noqa: D102 - see Framework
+        return self._collect is not None
+
+    @property
+    def joins_default_database(self) -> bool:  # noqa: D102 - see Framework
+        return bool(self.alias == DEFAULT_DB_ALIAS)
+
+    def transaction(self) -> object:  # noqa: D102 - see Framework
+        connection = connections[self.alias]
+        if self._in_own_block(connection):
+            return connection
+        if self._collect is not None:
+            self._collect()
+        return None
+
+    def _in_own_block(self, connection: Any) -> bool:
+        """The blocks that enclose a test never commit, so they do not count."""
+        return any(
+            not getattr(block, "_from_testcase", False) and block not in self._enclosing
+            for block in connection.atomic_blocks
+        )
+
+    @contextmanager
+    def joined(self, session: object) -> Iterator[object]:  # noqa: D102 - see Framework
+        if session is not None or _in_event_loop():  # Django refuses queries there.
+            yield session
+            return
+        connection = connections[self.alias]
+        was_closed = connection.connection is None
+        try:
+            with transaction.atomic(self.alias, savepoint=False):
+                yield connection
+        finally:
+            if was_closed:  # Nothing else closes the connection of a thread that serves `adelay`.
+                connection.close()
+
+    @contextmanager
+    def under_kit(self, collect: Callable[[], object]) -> Iterator[None]:  # noqa: D102 - see Framework
+        previous = (self._collect, self._enclosing)
+        self._collect = collect
+        self._enclosing = tuple(connections[self.alias].atomic_blocks)
+        try:
+            yield
+        finally:
+            self._collect, self._enclosing = previous
+
+    def remove_enclosed(self, schema: str, payloads: Sequence[str]) -> list[tuple[int, str]]:  # noqa: D102 - see Framework
+        connection = connections[self.alias]
+        if not connection.in_atomic_block or connection.needs_rollback or self._in_own_block(connection):
+            return []
+        delete = f'DELETE FROM "{schema}".calls WHERE payload = ANY(%s) RETURNING id, payload'  # noqa: S608 - validated
+        # The driver's cursor, so that `assertNumQueries` does not count this.
+        with connection.connection.cursor() as cursor:
+            cursor.execute(delete, [list(payloads)])
+            return list(cursor.fetchall())

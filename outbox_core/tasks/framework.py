@@ -1,0 +1,58 @@
+"""The web framework whose transactions calls join. There is none until `outbox_core.django` registers Django."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+
+class Framework:
+    """What task calls and the test kit ask of a framework, answered for a process without one."""
+
+    @property
+    def is_testing(self) -> bool:
+        """Whether the framework's tests are running in this process."""
+        return False
+
+    @property
+    def has_kit(self) -> bool:
+        """Whether an `OutboxTest` block is open in one of the framework's processes."""
+        return False
+
+    @property
+    def joins_default_database(self) -> bool:
+        """Whether `transaction` is the one that `delay_on_commit` would wait for."""
+        return False
+
+    def transaction(self) -> object:
+        """Return this thread's connection if it is in a transaction that calls join, otherwise None."""
+        return None
+
+    def joined(self, session: object) -> AbstractContextManager[object]:
+        """Yield `session` or, if that is None, the framework's connection in a new transaction, if it can be used."""
+        return nullcontext(session)
+
+    def under_kit(self, collect: Callable[[], object]) -> AbstractContextManager[None]:  # noqa: ARG002 - for subclasses
+        """Disregard the transactions that enclose a test, and call `collect` before each call outside any other."""
+        return nullcontext()
+
+    def remove_enclosed(self, schema: str, payloads: Sequence[str]) -> list[tuple[int, str]]:  # noqa: ARG002 - as above
+        """Delete these rows if only the test's enclosing transaction keeps them from being committed. Returns them."""
+        return []
+
+
+_current = Framework()
+
+
+def current() -> Framework:
+    """Return this process's framework."""
+    return _current
+
+
+def register(framework: Framework) -> None:
+    """Make calls in this process join a framework's transactions."""
+    global _current  # noqa: PLW0603 - Django is also configured once in each process
+    _current = framework

@@ -1,0 +1,88 @@
+"""The test kit's relay. PostgreSQL decides which calls commit, and the kit takes only the rows that it has written."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.errors import ConfigurationError, OutboxError
+from outbox_core.tasks import framework
+from outbox_core.tasks.relay import store_rows
+from outbox_core.tasks.sql_rows import SqlRow
+from outbox_core.wiring import open_postgres
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from outbox_core.local import LocalOutbox
+    from outbox_core.outbox import Outbox
+    from outbox_core.stores.postgres.store import PostgresStore
+
+_MAX_ROUNDS = 1_000
+
+
+class KitCalls:
+    """Stands in for `SqlCalls`. It uses the PostgreSQL of the `real` outbox, and connects only if a call needs it."""
+
+    def __init__(self, local: LocalOutbox, real: Outbox | None) -> None:
+        self._local = local
+        self._real = real
+        self._postgres: PostgresStore | None = None
+        self._written: list[str] = []
+        self._collecting = threading.Lock()
+
+    def __getattr__(self, name: str) -> Any:  # noqa: ANN401 - the rest of `SqlCalls`
+        return getattr(self._opened().calls, name)
+
+    def _opened(self) -> PostgresStore:
+        if self._postgres is None:
+            postgres = self._real and open_postgres(self._real.settings)
+            if not postgres:
+                raise ConfigurationError("a SQL session needs OutboxTest(app=app), and OUTBOX_POSTGRES_URL for the app")
+            if not framework.current().is_testing:  # Otherwise its test runner has created the tables.
+                postgres.maintenance.ensure_schema()
+            self._postgres = postgres
+        return self._postgres
+
+    def insert(self, session: object, payloads: Sequence[str]) -> None:
+        """Add rows in a caller's transaction."""
+        self._opened().calls.insert(session, payloads)
+        self._written += payloads
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Enclose a test. Afterwards, its committed rows are deleted so that no worker runs them."""
+        try:
+            with framework.current().under_kit(self.collect):
+                yield
+        finally:
+            if self._postgres is not None:
+                with suppress(OutboxError):
+                    self._postgres.calls.remove(self._written)
+                self._postgres.database.close()
+                self._written.clear()
+
+    def collect(self) -> bool:
+        """Move committed rows to the in-memory store, and return whether there were any. Raises if one is refused."""
+        if self._postgres is None or not self._written or not self._collecting.acquire(blocking=False):
+            return False
+        try:
+            rows = self._postgres.calls.remove(self._written)
+            rows += framework.current().remove_enclosed(self._postgres.database.schema, self._written)
+            for row_id, payload in sorted(rows):
+                with suppress(ValueError):
+                    self._written.remove(payload)
+                store_rows(self._local.store, self._local.runtime, [SqlRow(row_id, payload, timedelta(0))])
+        finally:
+            self._collecting.release()
+        return bool(rows)
+
+    def settle_all(self) -> None:
+        """Run what is due, including the calls that those tasks commit. Raises OutboxError on an endless loop."""
+        for _ in range(_MAX_ROUNDS):
+            self._local.settle_all()
+            if not self.collect():
+                return
+        raise OutboxError("endless loop: new calls keep being committed; check for a task that calls itself")

@@ -1,0 +1,198 @@
+"""The example project on real PostgreSQL. Django is configured once in a process, so each command has its own."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+from secrets import token_hex
+
+import psycopg
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+from pymongo import MongoClient
+
+from outbox_core.dev import EmbeddedRedis, Supervisor
+from outbox_core.stores.postgres.schema import MIGRATIONS
+from tests.acceptance.stack import READY_WITHIN, ROOT
+from tests.stores.postgres.deployment import postgres_server
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.long
+
+EXAMPLE = ROOT / "examples/django_shop"
+PROJECT = Path(__file__).with_name("project")
+PYTHON = os.environ.get("OUTBOX_TEST_DJANGO_PYTHON", sys.executable)
+
+
+@pytest.fixture(scope="module")
+def server():
+    with postgres_server() as started:
+        yield started
+
+
+class Shop:
+    """Its default MongoDB address is the test's server."""
+
+    def __init__(self, server, mongo_url):
+        self.name = f"shop_{token_hex(4)}"
+        address = conninfo_to_dict(server.url)
+        with psycopg.connect(server.url, autocommit=True) as admin:
+            admin.execute(f"CREATE DATABASE {self.name}")
+        self.address = {**address, "dbname": self.name}
+        self.environment = {
+            **{name: value for name, value in os.environ.items() if not name.startswith("OUTBOX_")},
+            **{f"PG{name.upper()}": address[name] for name in ("host", "port", "user")},
+            "PGDATABASE": self.name,
+            "OUTBOX_MONGO_DB": self.name,
+            "DEFAULT_MONGO_URL": mongo_url,
+            "CELERY_BROKER_URL": "memory://",
+            "DJANGO_SETTINGS_MODULE": "settings_for_tests",
+            "PYTHONPATH": os.pathsep.join(map(str, (PROJECT, EXAMPLE, ROOT))),
+        }
+
+    def python(self, *words, settings="", code=0, **variables):
+        environment = {**self.environment, "EXTRA_SETTINGS": settings, **variables}
+        done = subprocess.run(
+            [PYTHON, *words], cwd=EXAMPLE, env=environment, capture_output=True, text=True, check=False, timeout=100
+        )
+        assert done.returncode == code, (done.stdout + done.stderr)[-6000:]
+        return done.stdout + done.stderr
+
+    def manage(self, *words, **options):
+        return self.python("manage.py", *words, **options)
+
+    def shell(self, statements, **options):
+        return self.manage("shell", "-v0", "-c", statements, **options)
+
+    def sql(self, statement):
+        with psycopg.connect(**self.address) as connection:
+            cursor = connection.execute(statement)
+            return [row[0] for row in cursor] if cursor.description else []
+
+
+@pytest.fixture
+def shop(server, mongo_server):
+    shop = Shop(server, mongo_server.url)
+    with closing(MongoClient(mongo_server.url)) as client:
+        shop.mongo = client[shop.name]
+        yield shop
+        client.drop_database(shop.name)
+
+
+def test_djangos_test_runner_needs_no_mongodb(shop, mongo_server):
+    assert "OK" in shop.manage("test", "orders", "cases", "--noinput", OUTBOX_MONGO_URL=mongo_server.url)
+    assert shop.mongo.list_collection_names() == []
+    assert shop.sql("SELECT to_regnamespace('outbox')") == [None]
+
+
+def test_pytest_django_without_migrations(shop):
+    plugins = ("-p", "celery.contrib.pytest", "-p", "outbox_core.pytest_plugin", "-p", "no:randomly")
+    options = ("-c", os.devnull, "-p", "no:cacheprovider", "--noconftest", "--nomigrations", "--tb=short")
+    assert "2 passed" in shop.python("-m", "pytest", *plugins, *options, str(PROJECT / "pytest_cases.py"))
+
+
+def test_migrations(shop):
+    printed = shop.manage("sqlmigrate", "effect_outbox", "0001")
+    assert all(name in printed for name in MIGRATIONS), "add a Django migration for the new SQL file"
+    shop.manage("makemigrations", "--check", "--dry-run")
+    shop.manage("migrate")
+    assert shop.sql("SELECT name FROM outbox.migrations ORDER BY name") == list(MIGRATIONS)
+    shop.manage("migrate", "effect_outbox", "zero")
+    shop.sql(printed)
+
+
+def test_migrate_after_outbox_schema_on_another_alias(shop):
+    settings = (
+        "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': ':memory:'}, "
+        "'main': DATABASES['default']}; OUTBOX_DJANGO_DATABASE = 'main'"
+    )
+    shop.manage("migrate", settings=settings)
+    shop.python("-c", "from outbox_core.cli import main; main()", "schema", settings=settings)
+    assert shop.mongo.list_collection_names()
+    assert shop.sql("SELECT count(*) FROM outbox.calls") == [0]
+    assert "effect_outbox.0001_initial... OK" in shop.manage("migrate", "--database=main", settings=settings)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ("DATABASES['default']['ENGINE'] = 'django.db.backends.sqlite3'", "needs PostgreSQL, but DATABASES['default']"),
+        ("OUTBOX_MONGO_ULR = 'x'", "did you mean OUTBOX_MONGO_URL?"),
+        ("OUTBOX_DJANGO_DATABASE = 'other'", "DATABASES has no 'other'"),
+        ("import config; del config.celery_app.outbox", "call install(app)"),
+    ],
+)
+def test_a_system_check_gives_one_message(shop, settings, message):
+    output = shop.manage("check", settings=settings, code=1)
+    assert message in output
+    assert "identified 1 issue" in output
+
+
+def test_settings_take_python_values_and_override_the_environment(shop):
+    settings = """
+from datetime import timedelta
+OUTBOX_MONGO_DB, OUTBOX_HINTS, OUTBOX_BOTS, OUTBOX_GITHUB_SECRET = "mine", False, ["a.b", "c"], None
+OUTBOX_EVENT_RETENTION, OUTBOX_OP_TIMEOUT, OUTBOX_MAX_EFFECT_ATTEMPTS = timedelta(days=90), 4, 7
+DATABASES["default"] |= {"HOST": "/a folder", "PORT": 1, "PASSWORD": "p@:/ %+&=é", "NAME": ""}
+DATABASES["default"]["OPTIONS"] = {"service": "s", "sslmode": "require", "pool": False, "assume_role": "r"}
+"""
+    program = """
+import json, config
+s = config.celery_app.outbox.settings
+print(json.dumps([s.postgres_url.get_secret_value(), s.mongo_db, s.hints, s.bots, s.event_retention.days,
+    s.limits.op_timeout.seconds, s.limits.max_effect_attempts, s.log_format, s.uses_mongo]))
+"""
+    url, *values = json.loads(shop.python("-c", program, settings=settings, OUTBOX_LOG_FORMAT="json"))
+    assert values == ["mine", False, ["a.b", "c"], 90, 4, 7, "json", True]
+    assert conninfo_to_dict(url) == {
+        "host": "/a folder",
+        "port": "1",
+        "password": "p@:/ %+&=é",
+        "service": "s",
+        "sslmode": "require",
+        "options": "-c role=r",
+    }
+
+
+def test_a_call_outside_a_transaction_uses_the_table_only_without_mongodb(shop, mongo_server):
+    shop.manage("migrate")
+    call = "import asyncio, jobs; jobs.note.delay(1); asyncio.run(jobs.note.adelay(2))"
+    shop.shell(call)
+    assert (shop.sql("SELECT count(*) FROM outbox.calls"), shop.mongo.list_collection_names()) == ([2], [])
+    shop.shell(call, OUTBOX_MONGO_URL=mongo_server.url)
+    assert (shop.sql("SELECT count(*) FROM outbox.calls"), shop.mongo["trigger_effects"].count_documents({})) == (
+        [2],
+        2,
+    )
+
+
+ORDERS = """
+import time, jobs
+from django.test import Client
+for quantity in (99, 2):
+    Client(headers={"host": "localhost"}).post(f"/orders/{quantity}", {"email": "buyer@example.com"})
+for result in (jobs.counting.enqueue(), jobs.elsewhere.using(backend="default").enqueue()):
+    while not result.is_finished:
+        time.sleep(0.05)
+        result.refresh()
+    print("result", result.return_value[-1], result.attempts)
+"""
+
+
+def test_a_real_worker_runs_the_example(shop, tmp_path):
+    shop.manage("migrate")
+    log = tmp_path / "worker.log"
+    with EmbeddedRedis(tmp_path / "redis") as redis, Supervisor() as supervisor:
+        shop.environment["CELERY_BROKER_URL"] = redis.url
+        argv = [PYTHON, "-m", "celery", "-A", "config", "worker", "-c1", "-lINFO", "--without-mingle"]
+        worker = supervisor.spawn("worker", argv, log=log, cwd=EXAMPLE, env=shop.environment)
+        worker.await_ready(lambda: " ready." in log.read_text(), READY_WITHIN)
+        output = shop.shell(ORDERS)
+        assert "result 1 1" in output
+        assert "result moved 1" in output
+        wait_until(lambda: "Order 2 has shipped" in log.read_text())
+        listed = shop.python("-m", "celery", "-A", "config", "outbox", "tasks", "list", "--json")
+    assert shop.sql("SELECT status FROM orders_order") == ["shipped"]
+    assert listed.count('"orders.tasks.ship"') == listed.count('"orders.tasks.send_receipt"') == 1
