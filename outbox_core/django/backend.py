@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 
-class OutboxBackend(BaseTaskBackend):  # type: ignore[valid-type]
+class OutboxBackend(BaseTaskBackend):
     """Stores each call as a durable task, in the current `atomic()` block if there is one."""
 
     supports_defer = True

@@ -11,6 +11,7 @@ from outbox_core.tasks.sql_rows import Backlog, SqlRow
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+    from contextlib import AbstractAsyncContextManager
 
     from outbox_core.stores.postgres.database import Queries
 
@@ -32,10 +33,7 @@ class PostgresCalls:
 
     def __init__(self, query: Queries, *, notify: bool) -> None:
         self._query = query
-        database = query.database
-        insert = database.qualified("INSERT INTO OUTBOX.calls (payload) VALUES {values}")
-        notifying = f"WITH added AS ({insert}) SELECT pg_notify('{database.schema}', '{CALLS}')"
-        self._connections = CallersConnections(query, notifying if notify else insert)
+        self._connections = CallersConnections(query, CALLS if notify else None)
 
     def insert(self, session: object, payloads: Sequence[str]) -> None:
         self._connections.insert(session, payloads)
@@ -49,6 +47,9 @@ class PostgresCalls:
         """Delete the committed rows with these payloads, and return their ids and payloads. For the test kit."""
         delete = "DELETE FROM OUTBOX.calls WHERE payload = ANY(%(payloads)s) RETURNING id, payload"
         return [(row["id"], row["payload"]) for row in self._query(delete, payloads=list(payloads))]
+
+    def deferring(self, session: object, *, awaits: bool) -> AbstractAsyncContextManager[None]:
+        return self._connections.deferring(session, awaits=awaits)
 
     @contextmanager
     def taken(self, limit: int) -> Iterator[Sequence[SqlRow]]:
