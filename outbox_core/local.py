@@ -83,6 +83,7 @@ class LocalOutbox(Outbox):
         # Local mode ignores the environment.
         settings = Settings.model_construct(limits=limits or Limits())
         super().__init__(settings, hints=self._turns, offers=self._turns, stopping=lambda: False, tasks=tasks)
+        self.stores_directly = True
         self._resources = PerProcess(self._open, survives_patch=True)  # The data exists nowhere else.
 
     def settle_all(self) -> None:

@@ -85,7 +85,7 @@ class Wiring(OutboxBase):
             self._settings = self._load_settings()
             self._listeners = outlets or ProcessListeners(settings.limits.audit_bound)
         self.stores_directly = False
-        """Set in a worker, whose calls outside a transaction never pass through PostgreSQL."""
+        """Whether calls outside a transaction never pass through PostgreSQL, as in a worker."""
         self.test_calls: SqlCalls | None = None
         self._hints = hints
         self._offers = offers
@@ -169,7 +169,7 @@ class Wiring(OutboxBase):
         if within is not None and not is_sql_session(within):
             return False
         host = framework.current()
-        direct = self.stores_directly or (self._substitute or self).test_calls is not None
+        direct = (self._substitute or self).stores_directly
         if host.is_testing and not direct:
             # A test's calls stay in its database, which cannot be dropped while the outbox is connected to it.
             with closing(self.postgres.database), host.joined(within) as session:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import Any
 
-from celery import _state, current_app, signals
+from celery import Task, _state, current_app, signals
 from django.apps import AppConfig
 from django.conf import settings as django_settings
 from django.core import checks
@@ -14,7 +14,7 @@ from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate
 
 from outbox_core.django.conf import database_alias, is_testing
-from outbox_core.django.transactions import Django
+from outbox_core.django.transactions import Django, detached
 from outbox_core.errors import ConfigurationError
 from outbox_core.settings import PREFIX, load_settings
 from outbox_core.tasks import framework
@@ -37,6 +37,7 @@ class OutboxConfig(AppConfig):
         self._django = Django()
         self._test_database = None
         framework.register(self._django)
+        Task.replace = detached(Task.replace)  # It raises, which rolls back the block that it was called in.
         checks.register(check_outbox)
         setting_changed.connect(self._on_setting_changed)
         connection_created.connect(self._on_connection)

@@ -4,15 +4,32 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from outbox_core.django.conf import database_alias, is_testing
+from outbox_core.effects.running import assigned
 from outbox_core.tasks.framework import Framework
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
+
+
+_detached: ContextVar[bool] = ContextVar("outbox_detached", default=False)
+
+
+def detached(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a function so that its calls join no `atomic()` block."""
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with assigned(_detached, True):
+            return function(*args, **kwargs)
+
+    return call
 
 
 def _in_event_loop() -> bool:
@@ -45,7 +62,7 @@ class Django(Framework):
 
     def transaction(self) -> object:  # noqa: D102 - see Framework
         connection = connections[self.alias]
-        if self._in_own_block(connection):
+        if self._in_own_block(connection) and not _detached.get():
             return connection
         if self._collect is not None:
             self._collect()

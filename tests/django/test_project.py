@@ -8,15 +8,18 @@ from contextlib import closing
 from pathlib import Path
 from secrets import token_hex
 
+import httpx
 import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 from pymongo import MongoClient
 
 from outbox_core.dev import EmbeddedRedis, Supervisor
+from outbox_core.dev.servers import port_is_open
 from outbox_core.stores.postgres.schema import MIGRATIONS
 from tests.acceptance.stack import READY_WITHIN, ROOT
 from tests.stores.postgres.deployment import postgres_server
+from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -196,3 +199,27 @@ def test_a_real_worker_runs_the_example(shop, tmp_path):
         listed = shop.python("-m", "celery", "-A", "config", "outbox", "tasks", "list", "--json")
     assert shop.sql("SELECT status FROM orders_order") == ["shipped"]
     assert listed.count('"orders.tasks.ship"') == listed.count('"orders.tasks.send_receipt"') == 1
+
+
+def test_runserver_beat_and_flower_use_djangos_settings(shop, tmp_path):
+    shop.manage("migrate")
+    web, flower = free_ports(2)
+    health = tmp_path / "health"
+    celery = ["-m", "celery", "-A", "config"]
+    programs = {
+        "web": (["manage.py", "runserver", "--noreload", f"127.0.0.1:{web}"], lambda: port_is_open(web)),
+        "beat": ([*celery, "beat", "-s", str(tmp_path / "schedule")], health.exists),
+        "flower": ([*celery, "flower", "--address=127.0.0.1", f"--port={flower}"], lambda: port_is_open(flower)),
+    }
+    with EmbeddedRedis(tmp_path / "redis") as redis, Supervisor() as supervisor:
+        shop.environment["CELERY_BROKER_URL"] = redis.url
+        shop.python(*celery, "outbox", "schema")
+        shop.environment["EXTRA_SETTINGS"] = f"OUTBOX_HEALTH_FILE = {str(health)!r}"
+        for name, (words, ready) in programs.items():
+            log = tmp_path / f"{name}.log"
+            process = supervisor.spawn(name, [PYTHON, *words], log=log, cwd=EXAMPLE, env=shop.environment)
+            process.await_ready(ready, READY_WITHIN)
+        with httpx.Client(trust_env=False, follow_redirects=True, timeout=20) as client:
+            assert client.post(f"http://127.0.0.1:{web}/orders/1", data={"email": "a@example.com"}).status_code == 201
+            assert client.get(f"http://127.0.0.1:{flower}/outbox").status_code == 200
+    assert shop.sql("SELECT count(*) FROM outbox.calls") == [1]

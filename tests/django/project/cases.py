@@ -7,6 +7,7 @@ from importlib import import_module
 import jobs
 import pytest
 from celery import chain, chord
+from celery.exceptions import Ignore
 from config.celery import app
 from django.db import connection, transaction
 from django.test import TestCase, TransactionTestCase, override_settings
@@ -99,6 +100,17 @@ class WithKit:
         jobs.replaced.delay()
         assert self.ran() == ["replacement"]
 
+    def test_an_ordinary_tasks_replacement_survives_too(self):
+        jobs.ordinary_replaced.push_request(id="ordinary-1", called_directly=False, delivery_info={})
+        self.addCleanup(jobs.ordinary_replaced.pop_request)
+        with pytest.raises(Ignore):
+            jobs.ordinary_replaced.run()
+        assert self.ran() == ["replacement"]
+
+    def test_a_steps_child_survives_the_suspension(self):
+        jobs.parent.delay()
+        assert self.ran() == ["child", "parent"]
+
     def test_error_links_and_handlers_of_a_task_that_raises_in_a_block(self):
         jobs.failing.apply_async(link_error=note.si("linked"))
         assert sorted(self.ran()) == ["handled", "linked"]
@@ -117,7 +129,7 @@ class WithKit:
         with rolled_back():
             undone = echo.enqueue("undone")
         with transaction.atomic():
-            result = echo.using(queue_name="mail", priority=5).enqueue("kept", self=2)
+            result = echo.using(queue_name="mail", priority=5).enqueue("kept", other=2)
             result.refresh()
         assert result.status == "READY"
         assert self.ran() == ["kept"]

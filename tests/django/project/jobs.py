@@ -33,6 +33,12 @@ def replaced(self):
         return self.replace(note.s("replacement"))
 
 
+@shared_task(bind=True)
+def ordinary_replaced(self):
+    with transaction.atomic():
+        return self.replace(note.s("replacement"))
+
+
 class Handled(DurableTask):
     def on_failure(self, *_):
         with transaction.atomic():
@@ -53,10 +59,17 @@ def waiting(self):
     seen.append(self.step.wait_for("go"))
 
 
+@shared_task(name="orders.parent", bind=True)
+def parent(self):
+    with transaction.atomic():
+        self.step.call("child", note.s("child"))
+    seen.append("parent")
+
+
 @task
-def echo(value, self=None):
+def echo(value, other=None):
     seen.append(value)
-    return (value, self)
+    return (value, other)
 
 
 @task
