@@ -223,3 +223,14 @@ def test_runserver_beat_and_flower_use_djangos_settings(shop, tmp_path):
             assert client.post(f"http://127.0.0.1:{web}/orders/1", data={"email": "a@example.com"}).status_code == 201
             assert client.get(f"http://127.0.0.1:{flower}/outbox").status_code == 200
     assert shop.sql("SELECT count(*) FROM outbox.calls") == [1]
+
+
+def test_outbox_dev_runs_the_calls_of_a_process_without_its_variables(shop, tmp_path):
+    log = tmp_path / "dev.log"
+    argv = [PYTHON, "-c", "from outbox_core.cli import main; main()", "dev", "--app=config", "--no-flower"]
+    shop.manage("migrate")
+    shop.shell("import jobs; jobs.note.delay(1)")
+    with Supervisor() as supervisor:
+        dev = supervisor.spawn("dev", [*argv, f"--folder={tmp_path}/dev"], log=log, cwd=EXAMPLE, env=shop.environment)
+        dev.await_ready(lambda: "orders.note" in log.read_text(), READY_WITHIN)
+    assert (shop.sql("SELECT count(*) FROM outbox.calls"), shop.mongo.list_collection_names()) == ([0], [])
