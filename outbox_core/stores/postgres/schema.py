@@ -10,6 +10,8 @@ from outbox_core.errors import ConfigurationError
 from outbox_core.stores.postgres.database import quoted
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from outbox_core.common.transactions import Transaction
     from outbox_core.stores.postgres.database import Database, Queries
 
@@ -17,7 +19,7 @@ MIGRATIONS = {path.stem: path for path in sorted(Path(__file__).with_name("migra
 CALLS_MIGRATION = "0003_calls"
 """Only the relay needs it."""
 
-_OLDEST_SERVER = 150_000
+OLDEST_SERVER = 150_000
 
 # Any role may run this.
 _TABLES = """SELECT relname, pg_relation_size(c.oid) > 0 AS used, current_user AS role,
@@ -62,7 +64,12 @@ def table_access(query: Queries, *names: str, transaction: Transaction | None = 
 
 def schema_sql(database: Database) -> str:
     """Return a script that applies whichever migrations a database lacks."""
-    return database.qualified(f"BEGIN;\n{_registry(database)}{''.join(map(_step, MIGRATIONS))}COMMIT;")
+    return f"BEGIN;\n{steps_sql(database, MIGRATIONS)}COMMIT;"
+
+
+def steps_sql(database: Database, names: Iterable[str]) -> str:
+    """Return statements, for one transaction, that apply whichever of these migrations a database lacks."""
+    return database.qualified(_registry(database) + "".join(map(_step, names)))
 
 
 def pending(query: Queries, transaction: Transaction | None = None) -> list[str]:
@@ -81,7 +88,7 @@ def migrate(query: Queries) -> list[str]:
     if not pending(query):
         return []
     with query.atomic() as transaction:
-        if transaction.session.info.server_version < _OLDEST_SERVER:
+        if transaction.session.info.server_version < OLDEST_SERVER:
             raise ConfigurationError("PostgreSQL 15 or newer is required")
         query(_registry(query.database), transaction)
         names = pending(query, transaction)
