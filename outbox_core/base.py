@@ -37,6 +37,11 @@ class OutboxBase(ABC):
 
     @property
     @abstractmethod
+    def _has_sql_calls(self) -> bool:
+        """Whether PostgreSQL is configured."""
+
+    @property
+    @abstractmethod
     def _sql_calls(self) -> SqlCalls:
         """The table for calls in a SQL transaction. Raises ConfigurationError if there is none."""
 

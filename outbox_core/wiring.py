@@ -132,6 +132,10 @@ class Wiring(OutboxBase):
         return self._process.store is not None
 
     @property
+    def _has_sql_calls(self) -> bool:
+        return self._process.postgres is not None
+
+    @property
     def _sql_calls(self) -> SqlCalls:
         return self.postgres.calls
 

@@ -18,6 +18,7 @@ from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.running import assigned, current_transaction
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction
+from outbox_core.tasks.merged import merged_into
 from outbox_core.tasks.sql_rows import encode_calls, is_sql_session
 from outbox_core.tasks.unique import resolve_results
 
@@ -74,6 +75,9 @@ class TaskMethods(OutboxBase):
         if is_sql_session(within):
             self._sql_calls.insert(within, list(encode_calls(tasks)))
             return None
+        if within is None and not self._has_store:
+            self._sql_calls.append(list(encode_calls(tasks)))
+            return None
         return enqueue_tasks(self.store, self.runtime, tasks, within)
 
     def revoke(self, *task_ids: Id, tenant: Id | None = None) -> Sequence[Revoked]:
@@ -88,6 +92,9 @@ class TaskMethods(OutboxBase):
         size = max(1, _KEYS_PER_REVOKE // len(valid))
         groups = (self.store.group(tenants[start : start + size]) for start in range(0, len(tenants), size))
         revoked = [task for group in groups for task in group.effects.revoke(valid)]
+        others = list(set(valid).difference(task.task_id for task in revoked))
+        for merged in set(merged_into(self.store.results, others, None if tenant is None else scope).values()):
+            revoked += self.tenant(merged.tenant_id).effects.revoke([merged.task_id])
         for task in revoked:
             hint_queue(self.runtime, task.tenant_id, task.queue)
         return revoked

@@ -6,6 +6,9 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from psycopg.errors import UndefinedTable
+
+from outbox_core.errors import ConfigurationError, TransientError
 from outbox_core.stores.postgres.sessions import CallersConnections
 from outbox_core.tasks.sql_rows import Backlog, SqlRow
 
@@ -26,12 +29,21 @@ SELECT id, payload, greatest(clock_timestamp() - created_at, '0') AS age FROM (
     FROM (SELECT * FROM OUTBOX.calls ORDER BY id LIMIT %(limit)s) first
 ) sized WHERE before < %(bytes)s ORDER BY id"""
 
+_APPEND = """WITH added AS (
+    INSERT INTO OUTBOX.calls (payload)
+    SELECT payload FROM unnest(%(payloads)s::text[]) WITH ORDINALITY AS given (payload, position) ORDER BY position
+) SELECT pg_notify(%(channel)s, %(calls)s) WHERE %(notify)s"""
+
+_CONTAINS = """SELECT id FROM OUTBOX.calls, unnest(%(texts)s::text[]) AS wanted
+WHERE strpos(payload, wanted) > 0 LIMIT 1"""
+
 
 class PostgresCalls:
     """Implements `SqlCalls`."""
 
     def __init__(self, query: Queries, *, notify: bool) -> None:
         self._query = query
+        self._notify = notify
         database = query.database
         insert = database.qualified("INSERT INTO OUTBOX.calls (payload) VALUES {values}")
         notifying = f"WITH added AS ({insert}) SELECT pg_notify('{database.schema}', '{CALLS}')"
@@ -39,6 +51,18 @@ class PostgresCalls:
 
     def insert(self, session: object, payloads: Sequence[str]) -> None:
         self._connections.insert(session, payloads)
+
+    def append(self, payloads: Sequence[str]) -> None:
+        channel = self._query.database.schema
+        try:
+            self._query(_APPEND, payloads=list(payloads), channel=channel, calls=CALLS, notify=self._notify)
+        except TransientError as error:
+            if isinstance(error.__cause__, UndefinedTable):
+                raise ConfigurationError(f"the table {channel}.calls is missing; run `outbox schema`") from error
+            raise
+
+    def contains(self, texts: Sequence[str]) -> bool:
+        return bool(self._query(_CONTAINS, texts=list(texts)))
 
     @contextmanager
     def taken(self, limit: int) -> Iterator[Sequence[SqlRow]]:
