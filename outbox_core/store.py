@@ -167,6 +167,9 @@ class Maintenance(LifecycleMaintenance, Protocol):
     def remember_revoked(self, keys: Sequence[str]) -> None:
         """Store revocations for at least RUN_TTL; see `NewTask.revocation_keys`."""
 
+    def revoked(self, keys: Sequence[str]) -> frozenset[str]:
+        """Return the keys that `remember_revoked` has stored."""
+
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         """Return unflagged tenants whose counter is ahead of their cursor, and the last tenant scanned.
 

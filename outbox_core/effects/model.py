@@ -302,12 +302,16 @@ def task_bot_id(name: str) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unique:
-    """How a call is merged into a stored task with the same `key`. A zero `debounce_max` sets no limit."""
+    """How a call is merged into a stored task with the same `key`. A zero `debounce_max` sets no limit.
+
+    With `copies_result`, the caller reads a result backend that cannot follow a relayed call to that task.
+    """
 
     key: str
     until_finished: bool = False
     debounce: timedelta | None = None
     debounce_max: timedelta = timedelta(0)
+    copies_result: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

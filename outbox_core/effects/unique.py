@@ -17,6 +17,11 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import NewTask, Unique
 
 
+def receipt_key(call_id: str) -> str:
+    """Return the key of the stored value that holds the effect id of the task that a relayed call was merged into."""
+    return f"outbox-merged-{call_id}"
+
+
 def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> dict[str, Any]:
     """Return the fields of a waiting task that a further call changes. The count makes it always a write."""
     fields: dict[str, Any] = {"merged_calls": waiting.get("merged_calls", 0) + 1, "updated_at": now}

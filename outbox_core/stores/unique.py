@@ -2,6 +2,8 @@
 
 Each call writes its key's document in `unique_keys`, so two transactions with one key conflict and never both add a
 task. No index is unique, and only its state decides whether a task takes further calls: workers free nothing.
+
+The sender of a relayed call knows only the call's own id. If it is merged, a receipt leads from that id to the task.
 """
 
 from __future__ import annotations
@@ -13,9 +15,12 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.ids import join_key, task_key
+from outbox_core.common.limits import RUN_TTL
 from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.effects.unique import merged_fields
+from outbox_core.effects.unique import merged_fields, receipt_key
+from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, task_document
+from outbox_core.stores.codec.results import RESULTS, value_document
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -60,6 +65,7 @@ class UniqueWrites(ABC):
         self, tasks: Sequence[NewTask], now: datetime, transaction: Transaction | None
     ) -> tuple[Sequence[NewTask], dict[str, str]]:
         """Return the tasks that remain to be inserted, and for each merged call's id that of its task."""
+        tasks = self._still_to_merge(tasks, transaction)
         by_key: dict[str, list[NewTask]] = defaultdict(list)
         for task in tasks:
             if task.unique:
@@ -99,8 +105,26 @@ class UniqueWrites(ABC):
         self._set_in(transaction, UNIQUE_KEYS, key_changes)
         self._set_in(transaction, EFFECTS, task_changes)
         self._set_in(transaction, RUNS, _launch_results(tasks, merged))
+        self._set_in(transaction, RESULTS, _receipts(tasks, merged, now))
         remaining = [task for task in tasks if task.task_id not in merged]
         return [inserts.get(task.task_id, task) for task in remaining], merged
+
+    def _still_to_merge(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> Sequence[NewTask]:
+        """Leave out the relayed calls that have a receipt. One that was revoked becomes a task of its own."""
+        relayed = [task for task in tasks if task.unique and task.relayed]
+        if not relayed:
+            return tasks
+
+        def stored(collection: str, ids: list[str]) -> set[str]:
+            return {one["_id"] for one in self._find_in(transaction, collection, {"_id": {"$in": ids}}, ["_id"])}
+
+        receipts = stored(RESULTS, [receipt_key(task.task_id) for task in relayed])
+        revocations = stored("revocations", [key for task in relayed for key in task.revocation_keys()])
+        return [
+            task if revocations.isdisjoint(task.revocation_keys()) else replace(task, unique=None)
+            for task in tasks
+            if receipt_key(task.task_id) not in receipts
+        ]
 
     def _existing(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> set[str]:
         """Return the effect ids of the unique calls that are stored already. No call may be merged into those."""
@@ -147,6 +171,17 @@ def _launch_results(tasks: Sequence[NewTask], merged: Mapping[str, str]) -> list
         for task in tasks
         if task.launch_id and task.task_id in merged
     ]
+
+
+def _receipts(tasks: Sequence[NewTask], merged: Mapping[str, str], now: datetime) -> list[Document]:
+    receipts: list[Document] = []
+    for call in tasks:
+        task_id = merged.get(call.task_id, call.task_id)
+        if call.relayed and task_id != call.task_id:
+            value = StoredValue(task_key(call.tenant_id, task_id), "")
+            receipt = value_document(receipt_key(call.task_id), value, now, RUN_TTL)
+            receipts.append({**receipt, "tenant_id": call.tenant_id})
+    return receipts
 
 
 def _combined(calls: Sequence[NewTask], now: datetime) -> NewTask:

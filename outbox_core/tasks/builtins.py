@@ -21,12 +21,14 @@ from outbox_core.effects.ending import REVOKE_CHILDREN, STORE_REVOKED
 from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.effects.model import FAIL_CANVAS
 from outbox_core.effects.outcomes import CANCELLED, DropReason
+from outbox_core.effects.running import assigned
 from outbox_core.effects.steps import DELIVER, Signal
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.backend import EXACT_ERROR
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import PUBLISH
-from outbox_core.tasks.relay import RELAY, row_set_aside, store_rows
+from outbox_core.tasks.merged import COPY_RESULT
+from outbox_core.tasks.relay import RELAY, row_set_aside, store_set_aside
 from outbox_core.tasks.results import STORE_RESULT, OutboxBackend
 from outbox_core.tasks.running import UNKNOWN
 from outbox_core.tasks.serialization import decode_message
@@ -46,6 +48,8 @@ STARMAP = "outbox.starmap"
 ACCUMULATE = "outbox.accumulate"
 
 _logger = logging.getLogger("outbox.run")
+_FIRST_CHECK_S = 0.1
+_LONGEST_CHECK_S = 10.0
 _NEVER_RAN = {DropReason.REVOKED, DropReason.EXPIRED, CANCELLED}
 
 
@@ -81,7 +85,8 @@ def register_builtins(app: Any) -> None:
     app.task(name=DELIVER, autoretry_for=(TransientError,), **plain)(_deliver)
     app.task(name=REVOKE_CHILDREN, autoretry_for=(TransientError,), **plain)(_revoke_children)
     app.task(name=STORE_REVOKED, autoretry_for=(Exception,), **plain)(_store_revoked)
-    app.task(name=RELAY, autoretry_for=(TransientError,), **{**plain, "max_retries": 3})(_relay)
+    app.task(name=RELAY, **plain)(_relay)
+    app.task(name=COPY_RESULT, autoretry_for=(Exception,), retry_backoff_max=30, **plain)(_copy_result)
     app.task(name=UNKNOWN, serializer="json", **shared)(_unknown)
     app.task(name=MAP, **shared)(_map)
     app.task(name=STARMAP, **shared)(_starmap)
@@ -262,7 +267,26 @@ def _relay(self: _OwnTask, age_s: float, packed: str) -> None:
     """Store a row of a SQL transaction that the relay could not."""
     run = self.attempt.run
     outbox = self.app.outbox
-    store_rows(outbox.store, outbox.runtime, [row_set_aside(age_s, packed, run.now() - run.effect.created_at)])
+    store_set_aside(outbox.store, outbox.runtime, row_set_aside(age_s, packed, run.now() - run.effect.created_at))
+
+
+def _copy_result(self: _OwnTask, task_id: str, bot_id: str, *call_ids: str) -> None:
+    """Wait for a task's result, and store it under the ids of the relayed calls that were merged into the task."""
+    run = self.attempt.run
+    tenant_id = run.effect.tenant_id
+    handler = self.app.outbox.tasks.get(bot_id)
+    backend = handler.task.backend if handler else self.backend
+    # This is read first, because a run stores its result before its outcome. It stands in if none was stored.
+    derived = OutboxBackend(app=self.app).for_tenant(tenant_id).get_task_meta(task_id, cache=False)
+    stored = backend.get_task_meta(task_id, cache=False)
+    meta = stored if stored["status"] in states.READY_STATES else derived
+    if meta["status"] in states.READY_STATES:
+        with assigned(current_attempt, None):  # Otherwise the backend's errors are only logged.
+            for call_id in call_ids:
+                backend.store_result(call_id, meta["result"], meta["status"], meta.get("traceback"))
+    elif derived["status"] != states.IGNORED and run.store.effects.recipient(task_id):
+        waited = (run.now() - run.effect.created_at).total_seconds()
+        raise self.retry(countdown=min(_FIRST_CHECK_S + waited / 5, _LONGEST_CHECK_S))
 
 
 def _unknown(self: _OwnTask, *_args: Any, **_kwargs: Any) -> None:

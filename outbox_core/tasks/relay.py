@@ -1,39 +1,55 @@
 """Move committed calls from PostgreSQL to MongoDB: lock, store, then delete.
 
 A crash between the last two moves a row twice. Its task or signal id was chosen by the sender, so it is stored once.
+A call that is merged into another task leaves a receipt under its id.
 """
 
 from __future__ import annotations
 
 import base64
+import json
 import logging
 import zlib
 from datetime import timedelta
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.hints import hint_queue, hint_tasks
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
 from outbox_core.effects.running import acting_for
-from outbox_core.effects.steps import plain_message
-from outbox_core.errors import ConfigurationError, InvariantError, TransientError
-from outbox_core.events.transaction import retry_transaction
+from outbox_core.errors import (
+    ConfigurationError,
+    ContentionError,
+    DefinitiveError,
+    OutboxError,
+    RetryLater,
+    TransientError,
+)
+from outbox_core.events.transaction import open_transaction, retry_transaction
 from outbox_core.tasks.api import enqueue_tasks
+from outbox_core.tasks.merged import copying_results
 from outbox_core.tasks.signalling import send_signal
-from outbox_core.tasks.sql_rows import SqlRow, SqlSignal, decode_row
+from outbox_core.tasks.sql_rows import SqlRow, SqlSignal, decode_row, describe_row
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
+    from outbox_core.effects.model import Enqueued
     from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
     from outbox_core.tasks.sql_rows import SqlCalls
+
+    Content = list[NewTask] | SqlSignal
 
 RELAY = "outbox.relay"
 """The task that holds a row which could not be stored. It tries once more, and otherwise becomes a dead letter."""
 
 BATCH = 500
 _MAX_FAILURES = 3
+_LARGE_ROW = 1_000_000
+"""MongoDB reports a transaction that is too large for its cache as a conflict."""
 
 _log = logging.getLogger("outbox.relay")
 
@@ -45,48 +61,72 @@ class Relay:
         self._calls = calls
         self._store = store
         self._runtime = runtime
-        self._limit = BATCH
         self._failures = (0, 0)
 
     def move(self, queue: str = "") -> int:
         """Move one batch, and return its size. A call of `RELAY` goes to `queue`. Raises TransientError."""
-        with self._calls.taken(self._limit) as rows:
+        with self._calls.taken(BATCH) as rows:
             if rows:
                 self._move(rows, queue)
-        self._limit = min(2 * self._limit, BATCH)
         return len(rows)
 
     def _move(self, rows: Sequence[SqlRow], queue: str) -> None:
+        """Halve a batch that fails, until it is small enough or the row at fault is alone."""
         try:
             store_rows(self._store, self._runtime, rows)
-        except TransientError as error:
-            self._limit = 1
-            if len(rows) > 1 or not self._keeps_failing(rows[0]):
-                raise
-            self._set_aside(rows[0], queue, error)
-        except (ConfigurationError, InvariantError):
+        except ConfigurationError:
             raise
-        except Exception as error:  # noqa: BLE001 - whatever a damaged row causes
-            if len(rows) == 1:
+        except Exception as error:  # A damaged row can cause any error.
+            if _is_outage(error):
+                self._failures = (0, 0)
+                raise
+            if len(rows) > 1:
+                self._move(rows[: len(rows) // 2], queue)
+                self._move(rows[len(rows) // 2 :], queue)
+            elif not isinstance(error, TransientError) or self._keeps_failing(rows[0], error):
                 self._set_aside(rows[0], queue, error)
-                return
-            self._move(rows[: len(rows) // 2], queue)
-            self._move(rows[len(rows) // 2 :], queue)
+            else:
+                raise
 
-    def _keeps_failing(self, row: SqlRow) -> bool:
-        """Count a row's failures while MongoDB answers. Some of its refusals, such as of size, are transient."""
-        self._store.maintenance.now()
+    def _keeps_failing(self, row: SqlRow, error: TransientError) -> bool:
+        """Count a row's consecutive failures while MongoDB answers."""
         row_id, count = self._failures
-        self._failures = (row.row_id, count + 1 if row_id == row.row_id else 1)
+        self._failures = (0, 0)
+        if _may_be_refusal(error, row):
+            self._store.maintenance.now()
+            self._failures = (row.row_id, count + 1 if row_id == row.row_id else 1)
         return self._failures[1] >= _MAX_FAILURES
 
     def _set_aside(self, row: SqlRow, queue: str, error: Exception) -> None:
         data = row.payload.encode()
         task_id = f"relay:{row.row_id}:{sha256(data).hexdigest()[:16]}"
-        message = plain_message(row.age.total_seconds(), base64.b64encode(zlib.compress(data)).decode())
+        args = [row.age.total_seconds(), base64.b64encode(zlib.compress(data)).decode()]
+        what = describe_row(row.payload)
+        message = json.dumps({"args": args, "kwargs": {}, "argsrepr": f"({what})"})
         call = NewTask(tenant_id=DEFAULT_TENANT, task_id=task_id, bot_id=RELAY, message=message, queue=queue)
         enqueue_tasks(self._store, self._runtime, [call])
-        _log.warning("a row could not be relayed, and is kept in the task %s: %s", task_id, error)
+        _log.warning("%s could not be relayed, and is kept in the task %s: %s", what, task_id, _reason(error))
+
+
+def _is_outage(error: Exception) -> bool:
+    """Return whether the error says that MongoDB is unreachable, denies access or cannot confirm a commit."""
+    return isinstance(error, TransientError) and type(error) is not TransientError and not _is_conflict(error)
+
+
+def _is_conflict(error: Exception) -> bool:
+    return isinstance(error, ContentionError)
+
+
+def _may_be_refusal(error: TransientError, row: SqlRow) -> bool:
+    """Return whether the row may be at fault. A failover, or another open transaction, causes a conflict."""
+    return len(row.payload) > _LARGE_ROW if _is_conflict(error) else not _is_outage(error)
+
+
+def _reason(error: Exception) -> str:
+    """Other errors' messages can quote the row."""
+    if isinstance(error, TransientError):
+        return f"MongoDB keeps refusing it ({str(error).partition(', full error')[0]})"
+    return str(error) if isinstance(error, OutboxError) else f"it is damaged ({type(error).__name__})"
 
 
 def row_set_aside(age_s: float, packed: str, waited: timedelta) -> SqlRow:
@@ -94,23 +134,84 @@ def row_set_aside(age_s: float, packed: str, waited: timedelta) -> SqlRow:
     return SqlRow(0, zlib.decompress(base64.b64decode(packed)).decode(), timedelta(seconds=age_s) + waited)
 
 
-def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow]) -> None:
-    """Store rows in one transaction, in their order. Safe to repeat. Raises DefinitiveError if one is refused."""
-    contents = [decode_row(row.payload, row.age) for row in rows]
+def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
+    """Store the row of a call of `RELAY`. Raises RetryLater, or a DefinitiveError for its dead letter."""
+    try:
+        store_rows(store, runtime, [row])
+    except Exception as error:  # noqa: BLE001 - a damaged row can cause any error
+        if isinstance(error, TransientError) and not _may_be_refusal(error, row):
+            raise RetryLater(timedelta(seconds=5), "MongoDB is unavailable") from None
+        raise DefinitiveError(
+            f"{describe_row(row.payload)} from a SQL transaction was not stored: {_reason(error)}; "
+            "retry this task once that is fixed, or cancel it"
+        ) from None
 
-    def write(opened: OutboxTransaction) -> None:
-        tasks: dict[tuple[str, str], NewTask] = {}
-        for content in contents:
-            if not isinstance(content, SqlSignal):
-                for task in content:
-                    tasks.setdefault((task.tenant_id, task.task_id), task)
-                continue
-            if tasks:  # One of them may be the signal's recipient.
-                enqueue_tasks(store, runtime, list(tasks.values()), opened)
-                tasks.clear()
+
+def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow]) -> None:
+    """Store rows in their order. Safe to repeat. Only a single row is tried again after a TransientError."""
+    tenant = store.tenant(DEFAULT_TENANT)
+    for contents in _transactions([decode_row(row.payload, row.age) for row in rows]):
+        if len(rows) == 1:
+            added = retry_transaction(tenant, runtime, partial(_write, store, runtime, contents))
+        else:
+            with open_transaction(tenant, runtime) as opened:
+                added = _write(store, runtime, contents, opened)
+                opened.commit()
+        _revoke_late(store, runtime, added)
+
+
+def _transactions(contents: Sequence[Content]) -> Iterator[list[Content]]:
+    """Divide rows among transactions, usually one. A repeated task id adds nothing, but fails a chord that has it."""
+    together: list[Content] = []
+    seen: set[tuple[str, str]] = set()
+    for content in contents:
+        if not isinstance(content, SqlSignal):
+            ids = {(task.tenant_id, task.task_id) for task in content}
+            if not seen.isdisjoint(ids):
+                if not any(task.members or task.chord_write for task in content):
+                    continue
+                yield together
+                together, seen = [], set()
+            seen |= ids
+        together.append(content)
+    yield together
+
+
+def _write(
+    store: Store, runtime: Runtime, contents: Sequence[Content], opened: OutboxTransaction
+) -> list[tuple[NewTask, str]]:
+    """Returns each call that was not stored before, with the id of the task that runs for it."""
+    added: list[tuple[NewTask, str]] = []
+    calls: list[NewTask] = []
+    for content in [*contents, None]:
+        if isinstance(content, list):
+            calls += content
+            continue
+        if calls:  # One of them may be the signal's recipient.
+            stored = _enqueue(store, runtime, calls, opened)
+            new = [call for call in calls if call.task_id not in stored.duplicates]
+            added += [(call, stored.merged.get(call.task_id, call.task_id)) for call in new]
+            calls = []
+        if content is not None:
             with acting_for(content.own_tenant):
                 send_signal(store, runtime, content.tenant_id, content.task_id, content.signal, opened)
-        if tasks:
-            enqueue_tasks(store, runtime, list(tasks.values()), opened)
+    return added
 
-    retry_transaction(store.tenant(DEFAULT_TENANT), runtime, write)
+
+def _enqueue(store: Store, runtime: Runtime, calls: Sequence[NewTask], opened: OutboxTransaction) -> Enqueued:
+    effects = store.group(list(dict.fromkeys(call.tenant_id for call in calls))).effects
+    stored = effects.enqueue(calls, opened.transaction)
+    opened.on_commit(partial(hint_tasks, runtime, calls, stored.at))
+    if copying := copying_results(calls, stored.merged):
+        enqueue_tasks(store, runtime, copying, opened)
+    return stored
+
+
+def _revoke_late(store: Store, runtime: Runtime, added: Sequence[tuple[NewTask, str]]) -> None:
+    """Apply the revocations that were made during the transaction, and so found no task."""
+    keys = [key for call, _ in added for key in call.revocation_keys()]
+    revocations = store.maintenance.revoked(keys) if keys else frozenset()
+    for call, task_id in added:
+        if not revocations.isdisjoint(call.revocation_keys()):
+            for task in store.tenant(call.tenant_id).effects.revoke([task_id]):
+                hint_queue(runtime, task.tenant_id, task.queue)

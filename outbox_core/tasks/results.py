@@ -24,7 +24,9 @@ from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import CANCELLED, DELIVERED, DISCARDED, DropReason
 from outbox_core.effects.running import current_tenant
 from outbox_core.effects.states import State
+from outbox_core.effects.unique import receipt_key
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError, TransientError
+from outbox_core.tasks.merged import read_receipts
 from outbox_core.tasks.task import current_attempt
 
 if TYPE_CHECKING:
@@ -153,9 +155,13 @@ class OutboxBackend(KeyValueStoreBackend):
         rows = self._rows(task_ids)
         metas = {task_id: self._final(row) for task_id, row in rows.items() if _is_final(row)}
         keys = {task_id: self.get_key_for_task(task_id) for task_id in task_ids if task_id not in metas}
-        values = self._store.values(list(keys.values())) if keys else {}
+        unknown = [task_id for task_id in keys if task_id not in rows]
+        values = self._store.values([*keys.values(), *map(receipt_key, unknown)]) if keys else {}
         for task_id, key in keys.items():
             metas[task_id] = self._current(rows.get(task_id), values.get(key))
+        if merged := read_receipts(values, unknown, self.tenant):
+            shared = self._read(list({task.task_id for task in merged.values()}))
+            metas |= {call_id: shared[task.task_id] for call_id, task in merged.items()}
         return {task_id: {**meta, "task_id": task_id} for task_id, meta in metas.items()}
 
     def _rows(self, task_ids: Sequence[str]) -> dict[str, Row]:

@@ -24,6 +24,8 @@ class DurableControl(Control):
         try:
             revoked += self.app.outbox.revoke(*task_ids)
         finally:
+            if merged := {task.task_id for task in revoked} - set(map(str, task_ids)):
+                task_id = [*task_ids, *merged]  # Workers know a merged call by the id of its task.
             ordinary = set(map(str, task_ids)) - {task.task_id for task in revoked}
             broadcast = ordinary or kwargs.get("reply") or (terminate and any(task.claimed for task in revoked))
             replies = super().revoke(task_id, destination, terminate, *args, **kwargs) if broadcast else None

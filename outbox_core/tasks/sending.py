@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery import signals
+from celery.backends.base import DisabledBackend
 from celery.result import AsyncResult
 from kombu.utils.uuid import uuid
 
@@ -136,6 +138,8 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
                 "set ignore_result=True, or use another backend"
             )
         expect_merge(result)
+        if not options.get("ignore_result") and not isinstance(task.backend, OutboxBackend | DisabledBackend):
+            call = replace(call, unique=replace(call.unique, copies_result=True))
     if needs_reply:
         _declare_reply_queue(app, task.backend, call.task_id)
     duplicates = store_calls(app, [call], session)

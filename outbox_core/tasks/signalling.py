@@ -20,10 +20,11 @@ from outbox_core.effects.model import NewTask
 from outbox_core.effects.running import current_tenant
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import DELIVER, MAX_SIGNAL_BYTES, MAX_SIGNALS, Signal, plain_message, require_name
-from outbox_core.errors import ContentionError, EffectNotFoundError, InvalidInputError
+from outbox_core.errors import ContentionError, EffectNotFoundError, InvalidInputError, TransientError, UnreachableError
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.api import enqueue_tasks, transaction_of
-from outbox_core.tasks.sql_rows import SqlSignal, encode_signal, is_sql_session
+from outbox_core.tasks.merged import followed
+from outbox_core.tasks.sql_rows import SqlSignal, encode_signal, is_sql_session, texts_about
 
 if TYPE_CHECKING:
     from outbox_core.effects.steps import Recipient, Workflow
@@ -59,10 +60,35 @@ class SignalMethods(OutboxBase):
         signal = Signal(signal_id, require_name(name, "a signal's name"), text)
         tenant_id = None if tenant is None else require_id(as_id(tenant), "tenant")
         within = transaction_of(session)
+        sent = SqlSignal(target, signal, tenant_id, current_tenant.get())
         if is_sql_session(within):
-            self._sql_calls.insert(within, [encode_signal(SqlSignal(target, signal, tenant_id, current_tenant.get()))])
+            self._sql_calls.insert(within, [encode_signal(sent)])
+        elif within is None and self._has_sql_calls:
+            self._send_behind_rows(sent)
         else:
             send_signal(self.store, runtime, tenant_id, target, signal, within)
+
+    def _send_behind_rows(self, sent: SqlSignal) -> None:
+        """Add a row if the task, or an earlier signal for it, waits for the relay. Otherwise use MongoDB.
+
+        PostgreSQL is asked first, because a row is deleted only after it is in MongoDB.
+        """
+        calls = self._sql_calls
+        unreachable = None
+        try:
+            behind = not self._has_store or calls.contains(texts_about(sent.task_id, sent.tenant_id))
+        except TransientError as error:  # Such as a missing table, if this deployment makes no calls from SQL.
+            behind = False
+            unreachable = error if isinstance(error, UnreachableError) else None
+        if behind:
+            calls.append([encode_signal(sent)])
+            return
+        try:
+            send_signal(self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal)
+        except EffectNotFoundError:
+            if unreachable is None:
+                raise
+            raise unreachable from None
 
     async def asignal(
         self,
@@ -91,10 +117,15 @@ def send_signal(
         recipient = _find(store, tenant_id, task_id, within)
         if _has_received(recipient.workflow, signal):
             return
-        _require_unfinished(recipient)
         tenant = store.tenant(recipient.tenant_id)
-        earlier = undelivered_signals(tenant, task_id)
-        _require_room(recipient, signal, earlier)
+        earlier = undelivered_signals(tenant, recipient.task_id)
+        try:
+            _require_unfinished(recipient)
+            _require_room(recipient, signal, earlier)
+        except InvalidInputError:
+            if tenant.effects.recipient(_delivery(recipient, signal).task_id):
+                return  # This signal was accepted before.
+            raise
         if within is None and not earlier:
             _write(tenant, recipient, signal)
             hint_queue(runtime, recipient.tenant_id, recipient.queue)
@@ -138,6 +169,8 @@ def _find(store: Store, tenant_id: str | None, task_id: str, within: object) -> 
         if len(owners) > 1:
             raise InvalidInputError(f"several tenants have a task {task_id}; name the tenant")
         recipient = store.tenant(owners[0]).effects.recipient(task_id) if owners else None
+    if recipient is None and (merged := followed(store.results, task_id, tenant_id)):
+        recipient = store.tenant(merged.tenant_id).effects.recipient(merged.task_id)
     if recipient is None:
         raise EffectNotFoundError(f"there is no task {task_id}; a chain's step is stored when the previous one ends")
     return recipient

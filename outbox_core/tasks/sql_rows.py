@@ -12,7 +12,7 @@ from outbox_core.effects.chords import ChordStarted, Member, MemberAdded
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.places import Place
-from outbox_core.effects.steps import Signal
+from outbox_core.effects.steps import Signal, require_name
 from outbox_core.errors import DefinitiveError, InvalidInputError, InvariantError
 
 if TYPE_CHECKING:
@@ -49,6 +49,12 @@ class SqlCalls(Protocol):
     def insert(self, session: object, payloads: Sequence[str]) -> None:
         """Add rows in a caller's transaction. Raises InvalidInputError or ConfigurationError if it is unsuitable."""
 
+    def append(self, payloads: Sequence[str]) -> None:
+        """Add rows, and commit them on the outbox's own connection. Raises ConfigurationError without the table."""
+
+    def contains(self, texts: Sequence[str]) -> bool:
+        """Return whether a committed row contains one of the texts."""
+
     def taken(self, limit: int) -> AbstractContextManager[Sequence[SqlRow]]:
         """Yield the first rows, and delete them unless the block raises. Yields none while another relay has any."""
 
@@ -84,6 +90,25 @@ def encode_signal(sent: SqlSignal) -> str:
     return _payload(signal=[sent.task_id, signal.signal_id, signal.name, signal.value, sent.tenant_id, sent.own_tenant])
 
 
+def texts_about(task_id: str, tenant_id: str | None) -> list[str]:
+    """Return the texts that mark the row of a task, and those of its signals. Arguments cannot contain them."""
+    tenant = "" if tenant_id is None else f'"tenant_id":{json.dumps(tenant_id)},'
+    return [f'{tenant}"task_id":{json.dumps(task_id)},"bot_id":', f'"signal":[{json.dumps(task_id)},']
+
+
+def describe_row(payload: str) -> str:
+    """Say what a row holds, without its arguments or value."""
+    try:
+        content = decode_row(payload, timedelta(0))
+    except DefinitiveError:
+        return f"an unreadable row of {len(payload)} characters"
+    if isinstance(content, SqlSignal):
+        return f"the signal {content.signal.name!r:.80} for task {content.task_id}"
+    if chord := next((task.chord_write for task in content if task.chord_write), None):
+        return f"the chord {chord.chord_id:.200}"
+    return f"the call {content[0].bot_id}[{content[0].task_id}]"
+
+
 def _payload(**content: object) -> str:
     text = json.dumps({"format": FORMAT, **content}, separators=(",", ":"))
     if len(text) > MAX_ROW_BYTES:
@@ -96,7 +121,6 @@ def _payload(**content: object) -> str:
 
 def _call_fields(task: NewTask) -> dict[str, Any]:
     """Fields with their default values are left out."""
-    unique = task.unique
     fields = {
         "tenant_id": task.tenant_id,
         "task_id": task.task_id,
@@ -110,8 +134,7 @@ def _call_fields(task: NewTask) -> dict[str, Any]:
         "members": task.members,
         "chord": task.chord_write and _chord_fields(task.chord_write),
         "key": task.key and [task.key.name, task.key.blocks],
-        "unique": unique
-        and [unique.key, unique.until_finished, _seconds(unique.debounce), _seconds(unique.debounce_max)],
+        "unique": task.unique and _unique_fields(task.unique),
         "place": task.place and task.place._asdict(),
         "trace": dict(task.trace),
     }
@@ -128,22 +151,50 @@ def _chord_fields(write: ChordWrite) -> dict[str, Any]:
             raise InvariantError("a chord's outcome cannot be stored in a SQL transaction")
 
 
-def _seconds(duration: timedelta | None) -> float | None:
-    return None if duration is None else duration.total_seconds()
+def _unique_fields(unique: Unique) -> dict[str, Any]:
+    return {
+        "key": unique.key,
+        "until_finished": unique.until_finished,
+        "debounce": None if unique.debounce is None else unique.debounce.total_seconds(),
+        "debounce_max": unique.debounce_max.total_seconds(),
+        "copies_result": unique.copies_result,
+    }
 
 
 def decode_row(payload: str, age: timedelta) -> list[NewTask] | SqlSignal:
     """Read a row that was written `age` ago. Raises DefinitiveError if it is damaged, or of a later format."""
     try:
         content = json.loads(payload)
-        if content["format"] != FORMAT:
-            raise DefinitiveError(f"the row has format {content['format']!r:.20}; upgrade the workers, then retry it")
-        if "signal" not in content:
-            return [_call(fields, age) for fields in content["calls"]]
-        task_id, signal_id, name, value, tenant_id, own_tenant = content["signal"]
-        return SqlSignal(_text(task_id), Signal(_text(signal_id), _text(name), _text(value)), tenant_id, own_tenant)
-    except (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError) as error:
-        raise DefinitiveError(f"the row cannot be read: {type(error).__name__}: {error!s:.200}") from None
+        version = int(content["format"])
+        if version == FORMAT:
+            return _signal(*content["signal"]) if "signal" in content else _calls(content["calls"], age)
+    except (
+        ValueError,
+        TypeError,
+        LookupError,
+        AttributeError,
+        OverflowError,
+        RecursionError,
+        DefinitiveError,
+    ) as error:
+        # Its message could quote an argument.
+        raise DefinitiveError(f"it is damaged, or was not written by the outbox ({type(error).__name__})") from None
+    raise DefinitiveError(f"it has format {version}, and this release reads {FORMAT}; upgrade the workers")
+
+
+def _signal(task_id: str, signal_id: str, name: str, value: str, tenant_id: str | None, own_tenant: str) -> SqlSignal:
+    require_event_id(task_id, "task_id")
+    require_event_id(signal_id, "signal_id")
+    json.loads(value)
+    signal = Signal(signal_id, require_name(name, "a signal's name"), value)
+    tenant_id = None if tenant_id is None else require_id(tenant_id, "tenant")
+    return SqlSignal(task_id, signal, tenant_id, require_id(own_tenant, "tenant"))
+
+
+def _calls(calls: list[dict[str, Any]], age: timedelta) -> list[NewTask]:
+    if not calls:
+        raise ValueError("no calls")
+    return [_call(fields, age) for fields in calls]
 
 
 def _call(fields: dict[str, Any], age: timedelta) -> NewTask:
@@ -164,7 +215,7 @@ def _call(fields: dict[str, Any], age: timedelta) -> NewTask:
         members=tuple(Member(*member) for member in fields.get("members", ())),
         chord_write=_chord_write(fields["chord"]) if "chord" in fields else None,
         key=OrderingKey(*fields["key"]) if "key" in fields else None,
-        unique=_unique(*fields["unique"]) if "unique" in fields else None,
+        unique=_unique(fields["unique"]) if "unique" in fields else None,
         place=Place(**fields["place"]) if "place" in fields else None,
         trace=dict(fields.get("trace", {})),
     )
@@ -186,12 +237,13 @@ def _chord_write(fields: dict[str, Any]) -> ChordWrite:
     return ChordStarted(_text(fields["id"]), _text(fields["body"]), fields["shape"], place)
 
 
-def _unique(key: str, until_finished: bool, debounce: float | None, debounce_max: float) -> Unique:  # noqa: FBT001 - a stored list
+def _unique(fields: dict[str, Any]) -> Unique:
     return Unique(
-        key=_text(key),
-        until_finished=until_finished,
-        debounce=None if debounce is None else timedelta(seconds=debounce),
-        debounce_max=timedelta(seconds=debounce_max),
+        key=_text(fields["key"]),
+        until_finished=bool(fields["until_finished"]),
+        debounce=None if fields["debounce"] is None else timedelta(seconds=fields["debounce"]),
+        debounce_max=timedelta(seconds=fields["debounce_max"]),
+        copies_result=bool(fields["copies_result"]),
     )
 
 

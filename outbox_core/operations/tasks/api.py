@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import TASKS, Id, as_id, is_event_id, split_key, task_key
 from outbox_core.effects.model import task_bot_id
 from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.tasks.merged import followed
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
@@ -89,6 +90,8 @@ class TaskOperatorMethods(Wiring):
         if isinstance(task_id, str) and split_key(task_id)[1:2] == (TASKS,):
             tenant_id, _, task_id = task_id.split("|", 2)
         found = self.store.results.tasks([str(task_id)], tenant_id) if is_event_id(task_id) else ()
+        if not found and is_event_id(task_id) and (merged := followed(self.store.results, str(task_id), tenant_id)):
+            return task_key(*merged)
         if not found:
             raise EffectNotFoundError(f"no task {task_id!r:.200} is stored")
         if len(found) > 1:

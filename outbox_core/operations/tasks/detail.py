@@ -15,6 +15,7 @@ from outbox_core.operations.explain.context import ExplainContext
 from outbox_core.operations.tasks.model import arguments_text, stored_task
 from outbox_core.operations.tasks.progress import progress_of
 from outbox_core.tasks.display import hides_arguments, read_message
+from outbox_core.tasks.merged import followed
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -68,6 +69,8 @@ def task_detail(store: Store, limits: Limits, any_id: object, tenant_id: str | N
 def _find(store: Store, any_id: object, tenant_id: str | None) -> Mapping[str, Any]:
     task_id, owner = _parse(any_id)
     found = store.results.tasks([task_id], owner or tenant_id)
+    if not found and (merged := followed(store.results, task_id, owner or tenant_id)):
+        found = store.results.tasks([merged.task_id], merged.tenant_id)
     found = [one for one in found if is_id(one.get("tenant_id")) and tenant_id in {None, one["tenant_id"]}]
     if len(found) > 1:
         tenants = ", ".join(sorted(one["tenant_id"] for one in found)[:_MAX_TENANTS_NAMED])

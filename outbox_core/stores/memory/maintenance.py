@@ -76,6 +76,10 @@ class MemoryMaintenance:
             for key in keys:
                 self._database.put("revocations", {"_id": key, "at": self._database.clock.now()})
 
+    def revoked(self, keys: Sequence[str]) -> frozenset[str]:
+        with self._database.lock:
+            return frozenset(key for key in keys if self._database.get("revocations", key))
+
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         with self._database.lock:
             counters = sorted(

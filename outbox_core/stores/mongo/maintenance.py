@@ -121,6 +121,10 @@ class MongoMaintenance:
         with translated():
             self._database["revocations"].bulk_write(writes)
 
+    def revoked(self, keys: Sequence[str]) -> frozenset[str]:
+        with translated():
+            return frozenset(self._database["revocations"].distinct("_id", {"_id": {"$in": list(keys)}}))
+
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         with translated():
             counters = list(

@@ -1,0 +1,96 @@
+"""The format of the rows in PostgreSQL."""
+
+from dataclasses import MISSING, fields, replace
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from outbox_core.effects.chords import ChordStarted, Member, MemberAdded
+from outbox_core.effects.flow import OrderingKey
+from outbox_core.effects.model import NewTask, Unique
+from outbox_core.effects.places import Place
+from outbox_core.effects.steps import Signal
+from outbox_core.errors import DefinitiveError
+from outbox_core.tasks.sql_rows import SqlSignal, decode_row, encode_calls
+
+NOW = timedelta(0)
+PLAIN = NewTask(tenant_id="acme", task_id="t", bot_id="add", message="{}", relayed=True)
+FULL = replace(
+    PLAIN,
+    queue="slow",
+    rank=-3,
+    retries=2,
+    due=datetime(2030, 1, 1, tzinfo=UTC),
+    replaces=True,
+    members=(Member("c", "t"),),
+    chord_write=ChordStarted("c", "body", ["t", ["u"]], Place(root="r")),
+    key=OrderingKey("#task|k", blocks=False),
+    unique=Unique(
+        key="u",
+        until_finished=True,
+        debounce=timedelta(seconds=1),
+        debounce_max=timedelta(seconds=2),
+        copies_result=True,
+    ),
+    place=Place(root="r", parent="p", later=("a", "b")),
+    trace={"traceparent": "00-1-2-01"},
+)
+NOT_CARRIED = {
+    "may_exist",  # Any row may be moved twice.
+    "follows",  # A follow-on is stored with an outcome, in MongoDB.
+    "launch_id",  # So is a subscription's call.
+}
+
+
+def test_a_row_carries_every_field():
+    for value, skipped in ((FULL, NOT_CARRIED), (FULL.unique, ()), (FULL.key, ()), (FULL.chord_write, ())):
+        for field in fields(value):
+            default = field.default if field.default_factory is MISSING else field.default_factory()
+            assert field.name in skipped or getattr(value, field.name) != default, f"set {field.name} in FULL"
+    (row,) = encode_calls([FULL])
+    (decoded,) = decode_row(row, NOW)
+    assert (decoded, decoded.trace, decoded.place.fields()) == (FULL, FULL.trace, FULL.place.fields())
+
+
+CALL = '"tenant_id":"acme","task_id":"t","bot_id":"add","message":"{}"'
+
+
+@pytest.mark.parametrize(
+    ("row", "expected"),
+    [
+        ('{"format":1,"calls":[{' + CALL + "}]}", [PLAIN]),
+        (
+            '{"format":1,"calls":[{' + CALL + ',"due":5.0,"chord":{"id":"c","added":"u"}}]}',
+            [replace(PLAIN, due=timedelta(seconds=5), chord_write=MemberAdded("c", "u"))],
+        ),
+        (
+            '{"format":1,"calls":[{' + CALL + ',"queue":"slow","rank":-3,"retries":2,"due":"2030-01-01T00:00:00+00:00",'
+            '"replaces":true,"members":[["c","t"]],"key":["#task|k",false],"place":{"root":"r"},"trace":{"a":"b"},'
+            '"chord":{"id":"c","body":"body","shape":["t",["u"]],"place":{"root":"r"}},'
+            '"unique":{"key":"u","until_finished":true,"debounce":1.0,"debounce_max":2.0,"copies_result":true}}]}',
+            [FULL],
+        ),
+        (
+            '{"format":1,"signal":["t","s","note","1",null,"acme"]}',
+            SqlSignal("t", Signal("s", "note", "1"), None, "acme"),
+        ),
+    ],
+)
+def test_rows_of_format_1_stay_readable(row, expected):
+    assert decode_row(row, NOW) == expected
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        "null",
+        '{"format":"hunter2"}',
+        '{"format":1,"calls":[]}',
+        '{"format":1,"calls":[{' + CALL + ',"due":"hunter2"}]}',
+        '{"format":1,"signal":["t","s","note","hunter2",null,"acme"]}',
+        '{"format":1,"signal":["t","s","note","1",null,null]}',
+    ],
+)
+def test_a_damaged_row_is_refused_without_being_quoted(row):
+    with pytest.raises(DefinitiveError, match=r"^it is damaged, or was not written by the outbox \(\w+\)$"):
+        decode_row(row, NOW)
