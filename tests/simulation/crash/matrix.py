@@ -36,6 +36,7 @@ READS = frozenset(
         "effects.limiter",
         "effects.chord_state",
         "effects.chord",
+        "maintenance.revoked",
         "effects.recipient",
         "effects.count_unfinished",
         "maintenance.tenants_to_unblock",
