@@ -216,7 +216,7 @@ def _call(fields: dict[str, Any], age: timedelta) -> NewTask:
         chord_write=_chord_write(fields["chord"]) if "chord" in fields else None,
         key=OrderingKey(*fields["key"]) if "key" in fields else None,
         unique=_unique(fields["unique"]) if "unique" in fields else None,
-        place=Place(**fields["place"]) if "place" in fields else None,
+        place=_place(fields["place"]) if "place" in fields else None,
         trace=dict(fields.get("trace", {})),
     )
 
@@ -233,8 +233,13 @@ def _aged(message: str, age: timedelta) -> str:
 def _chord_write(fields: dict[str, Any]) -> ChordWrite:
     if "added" in fields:
         return MemberAdded(_text(fields["id"]), _text(fields["added"]))
-    place = Place(**fields["place"]) if fields["place"] else None
+    place = _place(fields["place"]) if fields["place"] else None
     return ChordStarted(_text(fields["id"]), _text(fields["body"]), fields["shape"], place)
+
+
+def _place(fields: dict[str, Any]) -> Place:
+    values: dict[str, Any] = {name: tuple(one) if isinstance(one, list) else one for name, one in fields.items()}
+    return Place(**values)
 
 
 def _unique(fields: dict[str, Any]) -> Unique:

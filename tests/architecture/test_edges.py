@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[2]
 ANYTHING = {"Exception", "BaseException"}
 
 NAMED_EDGES = {
+    "outbox_core/tasks/relay.py": (2, "a damaged row becomes a dead letter, whatever error it causes"),
     "outbox_core/stores/postgres/database.py": (1, "a failing callback must not end the shared thread"),
     "outbox_core/events/launching.py": (3, "a bot, a transactional bot, and a bot's ordering_key function"),
     "outbox_core/boards/projectors.py": (1, "a projector"),

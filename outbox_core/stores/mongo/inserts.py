@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError
 
-from outbox_core.errors import TransientError
+from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.stores.mongo.errors import (
     DUPLICATE_KEY,
     as_outbox_error,
@@ -18,9 +19,8 @@ from outbox_core.stores.mongo.errors import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Container, Sequence
 
-    from pymongo import UpdateOne
     from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
 
@@ -80,6 +80,26 @@ def insert_in_order(collection: Collection[dict[str, Any]], documents: Sequence[
         rejections += [Rejection(at, DUPLICATE_KEY, ("_id",), "") for at, one in remaining if one["_id"] in skipped]
         remaining = [(at, one) for at, one in remaining if one["_id"] not in skipped]
     return rejections
+
+
+def insert_missing(
+    effects: Collection[dict[str, Any]], documents: Sequence[dict[str, Any]], session: ClientSession
+) -> Container[int]:
+    """Insert tasks without a duplicate key error, which would abort the transaction. Returns the new ones' indexes."""
+    writes = [
+        UpdateOne({"_id": one["_id"], "tenant_id": one["tenant_id"]}, {"$setOnInsert": one}, upsert=True)
+        for one in documents
+    ]
+    with translated():
+        try:
+            return effects.bulk_write(writes, session=session).upserted_ids or {}
+        except BulkWriteError as error:
+            for refusal in error.details.get("writeErrors", []):
+                if is_permanent_rejection(refusal.get("code")):
+                    task_id = documents[refusal["index"]]["event_id"]
+                    # The driver's error quotes the document.
+                    raise InvalidInputError(f"task {task_id} cannot be stored: {refusal['errmsg']:.300}") from None
+            raise
 
 
 def write_unless_duplicate(collection: Collection[dict[str, Any]], writes: Sequence[UpdateOne]) -> set[int]:

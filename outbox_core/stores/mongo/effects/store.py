@@ -6,7 +6,6 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateMany, UpdateOne
-from pymongo.errors import BulkWriteError
 
 from outbox_core.common.ids import require_own, split_key, task_key
 from outbox_core.common.payload import json_bytes, stored_text
@@ -26,12 +25,12 @@ from outbox_core.stores.mongo.effects.claiming import Claiming
 from outbox_core.stores.mongo.effects.operations import Operations
 from outbox_core.stores.mongo.effects.ordering import Ordering, task_positions
 from outbox_core.stores.mongo.effects.settling import Settling
-from outbox_core.stores.mongo.errors import DUPLICATE_KEY, is_permanent_rejection, translated
-from outbox_core.stores.mongo.inserts import insert_all, insert_in_order
+from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.stores.mongo.inserts import insert_all, insert_in_order, insert_missing
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
+    from collections.abc import Sequence
     from datetime import datetime
 
     from pymongo.client_session import ClientSession
@@ -78,7 +77,7 @@ class MongoEffectStore(Claiming, Settling, Ordering, Operations):
         successors = [document for task, document in zip(tasks, documents, strict=True) if task.takes_over]
         taken_over = self._take_over(effects, successors, session) if successors else set()
         if session is not None and any(task.may_exist for task in tasks):
-            inserted = _insert_missing(effects, documents, session)
+            inserted = insert_missing(effects, documents, session)
             return {task.task_id for index, task in enumerate(tasks) if index not in inserted} - taken_over
         if session is None and any(positions):
             rejections = insert_in_order(effects, documents)
@@ -156,26 +155,6 @@ class MongoEffectStore(Claiming, Settling, Ordering, Operations):
         if refused:
             raise RowsRefusedError(refused, frozenset(inserted))
         return frozenset(inserted)
-
-
-def _insert_missing(
-    effects: Collection[dict[str, Any]], documents: Sequence[dict[str, Any]], session: ClientSession
-) -> Container[int]:
-    """Insert tasks without a duplicate key error, which would abort the transaction. Returns the new ones' indexes."""
-    writes = [
-        UpdateOne({"_id": one["_id"], "tenant_id": one["tenant_id"]}, {"$setOnInsert": one}, upsert=True)
-        for one in documents
-    ]
-    with translated():
-        try:
-            return effects.bulk_write(writes, session=session).upserted_ids or {}
-        except BulkWriteError as error:
-            for refusal in error.details.get("writeErrors", []):
-                if is_permanent_rejection(refusal.get("code")):
-                    task_id = documents[refusal["index"]]["event_id"]
-                    # The driver's error quotes the document.
-                    raise InvalidInputError(f"task {task_id} cannot be stored: {refusal['errmsg']:.300}") from None
-            raise
 
 
 def _write_chords(
