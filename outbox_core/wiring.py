@@ -197,6 +197,10 @@ class Wiring(OutboxBase):
         return self._process.store is not None
 
     @property
+    def _has_sql_calls(self) -> bool:
+        return self._process.postgres is not None
+
+    @property
     def _sql_calls(self) -> SqlCalls:
         return (self._substitute or self).test_calls or self.postgres.calls
 
@@ -212,7 +216,7 @@ class Wiring(OutboxBase):
                     self._sql_calls.insert(session, list(payloads()))
         elif within is not None:
             self._sql_calls.insert(within, list(payloads()))
-        elif self._settings.django_database and not (self._settings.has_mongo_url or direct):
+        elif not self._has_store or (self._settings.django_database and not (self._settings.has_mongo_url or direct)):
             self.postgres.calls.insert_and_commit(list(payloads()))
         else:
             return False

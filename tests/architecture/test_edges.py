@@ -22,6 +22,7 @@ ROOT = Path(__file__).parents[2]
 ANYTHING = {"Exception", "BaseException"}
 
 NAMED_EDGES = {
+    "outbox_core/tasks/relay.py": (2, "a damaged row becomes a dead letter, whatever error it causes"),
     "outbox_core/stores/postgres/database.py": (1, "a failing callback must not end the shared thread"),
     "outbox_core/events/launching.py": (3, "a bot, a transactional bot, and a bot's ordering_key function"),
     "outbox_core/boards/projectors.py": (1, "a projector"),
@@ -189,6 +190,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "tenants_to_unblock",  # As above.
         "due_queues",  # As above, and queue names.
         "remember_revoked",  # Celery revokes by task id, without a tenant.
+        "revoked",
         "lagging_tenants",  # As above.
         "due_consumers",  # Names of tenants and consumers alone.
         "lifecycle_tenants",  # Tenants' names alone.

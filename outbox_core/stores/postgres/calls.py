@@ -29,6 +29,9 @@ SELECT id, payload, greatest(clock_timestamp() - created_at, '0') AS age FROM (
     FROM (SELECT * FROM OUTBOX.calls ORDER BY id LIMIT %(limit)s) first
 ) sized WHERE before < %(bytes)s ORDER BY id"""
 
+_CONTAINS = """SELECT id FROM OUTBOX.calls, unnest(%(texts)s::text[]) AS wanted
+WHERE strpos(payload, wanted) > 0 LIMIT 1"""
+
 _COUNTED = 100_000
 
 # Beyond the counted rows, the range of ids stands for their number. Rollbacks make it too high.
@@ -58,7 +61,6 @@ class PostgresCalls:
         self._connections.insert(session, payloads)
 
     def insert_and_commit(self, payloads: Sequence[str]) -> None:
-        """Add rows in a transaction of the outbox's own."""
         with self._query.atomic() as transaction:
             self.insert(transaction.session, payloads)
 
@@ -69,6 +71,9 @@ class PostgresCalls:
 
     def deferring(self, session: object, *, awaits: bool) -> AbstractAsyncContextManager[None]:
         return self._connections.deferring(session, awaits=awaits)
+
+    def contains(self, texts: Sequence[str]) -> bool:
+        return bool(self._query(_CONTAINS, texts=list(texts)))
 
     @contextmanager
     def taken(self, limit: int) -> Iterator[Sequence[SqlRow]]:

@@ -26,7 +26,7 @@ from outbox_core.stores.mongo.effects.operations import Operations
 from outbox_core.stores.mongo.effects.ordering import Ordering, task_positions
 from outbox_core.stores.mongo.effects.settling import Settling
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
-from outbox_core.stores.mongo.inserts import insert_all, insert_in_order
+from outbox_core.stores.mongo.inserts import insert_all, insert_in_order, insert_missing
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
@@ -77,13 +77,7 @@ class MongoEffectStore(Claiming, Settling, Ordering, Operations):
         successors = [document for task, document in zip(tasks, documents, strict=True) if task.takes_over]
         taken_over = self._take_over(effects, successors, session) if successors else set()
         if session is not None and any(task.may_exist for task in tasks):
-            # A duplicate key would abort the transaction.
-            writes = [
-                UpdateOne({"_id": one["_id"], "tenant_id": one["tenant_id"]}, {"$setOnInsert": one}, upsert=True)
-                for one in documents
-            ]
-            with translated():
-                inserted = effects.bulk_write(writes, session=session).upserted_ids or {}
+            inserted = insert_missing(effects, documents, session)
             return {task.task_id for index, task in enumerate(tasks) if index not in inserted} - taken_over
         if session is None and any(positions):
             rejections = insert_in_order(effects, documents)
