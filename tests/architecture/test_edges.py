@@ -36,6 +36,7 @@ NAMED_EDGES = {
     "outbox_core/operations/metrics.py": (1, "the exporter reports a failed read, and reads again"),
     "outbox_core/worker/lifecycle_consumer.py": (1, "a thread that hosts a consumer: it goes on polling"),
     "outbox_core/handlers.py": (1, "importing a module of bots: the worker ends with one line that names it"),
+    "outbox_core/django/conf.py": (1, "importing a project's settings, which a command may not need"),
     "outbox_core/dev/installer.py": (1, "rattler's errors have no common base class"),
     "outbox_core/common/payload.py": (1, "converting a bot's result: the bot has succeeded"),
     "outbox_core/dev/celery_programs.py": (1, "importing the application: the command ends with one line"),
