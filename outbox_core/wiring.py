@@ -116,6 +116,7 @@ class Wiring(OutboxBase):
         """Close the connections and read the settings again on next use, unless they were given as an object."""
         if not isinstance(self._source, Settings) and vars(self).pop("_settings", None) is not None:
             self._schema_ready.clear()
+            self._placement = Placement(self._postgres_holds_consumers)
             self.close()
 
     @property
