@@ -25,12 +25,13 @@ from outbox_core.cli.output import (
     value_text,
     with_step_counts,
 )
-from outbox_core.common.ids import TASKS, split_key, task_key
+from outbox_core.common.ids import TASKS, split_key
 from outbox_core.common.terminal import say
 from outbox_core.effects.outcomes import DELIVERED
 from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.errors import DefinitiveError, EffectNotFoundError, InvalidInputError
+from outbox_core.errors import DefinitiveError
 from outbox_core.operations.listing import list_effects
+from outbox_core.operations.tasks.lookup import find_task
 from outbox_core.tasks.display import for_display, is_suspended, waits_forever
 
 if TYPE_CHECKING:
@@ -157,12 +158,8 @@ def _find(outbox: Outbox, tenant: str | None, given: str) -> Mapping[str, Any]:
     first, *rest = split_key(given)
     if rest:
         return outbox.tenant(first if tenant is None else tenant).effects.get(given)
-    owners = [task["tenant_id"] for task in outbox.store.results.tasks([given])] if tenant is None else [tenant]
-    if len(owners) > 1:
-        raise InvalidInputError(f"several tenants have a task {given}; give --tenant")
-    if not owners:
-        raise EffectNotFoundError(f"there is no effect or task {given!r}")
-    return outbox.tenant(owners[0]).effects.get(task_key(owners[0], given))
+    effect = find_task(outbox.store, given, tenant)
+    return outbox.effect(effect["_id"])
 
 
 def _table_row(effect: Mapping[str, Any]) -> tuple[object, ...]:

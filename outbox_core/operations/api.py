@@ -13,7 +13,6 @@ from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.pauses import PauseKind, Scope, scope_of_bot
 from outbox_core.effects.states import State
-from outbox_core.effects.workers import current_workers
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
 from outbox_core.tasks.display import is_suspended
@@ -27,15 +26,11 @@ if TYPE_CHECKING:
     from outbox_core.effects.pauses import Pause
     from outbox_core.effects.pausing import Resumed
     from outbox_core.effects.store import EffectPage
-    from outbox_core.effects.workers import Worker
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.operations.audit import AuditProgress
     from outbox_core.operations.audit.report import AuditReport
     from outbox_core.operations.dead_letters import DeadLetters, LetterSource, WholeLetter
     from outbox_core.operations.explain.model import Explanation
-    from outbox_core.operations.tasks.detail import TaskDetail
-    from outbox_core.operations.tasks.summary import TaskSummary
-    from outbox_core.operations.tasks.workflow import WorkflowView
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.telemetry.metrics import Activity, Overview, RelayBacklog
@@ -91,15 +86,6 @@ class OperatorMethods(Wiring):
         """Return the finished and failed runs of each minute that had any in the last day, oldest first."""
         return self.store.metrics.activity()
 
-    def task_summary(self, minutes: int = 60, tenant: Id | None = None) -> TaskSummary:
-        """Return the stored tasks, and the runs of the last `minutes` (at most a day), by name and by queue.
-
-        `tenant` restricts the counts of stored tasks. The figures of runs always cover all tenants.
-        """
-        from outbox_core.operations.tasks.summary import task_summary
-
-        return task_summary(self.store.metrics, minutes, None if tenant is None else self.tenant(tenant).tenant_id)
-
     def effects(
         self,
         state: str,
@@ -143,17 +129,6 @@ class OperatorMethods(Wiring):
             )
         )
         return list(islice(found, _MAX_FOUND))
-
-    def workflow(self, any_id: Id, tenant: Id | None = None) -> WorkflowView | None:
-        """Return the chain, group, chord or calling task that an id belongs to, or None if it is in none.
-
-        Raises InvalidInputError if several tenants have the id.
-        """
-        from outbox_core.operations.tasks.workflow import view_workflow
-
-        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
-        wanted = as_id(any_id)
-        return view_workflow(self.store, self.runtime.limits, wanted, tenant_id) if is_event_id(wanted) else None
 
     def effect(self, effect_id: str) -> Mapping[str, Any]:
         """Return an effect, with its run record under `run`. Raises EffectNotFoundError."""
@@ -308,20 +283,6 @@ class OperatorMethods(Wiring):
             data=data,
             deployment=self.store,
         )
-
-    def task(self, task_id: Id, tenant: Id | None = None) -> TaskDetail:
-        """Describe a task and why it has not run, given its task id or effect id.
-
-        Raises EffectNotFoundError if it is not stored, and InvalidInputError if several tenants have the id.
-        """
-        from outbox_core.operations.tasks.detail import task_detail
-
-        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
-        return task_detail(self.store, self.runtime.limits, task_id, tenant_id)
-
-    def workers(self) -> Sequence[Worker]:
-        """Return the workers that have reported in the last day, by name. Those of earlier releases do not report."""
-        return current_workers(self.store.workers.all())
 
     def audit(
         self, tenant: Id, *, first_seq: int = 1, last_seq: int | None = None, tell: AuditProgress | None = None

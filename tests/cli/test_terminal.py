@@ -180,8 +180,8 @@ def test_a_failed_task_shows_its_traceback_once_and_no_repr(group):
 def test_the_tenant_is_found_from_an_effect_id_or_task_id(app):
     expected = piped(f"effects show --tenant default default|#task|{UUID} --json")
     assert piped(f"effects show default|#task|{UUID} --json") == piped(f"effects show {UUID} --json") == expected
-    assert "there is no effect or task 'unknown'" in piped("effects show unknown", 1)
+    assert "there is no task 'unknown'" in piped("effects show unknown", 1)
     app.tasks[NAME].apply_async((19,), task_id=UUID, tenant="other")
-    assert "give --tenant" in piped(f"effects cancel {UUID} --by ann --why test", 2)
+    assert "name the tenant" in piped(f"effects cancel {UUID} --by ann --why test", 2)
     cancelled = piped(f"effects cancel {UUID} --tenant other --by ann --why test --json")
     assert json.loads(cancelled)["effect_id"] == f"other|#task|{UUID}"

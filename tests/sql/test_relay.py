@@ -253,7 +253,7 @@ def test_a_process_without_mongodb_sends_through_the_table(flows, server, admin)
         flows.work()
         assert (flows.result(result), flows.ran("value")) == (["hello"], [0, 1, 2])
         admin.execute("DROP TABLE outbox.calls")
-        with pytest.raises(ConfigurationError, match="calls is missing"):
+        with pytest.raises(ConfigurationError, match=r"no table outbox\.calls"):
             sender.send_task("value", (1,), durable=True)
 
 

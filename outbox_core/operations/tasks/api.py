@@ -1,20 +1,24 @@
-"""The methods of `Outbox` that find stored tasks."""
+"""The methods of `Outbox` that find, count and explain stored tasks."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import TASKS, Id, as_id, is_event_id, split_key, task_key
+from outbox_core.common.ids import Id, as_id, is_event_id
 from outbox_core.effects.model import task_bot_id
-from outbox_core.errors import EffectNotFoundError, InvalidInputError
-from outbox_core.tasks.merged import followed
+from outbox_core.effects.workers import current_workers
+from outbox_core.errors import InvalidInputError
 from outbox_core.wiring import Wiring
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
 
+    from outbox_core.effects.workers import Worker
+    from outbox_core.operations.tasks.detail import TaskDetail
     from outbox_core.operations.tasks.query import TaskQuery
+    from outbox_core.operations.tasks.summary import TaskSummary
+    from outbox_core.operations.tasks.workflow import WorkflowView
 
 _NAMES_BUDGET = 800
 """Index keys to count. The names are found without counting their backlogs."""
@@ -40,6 +44,7 @@ class TaskOperatorMethods(Wiring):
         arguments contain. Raises InvalidInputError for an invalid term, and EffectNotFoundError for an unknown id.
         """
         from outbox_core.operations.dead_letters import dead_filter
+        from outbox_core.operations.tasks.lookup import find_task
         from outbox_core.operations.tasks.query import TaskQuery
         from outbox_core.operations.tasks.searching import ArgumentSearch
         from outbox_core.tasks.scan import TaskScan
@@ -56,7 +61,7 @@ class TaskOperatorMethods(Wiring):
         times = dead_filter(since=since, until=until)
         tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
         words = None if search is None else ArgumentSearch(search)
-        ids = [self._effect_id(as_id(task_id), tenant_id) for task_id in task_ids]
+        ids = [find_task(self.store, as_id(task_id), tenant_id)["_id"] for task_id in task_ids]
         queues: tuple[str, ...] = () if queue is None else (queue,)
         if queue and queue == self.default_queue():
             queues = ("", queue)
@@ -86,17 +91,39 @@ class TaskOperatorMethods(Wiring):
         workers = sorted(self.store.workers.all(), key=lambda worker: worker.seen_at)
         return workers[-1].default_queue if workers else "celery"
 
-    def _effect_id(self, task_id: object, tenant_id: str | None) -> str:
-        if isinstance(task_id, str) and split_key(task_id)[1:2] == (TASKS,):
-            tenant_id, _, task_id = task_id.split("|", 2)
-        found = self.store.results.tasks([str(task_id)], tenant_id) if is_event_id(task_id) else ()
-        if not found and is_event_id(task_id) and (merged := followed(self.store.results, str(task_id), tenant_id)):
-            return task_key(*merged)
-        if not found:
-            raise EffectNotFoundError(f"no task {task_id!r:.200} is stored")
-        if len(found) > 1:
-            raise InvalidInputError(f"several tenants have a task {task_id}; name the tenant")
-        return task_key(found[0]["tenant_id"], found[0]["event_id"])
+    def task_summary(self, minutes: int = 60, tenant: Id | None = None) -> TaskSummary:
+        """Return the stored tasks, and the runs of the last `minutes` (at most a day), by name and by queue.
+
+        `tenant` restricts the counts of stored tasks. The figures of runs always cover all tenants.
+        """
+        from outbox_core.operations.tasks.summary import task_summary
+
+        return task_summary(self.store.metrics, minutes, None if tenant is None else self.tenant(tenant).tenant_id)
+
+    def task(self, task_id: Id, tenant: Id | None = None) -> TaskDetail:
+        """Describe a task and why it has not run, given its task id or effect id.
+
+        Raises EffectNotFoundError if it is not stored, and InvalidInputError if several tenants have the id.
+        """
+        from outbox_core.operations.tasks.detail import task_detail
+
+        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
+        return task_detail(self.store, self.runtime.limits, task_id, tenant_id)
+
+    def workflow(self, any_id: Id, tenant: Id | None = None) -> WorkflowView | None:
+        """Return the chain, group, chord or calling task that an id belongs to, or None if it is in none.
+
+        Raises InvalidInputError if several tenants have the id.
+        """
+        from outbox_core.operations.tasks.workflow import view_workflow
+
+        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
+        wanted = as_id(any_id)
+        return view_workflow(self.store, self.runtime.limits, wanted, tenant_id) if is_event_id(wanted) else None
+
+    def workers(self) -> Sequence[Worker]:
+        """Return the workers that have reported in the last day, by name. Those of earlier releases do not report."""
+        return current_workers(self.store.workers.all())
 
 
 def _is_line(text: object) -> bool:

@@ -1,0 +1,47 @@
+"""Find a stored task by its id alone."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import TASKS, is_event_id, is_id, split_key
+from outbox_core.errors import EffectNotFoundError, InvalidInputError
+from outbox_core.tasks.merged import followed
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from outbox_core.store import Store
+
+_MAX_TENANTS_NAMED = 5
+
+
+def find_task(store: Store, any_id: object, tenant_id: str | None) -> Mapping[str, Any]:
+    """Return the effect with this task id or effect id. Raises EffectNotFoundError or InvalidInputError."""
+    task_id, owner = _parse(any_id)
+    found = store.results.tasks([task_id], owner or tenant_id)
+    if not found and (merged := followed(store.results, task_id, owner or tenant_id)):
+        found = store.results.tasks([merged.task_id], merged.tenant_id)
+    found = [one for one in found if is_id(one.get("tenant_id")) and tenant_id in {None, one["tenant_id"]}]
+    if len(found) > 1:
+        tenants = ", ".join(sorted(one["tenant_id"] for one in found)[:_MAX_TENANTS_NAMED])
+        raise InvalidInputError(f"{len(found)} tenants have a task {task_id!r}; name the tenant, such as {tenants}")
+    for one in found:
+        for effect in store.tenant(one["tenant_id"]).effects.rows([one["_id"]]).values():
+            return effect
+    where = f"tenant {tenant_id or owner} has" if tenant_id or owner else "there is"
+    raise EffectNotFoundError(
+        f"{where} no task {task_id!r:.200}; a chain's step is stored when the previous one ends, "
+        "a finished task expires, and an ordinary task is never stored"
+    )
+
+
+def _parse(any_id: object) -> tuple[str, str]:
+    """Return the task id, and the tenant if this is an effect id."""
+    if isinstance(any_id, str):
+        if is_event_id(any_id):
+            return any_id, ""
+        match split_key(any_id):
+            case [tenant_id, kind, task_id] if kind == TASKS and is_id(tenant_id) and is_event_id(task_id):
+                return task_id, tenant_id
+    raise InvalidInputError(f"{any_id!r:.80} is neither a task id nor a task's effect id, such as tenant|{TASKS}|id")
