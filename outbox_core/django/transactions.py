@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from outbox_core.django.conf import database_alias, is_testing
+from outbox_core.effects.event_loop import in_event_loop
 from outbox_core.effects.running import assigned
 from outbox_core.tasks.framework import Framework
 
@@ -30,14 +30,6 @@ def detached(function: Callable[..., Any]) -> Callable[..., Any]:
             return function(*args, **kwargs)
 
     return call
-
-
-def _in_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 class Django(Framework):
@@ -77,7 +69,7 @@ class Django(Framework):
 
     @contextmanager
     def joined(self, session: object) -> Iterator[object]:  # noqa: D102 - see Framework
-        if session is not None or _in_event_loop():  # Django refuses queries there.
+        if session is not None or in_event_loop():  # Django refuses queries there.
             yield session
             return
         connection = connections[self.alias]

@@ -71,3 +71,12 @@ def _start_loop() -> asyncio.AbstractEventLoop:
 
 
 _loop = PerProcess(_start_loop)
+
+
+def in_event_loop() -> bool:
+    """Return whether an event loop is running in this thread."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

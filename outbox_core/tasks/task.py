@@ -15,7 +15,7 @@ from celery import Task
 from celery.app.task import Context
 
 from outbox_core.common.user_code import is_async
-from outbox_core.effects.event_loop import run_coroutine
+from outbox_core.effects.event_loop import in_event_loop, run_coroutine
 from outbox_core.effects.flow import NO_FLOW, Flow
 from outbox_core.effects.running import acting_for, assigned, current_tenant, current_transaction
 from outbox_core.errors import ConfigurationError, InvalidInputError
@@ -233,18 +233,10 @@ def _await_inside_pydantic(task: DurableTask, function: Callable[..., Any]) -> N
     def awaited(*args: Any, **kwargs: Any) -> Any:
         running = _async_request.get()
         coroutine = inner(*args, **kwargs)
-        called_as_task = running is not None and running[0] is task and not _in_event_loop()
+        called_as_task = running is not None and running[0] is task and not in_event_loop()
         return run_coroutine(coroutine) if called_as_task else coroutine
 
     cell.cell_contents = awaited
-
-
-def _in_event_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def _blocking(task: DurableTask, function: Callable[..., Any]) -> Callable[..., Any]:

@@ -57,6 +57,7 @@ def try_all(root: Path, files: Sequence[str], mutants: Sequence[Mutant], jobs: i
     """Try the mutants in copies of a tree's files, print what became of them, and return the exit code."""
     started, stop = time.monotonic(), threading.Event()
     with tempfile.TemporaryDirectory(prefix="mutants-") as folder:
+        Path(folder).chmod(0o711)  # Under root, the tests' PostgreSQL runs as another user.
         free: SimpleQueue[Place] = SimpleQueue()
         for number in range(jobs):
             free.put(Place(Path(folder) / str(number), root, files))
