@@ -177,7 +177,7 @@ def load_app(name: str) -> HostApp:
     tables = [table for table in app.amqp.routes if hasattr(table, "patterns")]
     routes = [route for table in tables for route in (*table.map.values(), *table.patterns.values())]
     named = [route.get("queue") if isinstance(route, Mapping) else route for route in routes]
-    named += [getattr(task, "queue", None) for task in app.tasks.values()]
+    named += [getattr(task, key, None) for task in app.tasks.values() for key in ("queue", "outbox_declared_queue")]
     named += [bot.flow.queue or None for bot in registry]
     queues = {queue.alias or queue.name for queue in app.amqp.queues.values()}
     queues |= {queue for queue in named if isinstance(queue, str)}

@@ -37,13 +37,14 @@ class LoadError(ConfigurationError):
 
 
 def discover_app(environment: Mapping[str, str]) -> HostApp | None:
-    """Return the app in the current folder's `tasks` module, or None if there is none. Raises LoadError."""
+    """Return the app in the current folder's `tasks` module or Django project, or None. Raises LoadError."""
     here = Path.cwd().resolve()
     if here == Path(outbox_core.__file__).resolve().parents[1]:
         return None  # This `tasks` is the ready-made app.
     file = next((name for name in _APP_FILES if os.access(here / name, os.F_OK)), None)
     if file is None:
-        return None
+        projects = list(here.glob("*/celery.py")) if (here / "manage.py").exists() else []
+        return load_code(projects[0].parent.name, environment) if len(projects) == 1 else None
     try:
         return load_code(READY_MADE, environment, optional=True)
     except LoadError as error:

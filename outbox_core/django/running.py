@@ -48,7 +48,9 @@ def register(task: Any) -> None:
     def run(self: _Runner, /, *args: Any, **kwargs: Any) -> Any:
         return _run(self.request, task, args, kwargs)
 
-    shared_task(name=name, base=_Runner, bind=True, typing=False, serializer="json", ignore_result=False)(run)
+    queue = None if task.queue_name == base.DEFAULT_TASK_QUEUE_NAME else task.queue_name
+    options = {"bind": True, "typing": False, "serializer": "json", "ignore_result": False}
+    shared_task(name=name, base=_Runner, outbox_declared_queue=queue, **options)(run)
 
 
 def register_imported() -> None:

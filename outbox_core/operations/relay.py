@@ -12,10 +12,10 @@ from outbox_core.telemetry.metrics import RelayBacklog
 if TYPE_CHECKING:
     from outbox_core.tasks.sql_rows import SqlCalls
 
-LATE = timedelta(minutes=1)
+LATE = timedelta(seconds=10)
 
 REMEDY = (
-    "start a worker with both OUTBOX_MONGO_URL and OUTBOX_POSTGRES_URL, since one with only the latter never relays; "
+    "start a worker with both OUTBOX_MONGO_URL and OUTBOX_POSTGRES_URL, since one that lacks either never relays; "
     "if there is one, its log says whether MongoDB is down or it lacks SELECT or DELETE on the table of calls"
 )
 

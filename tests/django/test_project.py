@@ -227,7 +227,7 @@ def test_runserver_beat_and_flower_use_djangos_settings(shop, tmp_path):
 
 def test_outbox_dev_runs_the_calls_of_a_process_without_its_variables(shop, tmp_path):
     log = tmp_path / "dev.log"
-    argv = [PYTHON, "-c", "from outbox_core.cli import main; main()", "dev", "--app=config", "--no-flower"]
+    argv = [PYTHON, "-c", "from outbox_core.cli import main; main()", "dev", "--no-flower"]
     shop.manage("migrate")
     shop.shell("import jobs; jobs.note.delay(1)")
     with Supervisor() as supervisor:

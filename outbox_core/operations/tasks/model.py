@@ -95,9 +95,13 @@ def arguments_text(effect: Mapping[str, Any]) -> str:
     call = read_message(for_display(effect).get("message"))
     args = redact_value(call.get("args") or [])
     kwargs = redact_value(call.get("kwargs") or {})
-    positional = [_value_text(value) for value in args] if isinstance(args, list) else [str(args)]
+    positional = [_value_text(value) for value in args] if isinstance(args, list) else [_unwrapped(str(args))]
     named = [f"{name}={_value_text(value)}" for name, value in kwargs.items()] if isinstance(kwargs, dict) else [kwargs]
     return ", ".join(dict.fromkeys(map(str, named)) if positional == named else map(str, [*positional, *named]))
+
+
+def _unwrapped(argsrepr: str) -> str:
+    return argsrepr[1:-1].rstrip(",") if argsrepr.startswith("(") and argsrepr.endswith(")") else argsrepr
 
 
 def _value_text(value: object) -> str:

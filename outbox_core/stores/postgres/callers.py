@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
 MUST_AWAIT = (
-    "session: it is asynchronous; use `await task.adelay()`, `await outbox.asignal()` or "
-    "`async with outbox.using(session)`"
+    "session: it is asynchronous; pass it to `await task.aapply_async(args, session=session)` or "
+    "`await outbox.asignal(..., session=session)`, or call inside `async with outbox.using(session)`"
 )
 _OUTSIDE = (
     "it is outside a transaction (autocommit); use `with connection.transaction():`, Django's `transaction.atomic()` "
