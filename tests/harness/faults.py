@@ -108,6 +108,11 @@ class FaultyStore:
         return proxy
 
     @property
+    def results(self):
+        """Not struck: a revocation only reads the receipts of merged calls here."""
+        return self._store.results
+
+    @property
     def metrics(self) -> MetricsStore:
         proxy: MetricsStore = self._proxy("metrics", MetricsStore, self._store.metrics)
         return proxy

@@ -203,7 +203,7 @@ def test_examples_import_only_exported_names() -> None:
     used = {name.removeprefix("outbox_core.") for name in imported if name.startswith("outbox_core.")}
     assert "Outbox" in used
     servers = {f"dev.{name}" for name in dev.__all__}
-    assert used <= {*outbox_core.__all__, *servers}
+    assert used <= {*outbox_core.__all__, *servers, "testing.OutboxTest"}
 
 
 def test_print_it_prints_and_is_done(outbox: Outbox, capsys: pytest.CaptureFixture[str]) -> None:

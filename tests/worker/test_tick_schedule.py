@@ -125,6 +125,8 @@ from outbox_core.errors import TransientError
 calls = []
 
 class Store:
+    settings = worker.settings
+
     def ensure_schema(self):
         calls.append("ensure_schema")
         raise TransientError("away")

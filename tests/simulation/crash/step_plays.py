@@ -33,7 +33,11 @@ class _ActorOutbox(TaskMethods, SignalMethods):
     store = property(lambda _: _actor.get().faulty)
     runtime = property(lambda _: _actor.get().runtime)
     _has_store = True
-    _in_thread = None
+    _has_sql_calls = False
+    _in_thread = _sql_calls = None
+
+    def _stored_in_sql(self, _within, _payloads):
+        return False
 
 
 app = Celery("crash-steps", broker="memory://", task_cls=DurableTask, set_as_current=False)
