@@ -6,8 +6,8 @@ from importlib import import_module
 from typing import Any
 
 from celery import Task, _state, current_app, signals
+from django import conf as django_conf
 from django.apps import AppConfig
-from django.conf import settings as django_settings
 from django.core import checks
 from django.core.signals import setting_changed
 from django.db.backends.signals import connection_created
@@ -42,7 +42,7 @@ class OutboxConfig(AppConfig):
         setting_changed.connect(self._on_setting_changed)
         connection_created.connect(self._on_connection)
         post_migrate.connect(self._after_migrate, sender=self)
-        if "outbox_core.django" in str(getattr(django_settings, "TASKS", "")):
+        if "outbox_core.django" in str(getattr(django_conf.settings, "TASKS", "")):
             signals.worker_init.connect(_register_tasks)
 
     def _on_setting_changed(self, setting: str, **_: Any) -> None:

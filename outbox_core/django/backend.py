@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from celery import states
-from django.conf import settings as django_settings
+from django import conf as django_conf
 from django.db import connections
 from django.utils import timezone
 from kombu.utils.uuid import uuid
@@ -133,4 +133,4 @@ def _mark_ended(result: Any, at: datetime, meta: Any) -> None:
 
 
 def _local(moment: datetime) -> Any:
-    return moment if django_settings.USE_TZ else timezone.make_naive(moment)
+    return moment if django_conf.settings.USE_TZ else timezone.make_naive(moment)

@@ -11,7 +11,7 @@ from datetime import timedelta
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from django.conf import settings as django_settings
+from django import conf as django_conf
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from outbox_core.errors import ConfigurationError
@@ -31,13 +31,13 @@ _log = logging.getLogger("outbox.django")
 def project_settings() -> Settings | None:
     """Return the settings, or None if the project lacks the app. Raises ConfigurationError."""
     try:
-        installed = django_settings.INSTALLED_APPS
+        installed = django_conf.settings.INSTALLED_APPS
     except Exception as error:  # noqa: BLE001 - user code; a process that needs Django fails by itself
         _log.warning("Django's settings do not load (%s: %s); using only the environment", type(error).__name__, error)
         return None
     if _APP_NAMES.isdisjoint(installed):
         return None
-    given = {name: getattr(django_settings, name) for name in dir(django_settings) if name.startswith(PREFIX)}
+    given = {name: getattr(django_conf.settings, name) for name in dir(django_conf.settings) if name.startswith(PREFIX)}
     settings = parse_settings({name: _text(value) for name, value in given.items() if value is not None})
     alias = database_alias()
     url = _url(_database(alias))
@@ -48,7 +48,7 @@ def project_settings() -> Settings | None:
 
 def database_alias() -> str:
     """Return the key in DATABASES of the database whose transactions calls join."""
-    return str(getattr(django_settings, _ALIAS, None) or os.environ.get(_ALIAS) or DEFAULT_DB_ALIAS)
+    return str(getattr(django_conf.settings, _ALIAS, None) or os.environ.get(_ALIAS) or DEFAULT_DB_ALIAS)
 
 
 def is_testing() -> bool:

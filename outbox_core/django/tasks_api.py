@@ -5,13 +5,18 @@ from __future__ import annotations
 from importlib import import_module
 from importlib.util import find_spec
 
-from django.conf import settings
+from django import conf
 from django.core.exceptions import ImproperlyConfigured
 
-if "outbox_core.django" not in {name.removesuffix(".apps.OutboxConfig") for name in settings.INSTALLED_APPS}:
+from outbox_core.settings import may_use_django
+
+# Tools that inspect modules import this one without a project.
+_APPS = conf.settings.INSTALLED_APPS if may_use_django() else ["outbox_core.django"]
+
+if "outbox_core.django" not in {name.removesuffix(".apps.OutboxConfig") for name in _APPS}:
     raise ImproperlyConfigured('the outbox\'s task backend needs "outbox_core.django" in INSTALLED_APPS')
 
-_HAS_PACKAGE = any(name.partition(".")[0] == "django_tasks" for name in settings.INSTALLED_APPS)
+_HAS_PACKAGE = any(name.partition(".")[0] == "django_tasks" for name in _APPS)
 _PACKAGE = "django_tasks" if _HAS_PACKAGE or not find_spec("django.tasks") else "django.tasks"
 
 base = import_module(f"{_PACKAGE}.base")
