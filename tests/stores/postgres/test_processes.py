@@ -111,6 +111,8 @@ def test_workers_beat_and_flower(pg, start, redis_server, tmp_path, app, variabl
     start(pg, "celery", "-A", app, "flower", "--address=127.0.0.1", f"--port={port}", **variables)
     wait_until(lambda: " ready." in worker.log.read_text() and port_is_open(port), 90)
     wait_until(lambda: "Sending due task" in beat.log.read_text(), 90)
+    if "OUTBOX_POSTGRES_NOTIFY" not in variables:  # A deletion before LISTEN would wait for the next poll.
+        wait_until(lambda: pg.sql("SELECT 1 FROM pg_stat_activity WHERE query ^@ 'LISTEN' AND state = 'idle'"), 90)
     pg.delete(*"abc")
     acknowledged(pg, 3)
     assert pg.seen() == [1, 2, 3]
