@@ -7,7 +7,7 @@ import json
 import math
 import reprlib
 from collections.abc import Mapping
-from datetime import date, time
+from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
 from itertools import repeat
@@ -156,3 +156,9 @@ def stored_count(document: Mapping[str, Any], name: str) -> int:
     """Return a field of a document that may be damaged, or 0 if it is not an integer."""
     value = document.get(name)
     return value if isinstance(value, int) and not isinstance(value, bool) else 0
+
+
+def stored_time(document: Mapping[str, Any], name: str) -> datetime | None:
+    """Return a field of a document that may be damaged, or None if it is not a date."""
+    value = document.get(name)
+    return value if isinstance(value, datetime) else None

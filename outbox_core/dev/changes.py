@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 import watchfiles
+
+from outbox_core.common.system import Heartbeat
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,7 +19,7 @@ _ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
 _FIRST_CHECK_MS = 200
 
 
-class CodeChanges:
+class CodeChanges(Heartbeat):
     """A context manager that collects changed Python files in a thread.
 
     Each source folder is watched separately. A recursive watch would also cover virtual environments and MongoDB's
@@ -31,16 +32,7 @@ class CodeChanges:
         self._report = report
         self._folders, self._files = self._scan()
         self._taken = self._files
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="code-changes", daemon=True)
-
-    def __enter__(self) -> Self:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self._stop.set()
-        self._thread.join()
+        super().__init__("code-changes")
 
     def take(self) -> list[Path]:
         """Return the files added, changed or removed since the last call, relative to the root."""
@@ -49,7 +41,7 @@ class CodeChanges:
             return []
         return sorted({path.relative_to(self._root) for path, _ in before.items() ^ self._taken.items()})
 
-    def _run(self) -> None:
+    def _beat(self) -> None:
         polling = None
         while not self._stop.is_set():
             try:

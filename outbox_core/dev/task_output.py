@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import re
-import threading
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
+
+from outbox_core.common.system import Heartbeat
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -26,7 +27,7 @@ _NOISE = re.compile(
 )
 
 
-class TaskOutput:
+class TaskOutput(Heartbeat):
     """A context manager that passes new lines of the log to `show`, from a thread."""
 
     def __init__(self, log: Path, show: Callable[[str], None]) -> None:
@@ -36,18 +37,9 @@ class TaskOutput:
         with contextlib.suppress(OSError):
             self._offset = log.stat().st_size
         self._in_banner = False
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="task-output", daemon=True)
+        super().__init__("task-output")
 
-    def __enter__(self) -> Self:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self._stop.set()
-        self._thread.join()
-
-    def _run(self) -> None:
+    def _beat(self) -> None:
         while not self._stop.wait(_POLL_S):
             self._read()
         self._read()

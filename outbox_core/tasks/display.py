@@ -55,6 +55,11 @@ def one_line(text: str) -> str:
     return line if len(line) <= _MAX_LINE_CHARS else line[: _MAX_LINE_CHARS - 1] + "…"
 
 
+def json_text(value: object) -> str:
+    """Return an argument, result or progress value as JSON, for people."""
+    return json.dumps(value, ensure_ascii=False, default=str)
+
+
 def similar_names(name: str, names: Collection[str]) -> list[str]:
     """Return up to three task names that may have been meant. People often leave out a name's module."""
     if name in names:

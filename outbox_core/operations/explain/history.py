@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.payload import stored_text, stored_time
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DEAD_EVENT, PROJECTION, TASK
 from outbox_core.effects.states import UNFINISHED, State
@@ -16,6 +16,7 @@ from outbox_core.tasks.display import waits_forever
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
+    from datetime import datetime, timedelta
 
     from outbox_core.operations.explain.model import WaitSummary
 
@@ -86,20 +87,20 @@ def describe_effect(document: Mapping[str, Any], now: datetime, waits: Iterable[
     has_due_time = document.get("state") in UNFINISHED and not waits_forever(document)
     return EffectSummary(
         effect_id=str(document.get("_id")),
-        kind=_text(document, "kind"),
-        sub_id=_text(document, "sub_id"),
-        bot_id=_text(document, "bot_id"),
-        state=_text(document, "state"),
-        outcome=_text(document, "outcome") if document.get("state") == State.DONE else "",
+        kind=stored_text(document, "kind"),
+        sub_id=stored_text(document, "sub_id"),
+        bot_id=stored_text(document, "bot_id"),
+        state=stored_text(document, "state"),
+        outcome=stored_text(document, "outcome") if document.get("state") == State.DONE else "",
         attempts=_count(document, "attempts"),
         claims=_count(document, "claims"),
         text=_status_text(document, now, list(waits)),
-        created_at=_time(document, "created_at"),
-        due_at=_time(document, "not_before") if has_due_time else None,
+        created_at=stored_time(document, "created_at"),
+        due_at=stored_time(document, "not_before") if has_due_time else None,
         tries=tuple(_attempts(document, history, now)),
         asked=tuple(_operator_action(entry) for entry in history if _is_operator_action(entry)),
         run=describe_run(run) if isinstance(run, Mapping) else None,
-        traceback=_text(document, "traceback"),
+        traceback=stored_text(document, "traceback"),
     )
 
 
@@ -108,10 +109,10 @@ def describe_run(run: Mapping[str, Any]) -> RunSummary:
     arguments = run.get("args")
     error = run.get("error")
     return RunSummary(
-        bot_id=_text(run, "bot_id"),
-        worker=_text(run, "claimed_by"),
-        started_at=_time(run, "started_at"),
-        finished_at=_time(run, "finished_at"),
+        bot_id=stored_text(run, "bot_id"),
+        worker=stored_text(run, "claimed_by"),
+        started_at=stored_time(run, "started_at"),
+        finished_at=stored_time(run, "finished_at"),
         result=run.get("result"),
         result_dropped=run.get("result_dropped") is True,
         error=error if isinstance(error, str) else None,
@@ -142,38 +143,46 @@ def _status_text(  # noqa: PLR0911 - one return per state
     document: Mapping[str, Any], now: datetime, waits: Sequence[str]
 ) -> str:
     """Return one line with an effect's state and what it is waiting for."""
-    error = _text(document, "last_error")
-    due = _time(document, "not_before")
-    worker = _text(document, "claimed_by")
+    error = stored_text(document, "last_error")
+    due = stored_time(document, "not_before")
+    worker = stored_text(document, "claimed_by")
     match document.get("state"):
         case State.DONE:
             outcome = _OUTCOMES.get(
-                _text(document, "outcome"), f"done: {_text(document, 'outcome') or 'no outcome is stored'}"
+                stored_text(document, "outcome"), f"done: {stored_text(document, 'outcome') or 'no outcome is stored'}"
             )
             if document.get("outcome") == "delivered":
-                outcome = _FINISHED.get(_text(document, "kind"), outcome)
-            return f"{outcome}, at {moment(_time(document, 'done_at'))}"
+                outcome = _FINISHED.get(stored_text(document, "kind"), outcome)
+            return f"{outcome}, at {moment(stored_time(document, 'done_at'))}"
         case State.FAILED:
             what = "a dead event" if document.get("kind") == DEAD_EVENT else "a dead letter"
-            return f"{what} since {moment(_time(document, 'updated_at'))}: {error or 'no error is stored'}"
+            return f"{what} since {moment(stored_time(document, 'updated_at'))}: {error or 'no error is stored'}"
         case State.CLAIMED if due is not None and due > now:
-            return f"claimed by {worker} at {moment(_time(document, 'claimed_at'))}; lease expires at {moment(due)}"
+            return (
+                f"claimed by {worker} at {moment(stored_time(document, 'claimed_at'))}; lease expires at {moment(due)}"
+            )
         case State.CLAIMED:
             return f"the lease of worker {worker} expired at {moment(due)}; waiting to be reclaimed"
         case State.PAUSED:
             return "paused" + _because(waits or ["no pause is active, so the next sweep will resume it"])
         case State.BLOCKED:
-            return f"waiting for ordering key {_text(document, 'ordering_key').partition('|')[2]!r}" + _because(waits)
+            return f"waiting for ordering key {stored_text(document, 'ordering_key').partition('|')[2]!r}" + _because(
+                waits
+            )
         case State.PENDING:
             if due is None:
                 return "it has no due time; the next sweep will dead-letter it"
             wait = describe_wait(document)
             if wait and due > now:
                 return wait_text(wait) + _because(waits)
-            why = f"; suspended in step {wait.name!r}" if wait else _retry_reason(error, _text(document, "error_class"))
+            why = (
+                f"; suspended in step {wait.name!r}"
+                if wait
+                else _retry_reason(error, stored_text(document, "error_class"))
+            )
             if due > now:
                 return f"waiting until {moment(due)}{why}" + _because(waits)
-            queue = broker_queue(_text(document, "queue"))
+            queue = broker_queue(stored_text(document, "queue"))
             of_queue = f" of queue {queue}" if queue else ""
             return f"due since {moment(due)}{why}" + _because(waits or [f"waiting for a worker{of_queue}"])
         case unknown:
@@ -211,7 +220,7 @@ def _because(waits: Sequence[str]) -> str:
 def _attempts(document: Mapping[str, Any], history: Sequence[Mapping[str, Any]], now: datetime) -> list[AttemptSummary]:
     """Return the claims in the effect's history, followed by the latest claim."""
     attempts = [_attempt(entry) for entry in history if not _is_operator_action(entry) and entry.get("claim_id")]
-    last = _text(document, "claim_id")
+    last = stored_text(document, "claim_id")
     if last and all(attempt.claim_id != last for attempt in attempts):
         attempts += _last_attempt(document, last, now)
     return attempts
@@ -220,15 +229,15 @@ def _attempts(document: Mapping[str, Any], history: Sequence[Mapping[str, Any]],
 def _last_attempt(document: Mapping[str, Any], claim_id: str, now: datetime) -> list[AttemptSummary]:
     """Describe the latest claim, which has no history entry."""
     error = ""
-    error_class = _text(document, "error_class")
-    due = _time(document, "not_before")
-    ended_at = _time(document, "updated_at")
+    error_class = stored_text(document, "error_class")
+    due = stored_time(document, "not_before")
+    ended_at = stored_time(document, "updated_at")
     match document.get("state"):
         case State.CLAIMED:
             ended = "in hand"
             ended_at = None
             text = "holds the lease" if due is not None and due > now else "lease expired without an outcome"
-        case state if _text(document, "waits_for"):  # The next claim would have removed it.
+        case state if stored_text(document, "waits_for"):  # The next claim would have removed it.
             ended = "suspend"
             ended_at = ended_at if state == State.PENDING else None
             text = "suspended"
@@ -236,24 +245,24 @@ def _last_attempt(document: Mapping[str, Any], claim_id: str, now: datetime) -> 
             return []
         case State.DONE:
             ended = "done" if document.get("outcome") in {"delivered", "promoted", "enqueued"} else "drop"
-            ended_at = _time(document, "done_at")
+            ended_at = stored_time(document, "done_at")
             text = _ENDS[ended]
         case State.FAILED:
             ended = "fail"
             text = _ENDS[ended]
-            error = _text(document, "last_error")
+            error = stored_text(document, "last_error")
         case _:
             # A release writes no history entry, so infer its cause from the due time and error.
             ended = "given back"
             text = "released without running"
             if error_class in _DEFERRALS and due != document.get("due_at"):
                 text = _DEFERRALS[error_class]
-                error = _text(document, "last_error")
+                error = stored_text(document, "last_error")
     return [
         AttemptSummary(
-            worker=_text(document, "claimed_by"),
+            worker=stored_text(document, "claimed_by"),
             claim_id=claim_id,
-            claimed_at=_time(document, "claimed_at"),
+            claimed_at=stored_time(document, "claimed_at"),
             ended_at=ended_at,
             ended=ended,
             text=text,
@@ -264,16 +273,16 @@ def _last_attempt(document: Mapping[str, Any], claim_id: str, now: datetime) -> 
 
 
 def _attempt(entry: Mapping[str, Any]) -> AttemptSummary:
-    edge = _text(entry, "edge")
+    edge = stored_text(entry, "edge")
     return AttemptSummary(
-        worker=_text(entry, "claimed_by"),
-        claim_id=_text(entry, "claim_id"),
-        claimed_at=_time(entry, "claimed_at"),
-        ended_at=_time(entry, "at"),
+        worker=stored_text(entry, "claimed_by"),
+        claim_id=stored_text(entry, "claim_id"),
+        claimed_at=stored_time(entry, "claimed_at"),
+        ended_at=stored_time(entry, "at"),
         ended=edge,
         text=_ENDS.get(edge, edge),
-        error=_text(entry, "error"),
-        error_class=_text(entry, "error_class"),
+        error=stored_text(entry, "error"),
+        error_class=stored_text(entry, "error_class"),
     )
 
 
@@ -283,27 +292,17 @@ def _is_operator_action(entry: Mapping[str, Any]) -> bool:
 
 
 def _operator_action(entry: Mapping[str, Any]) -> OperatorAction:
-    edge = _text(entry, "edge")
+    edge = stored_text(entry, "edge")
     return OperatorAction(
         what=_OPERATORS.get(edge, "made again"),
-        at=_time(entry, "at"),
-        by=_text(entry, "by"),
-        why=_text(entry, "why"),
-        operation=_text(entry, "operation"),
+        at=stored_time(entry, "at"),
+        by=stored_text(entry, "by"),
+        why=stored_text(entry, "why"),
+        operation=stored_text(entry, "operation"),
     )
-
-
-def _text(document: Mapping[str, Any], name: str) -> str:
-    value = document.get(name)
-    return value if isinstance(value, str) else ""
 
 
 def _count(document: Mapping[str, Any], name: str) -> int:
     value = document.get(name)
     # The comparison is also false for NaN.
     return int(value) if isinstance(value, int | float) and abs(value) < 2**53 else 0
-
-
-def _time(document: Mapping[str, Any], name: str) -> datetime | None:
-    value = document.get(name)
-    return value if isinstance(value, datetime) else None

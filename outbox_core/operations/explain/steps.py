@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
-from outbox_core.common.payload import stored_count, stored_text
+from outbox_core.common.payload import stored_count, stored_text, stored_time
 from outbox_core.common.redaction import redact_value
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.model import SignalSummary, StepSummary, WaitSummary
@@ -18,12 +18,12 @@ def describe_steps(document: Mapping[str, Any], now: datetime | None) -> tuple[S
     """Return the finished steps, in the order in which they were first stored."""
     hidden = hides_arguments(document)
     signals = _entries(document, "signals")
-    until = _time(document, "done_at") or now
+    until = stored_time(document, "done_at") or now
     finished = []
     for step in _entries(document, "steps").values():
-        at = _time(step, "at")
+        at = stored_time(step, "at")
         if step.get("kind") == StepKind.SLEEP:
-            at = _time(step, "until")
+            at = stored_time(step, "until")
             if at is None or not isinstance(until, datetime) or at > until:
                 continue
         elif not step.keys() & {"value", "error", "signal"}:
@@ -68,7 +68,7 @@ def describe_wait(document: Mapping[str, Any]) -> WaitSummary | None:
     return WaitSummary(
         kind=one_line(kind),
         name=one_line(name),
-        until=None if waits_forever(document) else _time(document, "not_before"),
+        until=None if waits_forever(document) else stored_time(document, "not_before"),
         children=tuple(one_line(str(child)) for ids in lists if isinstance(ids, list) for child in ids),
     )
 
@@ -99,8 +99,3 @@ def _signal_value(signal: Mapping[str, Any]) -> str:
 def _value_text(value: object, name: object) -> str:
     """The name counts as the value's key, so the result of a step such as "fetch token" is hidden."""
     return one_line(json.dumps(redact_value(value, name), ensure_ascii=False))
-
-
-def _time(document: Mapping[str, Any], name: str) -> datetime | None:
-    value = document.get(name)
-    return value if isinstance(value, datetime) else None

@@ -97,33 +97,42 @@ class TaskChanger:
         """Run, cancel or terminate effects of one tenant."""
         if not rows:
             return SettleReport()
+        count = self._run_now(tenant, rows) if self._action is TaskAction.RUN else self._cancel(tenant, rows)
+        return SettleReport(settled=count, taken=len(rows) - count)
+
+    def _run_now(self, tenant: TenantStore, rows: Sequence[Row]) -> int:
         ids = [row["_id"] for row in rows]
+
+        def write(opened: OutboxTransaction) -> frozenset[str]:
+            return tenant.effects.run_many_now(opened.transaction, ids, self._request)
+
+        changed = retry_transaction(tenant, self._runtime, write)
+        for queue in {stored_text(row, "queue") for row in rows if row["_id"] in changed}:
+            hint_queue(self._runtime, tenant.tenant_id, queue)
+        return len(changed)
+
+    def _cancel(self, tenant: TenantStore, rows: Sequence[Row]) -> int:
+        """Cancel the effects and, when terminating, stop those that are running."""
         effects = tenant.effects
-        calls = {} if self._action is TaskAction.RUN else {row["_id"]: self._calls_after(row) for row in rows}
-        queue = "" if self._action is TaskAction.RUN else self._consumed_queue(rows[0])
+        calls = {row["_id"]: self._calls_after(row) for row in rows}
+        queue = self._consumed_queue(rows[0])
 
         def write(opened: OutboxTransaction) -> tuple[frozenset[str], list[NewTask], set[str]]:
             transaction = opened.transaction
-            if self._action is TaskAction.RUN:
-                return effects.run_many_now(transaction, ids, self._request), [], set()
-            cancelled = effects.cancel_many(transaction, ids, self._request)
+            cancelled = effects.cancel_many(transaction, calls, self._request)
             follow_ons = [call for effect_id in cancelled for call in calls[effect_id]]
             if results := [_result_of(row) for row in rows if row["_id"] in cancelled and _has_result(row)]:
                 follow_ons.append(storing_revoked(self._runtime.entropy, tenant.tenant_id, queue, results))
             if follow_ons:
                 effects.enqueue(follow_ons, transaction)
-            running = set(ids) - cancelled if self._action is TaskAction.TERMINATE else set()
+            running = calls.keys() - cancelled if self._action is TaskAction.TERMINATE else set()
             return cancelled, follow_ons, {one for one in running if effects.terminate(transaction, one, self._request)}
 
-        changed, follow_ons, terminated = retry_transaction(tenant, self._runtime, write)
+        cancelled, follow_ons, terminated = retry_transaction(tenant, self._runtime, write)
         self._terminated |= terminated
-        queues = {call.queue for call in follow_ons}
-        if self._action is TaskAction.RUN:
-            queues = {stored_text(row, "queue") for row in rows if row["_id"] in changed}
-        for name in queues:
+        for name in {call.queue for call in follow_ons}:
             hint_queue(self._runtime, tenant.tenant_id, name)
-        count = len(changed | terminated)
-        return SettleReport(settled=count, taken=len(rows) - count)
+        return len(cancelled | terminated)
 
     def _calls_after(self, row: Row) -> list[NewTask]:
         return calls_after_operator(self._runtime.entropy, {**row, "queue": self._consumed_queue(row)}, CANCELLED)

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
-from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.payload import stored_text
+from outbox_core.common.payload import stored_count, stored_text, stored_time
 from outbox_core.common.redaction import redact_value
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.tasks.display import for_display, one_line, read_message, waits_forever
+from outbox_core.tasks.display import for_display, json_text, one_line, read_message, waits_forever
 from outbox_core.tasks.states import TaskState, task_state
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+    from datetime import datetime, timedelta
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,8 +48,8 @@ class StoredTask:
 class TaskPage:
     """A page of tasks, read at server time `now`. `next_after` is the next page's cursor, or "" at the end.
 
-    `looked` is the number of stored tasks that were examined. A page that `stopped_early` is short because that number
-    reached its limit.
+    `looked` is the number of stored tasks that were examined. A page that `stopped_early` is short because the search
+    ran out of time.
     """
 
     tasks: Sequence[StoredTask]
@@ -65,8 +64,8 @@ def stored_task(effect: Mapping[str, Any], now: datetime, progress: str = "") ->
     state = task_state(effect, now)
     unfinished = effect.get("state") in UNFINISHED
     running = state is TaskState.RUNNING
-    started_at = _time(effect, "claimed_at")
-    finished_at = None if unfinished else _time(effect, "done_at") or _time(effect, "updated_at")
+    started_at = stored_time(effect, "claimed_at")
+    finished_at = None if unfinished else stored_time(effect, "done_at") or stored_time(effect, "updated_at")
     ran_to_end = state is TaskState.SUCCEEDED or effect.get("state") == State.FAILED
     ended_at = now if running else finished_at if ran_to_end else None
     has_error = state in {TaskState.FAILED, TaskState.RETRYING}
@@ -78,12 +77,13 @@ def stored_task(effect: Mapping[str, Any], now: datetime, progress: str = "") ->
         queue=broker_queue(stored_text(effect, "queue")),
         state=state,
         arguments=one_line(arguments_text(effect)),
-        retries=_count(effect, "retries") + max(0, _count(effect, "attempts") - (state is TaskState.FAILED)),
+        retries=stored_count(effect, "retries")
+        + max(0, stored_count(effect, "attempts") - (state is TaskState.FAILED)),
         error=one_line(stored_text(effect, "last_error")) if has_error else "",
         worker=stored_text(effect, "claimed_by"),
         progress=progress,
-        created_at=_time(effect, "created_at"),
-        due_at=_time(effect, "not_before") if unfinished and not running and not waits_forever(effect) else None,
+        created_at=stored_time(effect, "created_at"),
+        due_at=stored_time(effect, "not_before") if unfinished and not running and not waits_forever(effect) else None,
         started_at=started_at,
         finished_at=finished_at,
         run_time=ended_at - started_at if started_at and ended_at else None,
@@ -95,24 +95,11 @@ def arguments_text(effect: Mapping[str, Any]) -> str:
     call = read_message(for_display(effect).get("message"))
     args = redact_value(call.get("args") or [])
     kwargs = redact_value(call.get("kwargs") or {})
-    positional = [_value_text(value) for value in args] if isinstance(args, list) else [_unwrapped(str(args))]
-    named = [f"{name}={_value_text(value)}" for name, value in kwargs.items()] if isinstance(kwargs, dict) else [kwargs]
-    return ", ".join(dict.fromkeys(map(str, named)) if positional == named else map(str, [*positional, *named]))
+    positional = [json_text(value) for value in args] if isinstance(args, list) else [_unwrapped(str(args))]
+    named = [f"{name}={json_text(value)}" for name, value in kwargs.items()] if isinstance(kwargs, dict) else [kwargs]
+    # For another serializer, both are the same placeholder.
+    return ", ".join(map(str, named if positional == named else [*positional, *named]))
 
 
 def _unwrapped(argsrepr: str) -> str:
     return argsrepr[1:-1].rstrip(",") if argsrepr.startswith("(") and argsrepr.endswith(")") else argsrepr
-
-
-def _value_text(value: object) -> str:
-    return json.dumps(value, ensure_ascii=False, default=str)
-
-
-def _count(effect: Mapping[str, Any], name: str) -> int:
-    value = effect.get(name)
-    return value if isinstance(value, int) else 0
-
-
-def _time(effect: Mapping[str, Any], name: str) -> datetime | None:
-    value = effect.get(name)
-    return value if isinstance(value, datetime) else None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import join_key
@@ -10,7 +9,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact_value
 from outbox_core.effects.states import State
 from outbox_core.operations.explain.steps import describe_steps
-from outbox_core.tasks.display import hides_arguments, one_line, read_message
+from outbox_core.tasks.display import hides_arguments, json_text, one_line, read_message
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -46,12 +45,8 @@ def _reported(effect: Mapping[str, Any], value: StoredValue | None) -> str:
     if info is None or hides_arguments(effect):
         return one_line(state)
     if isinstance(info, dict):
-        return one_line(f"{state} " + ", ".join(f"{name}={_text(item)}" for name, item in info.items()))
-    return one_line(f"{state} {_text(info)}")
-
-
-def _text(value: object) -> str:
-    return json.dumps(value, ensure_ascii=False, default=str)
+        return one_line(f"{state} " + ", ".join(f"{name}={json_text(item)}" for name, item in info.items()))
+    return one_line(f"{state} {json_text(info)}")
 
 
 def _last_step(effect: Mapping[str, Any]) -> str:
