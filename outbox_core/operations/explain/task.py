@@ -122,7 +122,9 @@ def _step_reason(effect: Mapping[str, Any]) -> str:
 def _time_reason(effect: Mapping[str, Any], when: str) -> str:
     remedy = "run it now to skip the wait"
     if effect.get("error_class") == "Unknown":
-        return f"a worker passed it over ({one_line(stored_text(effect, 'last_error'))}); it is offered again at {when}"
+        return (
+            f"a worker could not run it ({one_line(stored_text(effect, 'last_error'))}); it is offered again at {when}"
+        )
     if effect.get("attempts") or effect.get("retries") or effect.get("waiting_since"):
         return f"its retry delay ends at {when}; {remedy}"
     if effect.get("unique_key") and not _is_at_eta(effect):
