@@ -75,7 +75,7 @@ def pause_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json: 
 @click.argument("bot_id", metavar="BOT")
 @_pause_options
 def pause_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: bool) -> None:
-    """Pause all effects of a bot. This includes subscriptions added later."""
+    """Pause all calls of a task, or all effects of a bot. This includes subscriptions added later."""
     _pause([scope_of_bot(bot_id, tenant)], why, by, as_json=as_json)
 
 
@@ -123,7 +123,7 @@ def resume_subscription(*, tenant: str, sub_id: str, why: str, by: str, as_json:
 @click.argument("bot_id", metavar="BOT")
 @_resume_options
 def resume_bot(*, tenant: str | None, bot_id: str, why: str, by: str, as_json: bool) -> None:
-    """Resume a bot's effects."""
+    """Resume a task's calls or a bot's effects."""
     _resume([scope_of_bot(bot_id, tenant)], why, by, as_json=as_json)
 
 

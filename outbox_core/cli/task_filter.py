@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import click
 
 from outbox_core.cli.options import parse_time, stacked
+from outbox_core.common.ids import task_bot_id
 from outbox_core.common.terminal import say
-from outbox_core.effects.model import task_bot_id
 from outbox_core.tasks.display import similar_names
 from outbox_core.tasks.states import TaskState
 

@@ -93,6 +93,11 @@ def fitting_id(outside: str) -> str:
     return outside if is_id(outside) else hashlib.sha256(outside.encode("utf-8", "surrogatepass")).hexdigest()
 
 
+def task_bot_id(name: str) -> str:
+    """Return the bot id of a task: its name, or the end of the name and a hash if the name is not a valid id."""
+    return name if is_id(name) else f"{re.sub(r'[^A-Za-z0-9._-]', '_', name)[-55:]}-{fitting_id(name)[:8]}"
+
+
 def join_key(*parts: str) -> str:
     """Join the parts of a key."""
     return _JOIN.join(parts)

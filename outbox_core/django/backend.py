@@ -12,12 +12,11 @@ from django.db import connections
 from django.utils import timezone
 from kombu.utils.uuid import uuid
 
-from outbox_core.common.ids import is_event_id
+from outbox_core.common.ids import is_event_id, task_bot_id
 from outbox_core.django import running
 from outbox_core.django.apps import installed_app
 from outbox_core.django.conf import database_alias, is_testing
 from outbox_core.django.tasks_api import BaseTaskBackend, TaskResultDoesNotExist, base, signals
-from outbox_core.effects.model import task_bot_id
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.tasks import framework
 from outbox_core.tasks.calls import RANK

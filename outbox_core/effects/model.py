@@ -7,12 +7,11 @@ state transition that the store writes.
 from __future__ import annotations
 
 import json
-import re
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import dead_event_key, fitting_id, is_id, launch_key, projection_key, task_key
+from outbox_core.common.ids import dead_event_key, launch_key, projection_key, task_key
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json
 from outbox_core.effects import states
@@ -293,11 +292,6 @@ class Claim:
     def __post_init__(self) -> None:
         if not self.claim_id:
             raise InvariantError("a claim needs a claim_id")
-
-
-def task_bot_id(name: str) -> str:
-    """Return the bot id of a task: its name, or the end of the name and a hash if the name is not a valid id."""
-    return name if is_id(name) else f"{re.sub(r'[^A-Za-z0-9._-]', '_', name)[-55:]}-{fitting_id(name)[:8]}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

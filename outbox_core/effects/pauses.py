@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Protocol
 
-from outbox_core.common.ids import as_id, join_key, require_id
+from outbox_core.common.ids import as_id, join_key, require_id, task_bot_id
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -89,7 +89,12 @@ class Scope:
 
 
 def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
-    """Return a bot's scope for one tenant, or all if None. An empty id, as from an unset variable, is rejected."""
+    """Return a bot's scope for one tenant, or all if None. An empty id, as from an unset variable, is rejected.
+
+    A task's dotted name is accepted even if it is too long for an id, or not ASCII.
+    """
+    if isinstance(bot_id, str) and "." in bot_id and all(part.isidentifier() for part in bot_id.split(".")):
+        bot_id = task_bot_id(bot_id)
     return Scope(PauseKind.BOT, "" if tenant_id is None else require_id(as_id(tenant_id), "tenant"), bot_id)
 
 

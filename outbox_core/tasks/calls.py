@@ -10,9 +10,9 @@ from celery import signals
 from celery.utils.functional import maybe_list
 from kombu.utils.uuid import uuid
 
-from outbox_core.common.ids import TASKS, as_id, require_event_id, require_id
+from outbox_core.common.ids import TASKS, as_id, require_event_id, require_id, task_bot_id
 from outbox_core.effects.flow import MAX_PRIORITY, OrderingKey
-from outbox_core.effects.model import NewTask, task_bot_id
+from outbox_core.effects.model import NewTask
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.display import ENCODED
 from outbox_core.tasks.placing import place_of_call

@@ -17,8 +17,9 @@ from celery.app.task import Context
 from celery.utils.collections import ConfigurationView
 from celery.utils.functional import maybe_list
 
+from outbox_core.common.ids import task_bot_id
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW, task_bot_id
+from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
 from outbox_core.effects.outcomes import Dropped, DropReason, Failed
 from outbox_core.effects.unique import expiry
 from outbox_core.errors import InvalidInputError, TransientError

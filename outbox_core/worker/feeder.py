@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from celery.concurrency import prefork, solo
 from celery.worker import state
 
+from outbox_core.common.ids import task_bot_id
 from outbox_core.effects.job import Job
-from outbox_core.effects.model import task_bot_id
 from outbox_core.effects.workers import WorkerReport
 from outbox_core.errors import UnreachableError
 from outbox_core.tasks.selection import durable_names

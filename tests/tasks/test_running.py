@@ -128,6 +128,18 @@ def test_pausing_one_task_leaves_the_others(app, outbox, echo, work, tenant):
     assert {result.state for result in paused} == {"SUCCESS"}
 
 
+@pytest.mark.parametrize("name", [f"shop.{'long' * 20}", "shop.größe"])
+def test_a_task_whose_name_is_not_an_id_is_paused_by_its_name(app, outbox, work, name):
+    task = app.task(name=name)(lambda: 1)
+    outbox.pause_bot(name, **OPERATOR)
+    result = task.delay()
+    work()
+    assert result.state == "PENDING"
+    assert outbox.resume_bot(name, **OPERATOR).rows == 1
+    work()
+    assert result.state == "SUCCESS"
+
+
 def test_listings_audits_and_metrics_cover_tasks(outbox, echo, work):
     ids = sorted(echo.delay().id for _ in range(3))
     work()

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import Id, as_id, is_event_id
-from outbox_core.effects.model import task_bot_id
+from outbox_core.common.ids import Id, as_id, is_event_id, task_bot_id
 from outbox_core.errors import InvalidInputError
 from outbox_core.wiring import Wiring
 
