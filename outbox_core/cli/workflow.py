@@ -36,7 +36,9 @@ def _node_lines(node: Node, asked_id: str) -> list[str]:
     else:
         lines = textwrap.wrap(name, _WIDTH, initial_indent=start, subsequent_indent=margin, break_on_hyphens=False)
         lines.append(" " * max(0, column) + shown_id)
-    marks = ["the id you asked for"] * (node.id == asked_id) + ["STUCK: the rest waits for this"] * node.stuck
+    marks = ["the id you asked for"] if node.id == asked_id else []
+    if node.stuck:
+        marks.append("the rest waits for this" if node.on_time else "STUCK: the rest waits for this")
     if marks:
         lines += _wrapped(f"^ {'; '.join(marks)}", margin)
     for remark in (node.note, node.task.error if node.task else ""):

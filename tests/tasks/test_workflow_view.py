@@ -302,6 +302,13 @@ def test_the_text_fits_80_columns_with_whole_ids_and_no_control_characters(shop)
     assert (text.count("STUCK"), text.count("you asked for")) == (1, 1)
 
 
+def test_a_step_that_is_not_due_is_awaited_but_not_called_stuck(shop):
+    result = (shop.value.s(1).set(countdown=3600) | shop.total.s()).delay()
+    text = "\n".join(workflow_lines(shop.app.outbox.workflow(result.id), result.id))
+    assert "^ the rest waits for this" in text
+    assert "STUCK" not in text
+
+
 def test_it_does_not_import_celery():
     code = "import sys, outbox_core.operations.tasks.workflow; sys.exit('celery' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

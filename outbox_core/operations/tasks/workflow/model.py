@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
+from outbox_core.tasks.states import TaskState
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import datetime
@@ -46,6 +48,11 @@ class Node:
     stuck: bool
     parent: str = ""
     has_id: bool = True
+
+    @property
+    def on_time(self) -> bool:
+        """Whether it is running or not due yet, so that waiting for it is no fault."""
+        return self.state in {TaskState.RUNNING, TaskState.SCHEDULED}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
