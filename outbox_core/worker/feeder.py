@@ -86,8 +86,8 @@ class PoolFeeder:
         self._is_solo = isinstance(pool, solo.TaskPool)
         self._prefetches = not consumer.app.conf.get("worker_disable_prefetch")
         self._polls_to_skip = 0
-        self._buffers_events = self.has_processes and consumer.hub is not None
-        self._feeds_at_once = self.has_processes and consumer.hub is not None and self._prefetches
+        self._next_poll_at = 0.0
+        self._is_async_prefork = self.has_processes and consumer.hub is not None
         self._events_flush_at = 0.0
         self.loop = Loop("starting requests", self._step)
         if consumer.hub is not None:
@@ -324,12 +324,21 @@ class PoolFeeder:
         state.task_ready(request)
         self._requests.pop(request, None)
         if not self._prefetches:
-            # Celery asks for a message, and reads the reply, only while a process is free. Leave it one whole poll.
-            self._polls_to_skip = 2
-        if self._queued and feed and self._feeds_at_once:
+            self._allow_broker_poll()
+        if self._queued and feed and self._is_async_prefork and not self._polls_to_skip:
             self._feed()
         elif self._queued:
             self._wake()
+
+    def _allow_broker_poll(self) -> None:
+        """Without prefetching, Celery asks for a message, and reads the reply, only while a process is free.
+
+        Leave it one whole poll, but not after every quick job, which would cost three more turns of the event loop.
+        """
+        now = time.monotonic()
+        if now >= self._next_poll_at:
+            self._next_poll_at = now + _RECHECK_S
+            self._polls_to_skip = 2
 
     def cancel_all(self) -> None:
         """End every run, for a cold shutdown."""
@@ -377,7 +386,7 @@ class PoolFeeder:
             return
         events = self.consumer.event_dispatcher
         flush_soon = events.on_send_buffered
-        if self._buffers_events:
+        if self._is_async_prefork:
             events.on_send_buffered = self._flush_events_later
         try:
             events.send(kind, uuid=task_id, **fields)

@@ -138,15 +138,16 @@ def test_a_stamp_revokes_running_and_waiting_tasks(deploy):
 
 @pytest.mark.long
 @pytest.mark.parametrize("prefetch", [True, False])
-def test_ordinary_tasks_progress_beside_a_durable_backlog(deploy, prefetch):
+@pytest.mark.parametrize(("count", "seconds"), [(300, 0.2), (9_000, 0.002)])
+def test_ordinary_tasks_progress_beside_a_durable_backlog(deploy, prefetch, count, seconds):
     shop = deploy(worker_disable_prefetch=not prefetch)
     with shop.app.outbox.batch():
-        for _ in range(300):
-            shop.sleep.apply_async((0.2,), ignore_result=True)
+        for _ in range(count):
+            shop.sleep.apply_async((seconds,), ignore_result=True)
     shop.worker()
     wait_until(shop.notes)
     assert [result.get(30) for result in [shop.ordinary.delay(0) for _ in range(10)]] == [None] * 10
-    assert shop.database["trigger_effects"].count_documents({"state": "pending"}) > 200
+    assert shop.database["trigger_effects"].count_documents({"state": "pending"}) > count * 2 / 3
 
 
 @pytest.mark.long
