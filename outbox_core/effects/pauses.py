@@ -93,8 +93,9 @@ def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
 
     A task's dotted name is accepted even if it is too long for an id, or not ASCII.
     """
-    if isinstance(bot_id, str) and "." in bot_id and all(part.isidentifier() for part in bot_id.split(".")):
-        bot_id = task_bot_id(bot_id)
+    name = str(bot_id)
+    if "." in name and all(part.isidentifier() for part in name.split(".")):
+        bot_id = task_bot_id(name)
     return Scope(PauseKind.BOT, "" if tenant_id is None else require_id(as_id(tenant_id), "tenant"), bot_id)
 
 
