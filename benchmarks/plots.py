@@ -47,7 +47,6 @@ def throughput(case: dict[str, Any], path: Path) -> None:
         axes.annotate(f"{rate['median']:,.0f}", (rate["most"], position), (6, -3), textcoords="offset points")
     axes.margins(x=0.12)
     axes.set_xlabel("Jobs a second on 2 worker processes (median and range)")
-    axes.set_title(case.get("remark", ""), fontsize=9)
     figure.tight_layout()
     figure.savefig(path, metadata={"Date": None})
     plt.close(figure)

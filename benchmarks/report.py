@@ -41,11 +41,8 @@ def merged(parts: Sequence[dict[str, Any]], drop: Collection[str] = ()) -> dict[
     whole: dict[str, Any] = {**parts[-1], "contestants": {}, "failures": {}}
     cases: dict[str, Any] = {}
     for part in parts:
-        run = {name: part[name] for name in ("began", "rounds", "quick")}
-        for name, case in part["cases"].items():
-            # A file's machine is that of its last run. A case from an earlier run may have no record of its own.
-            is_last_run = case.get("began", part["began"]) == part["began"]
-            cases[name] = run | {"machine": part["machine"] if is_last_run else None} | case
+        run = {name: part[name] for name in ("began", "rounds", "quick", "machine")}
+        cases |= {name: run | case for name, case in part["cases"].items()}
         for name in ("contestants", "failures"):
             whole[name] |= part.get(name, {})
     whole["cases"] = {case.name: cases[case.name] for case in CASES if case.name in cases and case.name not in drop}
@@ -96,8 +93,6 @@ def _sections(results: dict[str, Any]) -> dict[str, Any]:
     for name, case in results["cases"].items():
         section = sections.setdefault(groups.get(name) or name, {"title": case["title"], "tables": [], "remarks": []})
         section["remarks"].append(run_of(case))
-        if "remark" in case:
-            section["remarks"].append(case["remark"])
         if "failed" in case:
             section["remarks"].append(f"The case {name} failed: {case['failed']}")
         earlier = {made["title"]: made for made in section["tables"]}

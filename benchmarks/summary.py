@@ -179,18 +179,10 @@ def summary(cases: dict[str, Any]) -> dict[str, str]:
 
 
 def _table(columns: Sequence[str], rows: Sequence[Row], cases: dict[str, Any]) -> str:
-    """A case's `remark`, such as that it measured an older version, becomes a footnote to its rows."""
     lines = [_line(columns), "|---" * len(columns) + "|"]
-    remarks = []
     for row in rows:
-        case = cases.get(row.case, {})
-        label = row.label
-        if remark := case.get("remark"):
-            remarks.append(remark)
-            label += "†"
-        lines.append(_line([label, *_compared(row, case)][: len(columns)]))
-    if remarks:
-        lines += ["", f"†{' '.join(dict.fromkeys(remarks))}"]
+        cells = [row.label, *_compared(row, cases.get(row.case, {}))]
+        lines.append(_line(cells[: len(columns)]))
     return "\n".join(lines)
 
 

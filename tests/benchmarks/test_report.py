@@ -29,8 +29,8 @@ def case(figures: dict[str, Any], **more: Any) -> dict[str, Any]:
     return {"title": "A case", "figures": figures, "tables": [], **more}
 
 
-def chords(ours: list[float], celery: list[float], **more: Any) -> dict[str, Any]:
-    return case({"durable": Spread.of(ours).document(), "Celery": Spread.of(celery).document()}, **more)
+def chords(ours: list[float], celery: list[float]) -> dict[str, Any]:
+    return case({"durable": Spread.of(ours).document(), "Celery": Spread.of(celery).document()})
 
 
 def run(began: str, processor: str, *names: str, **more: Any) -> dict[str, Any]:
@@ -97,13 +97,6 @@ def test_absolute_figures_are_read_from_a_table_if_the_case_keeps_only_ratios() 
     assert "| The same in plain Celery | 1,000 | 250 | 4.00 |" in summary({"task-etas": etas})["scale"]
 
 
-def test_a_remark_is_a_footnote_to_the_rows_of_its_case() -> None:
-    table = summary({"chords": chords([1.0], [2.0], remark="Of an older version.")})["tasks"]
-    assert "| Chord of 1,000 tasks, seconds† |" in table
-    assert table.endswith("\n\n†Of an older version.")
-    assert table.count("†") == 2
-
-
 def test_one_run_is_described_with_its_machine() -> None:
     assert hardware(run("2026-01-01 10:00", "A", "chords", "sender")) == [
         "The figures come from 1 run of 5 rounds (2026-01-01) on:",
@@ -126,12 +119,6 @@ def test_several_runs_name_each_machine_that_measured_a_case_of_the_page() -> No
         "- A; 8 GB; Linux; ext4",
         "- B; 8 GB; Linux; ext4",
     ]
-
-
-def test_an_earlier_case_without_a_machine_does_not_get_that_of_the_file() -> None:
-    results = run("2026-01-02 10:00", "A", "chords", "sender")
-    results["cases"]["chords"]["began"] = "2026-01-01 10:00"
-    assert hardware(results)[2:] == ["- A; 8 GB; Linux; ext4", "- unrecorded hardware (1 run)"]
 
 
 def test_a_quick_run_is_marked() -> None:
