@@ -2,9 +2,11 @@
 
 import re
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from pymongo import MongoClient
+from pymongo.errors import OperationFailure
 
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import find_mongod
@@ -28,8 +30,13 @@ class Member(EmbeddedMongo):
 
 
 def move(site, tenant, shard):
+    """MongoDB abandons a migration that cannot commit in time, and its balancer would then try again."""
     for name, key in SHARD_KEYS.items():
-        site.database.client.admin.command("moveChunk", f"outbox.{name}", find={key: tenant}, to=shard)
+        command = partial(site.database.client.admin.command, "moveChunk", f"outbox.{name}", find={key: tenant})
+        try:
+            command(to=shard)
+        except OperationFailure:
+            command(to=shard)
 
 
 @pytest.fixture
@@ -93,7 +100,10 @@ def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
 
     beat.kill()
     site.outbox.tenant("z").subscriptions.remove("ordered")  # Its limit spans tenants.
-    site.outbox.append("a", type="order", event_id="last")
+    # Change streams lag on shards. The worker's must report this before the profile starts, as the test's own does.
+    with site.database.trigger_effects.watch([{"$match": {"fullDocument.event_id": "last"}}]) as stream:
+        site.outbox.append("a", type="order", event_id="last")
+        wait_until(stream.try_next, 90, "the change stream")
     site.assert_once(expected := [*early, *expected, "a|last|s", "a|last|ordered"])
     unfinished = {"$or": [{"state": {"$ne": "done"}}, {"key_changed": True}]}
     wait_until(lambda: not site.database.trigger_effects.find_one(unfinished), 90, "the other tenants' last writes")
@@ -110,7 +120,7 @@ def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
 
     assert len(touched(own)) > 8
     assert [one["command"] for one in touched(own) if one.get("planSummary") == "IXSCAN { tenant_id: 1 }"] == []
-    # The change stream lags on shards, so the worker may only now react to the last event of "a", on that one's shard.
+    # The worker may still be following up the last effects of "a", on that one's shard.
     only_for_a = re.compile(r"'tenant_id': ('a'|{'\$in': \['a'\]})")
     assert [one["command"] for one in touched(other) if not only_for_a.search(str(one["command"]))] == []
 
