@@ -19,7 +19,7 @@ _QUICK = "**A quick run is included. Its sizes are smaller than stated, and its 
 def run_of(case: dict[str, Any]) -> str:
     """Describe the run that measured a case of merged results."""
     size = "Quick run (small sizes, not representative)" if case["quick"] else "Full run"
-    machine = [f"  {name}: {value}" for name, value in case["machine"].items()]
+    machine = [f"  {name}: {value}" for name, value in (case["machine"] or {"machine": "not recorded"}).items()]
     return "\n".join([f"{size}, {_counted([case['rounds']], 'round')}, started {case['began']}.", *machine])
 
 
@@ -32,9 +32,11 @@ def hardware(cases: Collection[dict[str, Any]]) -> str:
     rounds = _counted([case["rounds"] for case in cases], "round")
     lines = [f"The figures come from {_counted([len(runs)], 'run')} of {rounds} ({days}) on:", ""]
     # Disk timings and load differ between the runs of one machine, so its latest run describes it.
-    known = [run["machine"] for run in runs.values()]
+    known = [run["machine"] for run in runs.values() if run["machine"]]
     machines = {(one["processor"], one["memory"], one["system"]): one["disk"] for one in known}
     lines += [f"- {'; '.join(machine)}; {disk}" for machine, disk in machines.items()]
+    if unknown := len(runs) - len(known):
+        lines.append(f"- unrecorded hardware ({_counted([unknown], 'run')})")
     if any(case["quick"] for case in cases):
         lines += ["", _QUICK]
     return "\n".join(lines)

@@ -41,8 +41,11 @@ def merged(parts: Sequence[dict[str, Any]], drop: Collection[str] = ()) -> dict[
     whole: dict[str, Any] = {**parts[-1], "contestants": {}, "failures": {}}
     cases: dict[str, Any] = {}
     for part in parts:
-        run = {name: part[name] for name in ("began", "rounds", "quick", "machine")}
-        cases |= {name: run | case for name, case in part["cases"].items()}
+        run = {name: part[name] for name in ("began", "rounds", "quick")}
+        for name, case in part["cases"].items():
+            # A file's machine is that of its last run. A case from an earlier run may have no record of its own.
+            is_last_run = case.get("began", part["began"]) == part["began"]
+            cases[name] = run | {"machine": part["machine"] if is_last_run else None} | case
         for name in ("contestants", "failures"):
             whole[name] |= part.get(name, {})
     whole["cases"] = {case.name: cases[case.name] for case in CASES if case.name in cases and case.name not in drop}

@@ -121,6 +121,12 @@ def test_several_runs_name_each_machine_that_measured_a_case_of_the_page() -> No
     ]
 
 
+def test_an_earlier_case_without_a_machine_does_not_get_that_of_the_file() -> None:
+    results = run("2026-01-02 10:00", "A", "chords", "sender")
+    results["cases"]["chords"]["began"] = "2026-01-01 10:00"
+    assert hardware(results)[2:] == ["- A; 8 GB; Linux; ext4", "- unrecorded hardware (1 run)"]
+
+
 def test_a_quick_run_is_marked() -> None:
     assert "not representative" in hardware(run("2026-01-01 10:00", "A", "chords", quick=True))[-1]
 
