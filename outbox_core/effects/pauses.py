@@ -91,11 +91,10 @@ class Scope:
 def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
     """Return a bot's scope for one tenant, or all if None. An empty id, as from an unset variable, is rejected.
 
-    A task's dotted name is accepted even if it is too long for an id, or not ASCII.
+    A task's name need not be a valid id. One with spaces is rejected, because it is more likely a quoting mistake.
     """
-    name = str(bot_id)
-    if "." in name and all(part.isidentifier() for part in name.split(".")):
-        bot_id = task_bot_id(name)
+    if isinstance(bot_id, str) and bot_id and bot_id.isprintable() and " " not in bot_id:
+        bot_id = task_bot_id(bot_id)
     return Scope(PauseKind.BOT, "" if tenant_id is None else require_id(as_id(tenant_id), "tenant"), bot_id)
 
 

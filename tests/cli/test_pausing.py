@@ -123,6 +123,7 @@ def test_the_line_that_tells_how_far_a_resumption_is_has_an_end(
         (("pause", "tenant", "a|b", "--why", "x"), 2),
         (("pause", "tenant", ACME, "--why", "two\nlines"), 2),
         (("pause", "bot", "", "--why", "x"), 2),
+        (("pause", "bot", "shop.send shop.bill", "--why", "x"), 2),
         (("pause", "subscription", "--tenant", ACME, "none", "--why", "x"), 1),
         (("pause", "consumer", "--tenant", ACME, "cache", "none", "--why", "x"), 1),
         (("pause", "consumer", "--tenant", "acmee", "--why", "x"), 1),

@@ -128,7 +128,7 @@ def test_pausing_one_task_leaves_the_others(app, outbox, echo, work, tenant):
     assert {result.state for result in paused} == {"SUCCESS"}
 
 
-@pytest.mark.parametrize("name", [f"shop.{'long' * 20}", "shop.größe"])
+@pytest.mark.parametrize("name", [f"shop.{'long' * 20}", "shop.größe", "shop:send"])
 def test_a_task_whose_name_is_not_an_id_is_paused_by_its_name(app, outbox, work, name):
     task = app.task(name=name)(lambda: 1)
     outbox.pause_bot(name, **OPERATOR)
