@@ -34,6 +34,7 @@ _logger = logging.getLogger("outbox.dispatcher")
 
 _EVENT_DELAY_S = 0.1
 _RECHECK_S = 0.05
+_BROKER_POLL_S = 0.05
 _IDLE_CHECK_S = 0.25
 
 
@@ -337,7 +338,7 @@ class PoolFeeder:
         """
         now = time.monotonic()
         if now >= self._next_poll_at:
-            self._next_poll_at = now + _RECHECK_S
+            self._next_poll_at = now + _BROKER_POLL_S
             self._polls_to_skip = 2
 
     def cancel_all(self) -> None:

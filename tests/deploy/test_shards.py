@@ -18,6 +18,7 @@ from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.promise("O16")]
 TENANTS = ("a", "m", "z")
+COMMAND_FAILED = 125
 
 
 class Member(EmbeddedMongo):
@@ -35,7 +36,9 @@ def move(site, tenant, shard):
         command = partial(site.database.client.admin.command, "moveChunk", f"outbox.{name}", find={key: tenant})
         try:
             command(to=shard)
-        except OperationFailure:
+        except OperationFailure as error:
+            if error.code != COMMAND_FAILED:
+                raise
             command(to=shard)
 
 
