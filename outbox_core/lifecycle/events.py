@@ -117,7 +117,7 @@ def event_type(name: str) -> EventType:
 
 def instant_text(instant: datetime) -> str:
     """Format a UTC time for event ids: 2026-11-30T15:00:00.000Z."""
-    return f"{instant:%Y-%m-%dT%H:%M:%S}.{instant.microsecond // 1_000:03d}Z"
+    return instant.isoformat(timespec="milliseconds")[:23] + "Z"
 
 
 def superseded(event: LifecycleEvent, deleted_at: datetime | None) -> bool:

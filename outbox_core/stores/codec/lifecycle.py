@@ -108,9 +108,12 @@ def event_of(document: Mapping[str, Any]) -> LifecycleEvent:
     values = LifecycleEventDocument.model_validate(document).model_dump()
     values["prior_status"] = PriorStatus(values["prior_status"])
     event_id = values.pop("event_id")
-    event = LifecycleEvent(**values)
+    return with_matching_id(LifecycleEvent(**values), event_id)
+
+
+def with_matching_id(event: LifecycleEvent, event_id: str) -> LifecycleEvent:
+    """Return the event, or raise ValueError if its stored id is another. Observers deduplicate by that id."""
     if event.event_type not in EVENT_TYPES or event.event_id != event_id:
-        # Observers deduplicate by event_id, so reject one that is forged or belongs to another event.
         raise ValueError("event_id: does not match the event's fields")
     return event
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from datetime import UTC
 from typing import TYPE_CHECKING
 
-from outbox_core.lifecycle.events import EVENT_TYPES, PAYLOAD_VERSION, LifecycleEvent, UnreadableEvent
+from outbox_core.lifecycle.events import EVENT_TYPES, PAYLOAD_VERSION, LifecycleEvent, PriorStatus, UnreadableEvent
 from outbox_core.lifecycle.store import StreamPage
 from outbox_core.stores.codec import lifecycle as codec
 from outbox_core.stores.codec.base import why_invalid
@@ -75,9 +75,19 @@ class PostgresStream:
 
 
 def event_of(row: Row) -> LifecycleEvent:
-    """Decode an event. Raises ValueError if it is malformed."""
-    times = {name: row[name].astimezone(UTC) for name in ("deleted_at", "occurred_at")}
-    return codec.event_of({**row, **times})
+    """Decode an event, or raise ValueError. The columns are typed, so the document model would only cost time."""
+    event = LifecycleEvent(
+        tenant_id=row["tenant_id"],
+        sequence=row["sequence"],
+        event_type=row["event_type"],
+        task_id=row["task_id"],
+        deleted_at=row["deleted_at"].astimezone(UTC),
+        prior_column=row["prior_column"],
+        prior_status=PriorStatus(row["prior_status"]),
+        writer_process_id=row["writer_process_id"],
+        occurred_at=row["occurred_at"].astimezone(UTC),
+    )
+    return codec.with_matching_id(event, row["event_id"])
 
 
 def _entry(row: Row) -> StreamEntry:
