@@ -25,7 +25,7 @@ from outbox_core.runtime import Runtime
 from outbox_core.settings import Settings
 from outbox_core.stores.memory.database import MemoryClock
 from outbox_core.stores.memory.store import MemoryStore
-from outbox_core.telemetry.meters import StoredMeters
+from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 
 if TYPE_CHECKING:

@@ -24,7 +24,6 @@ from outbox_core.tasks import framework
 from outbox_core.tasks.sql_rows import is_sql_session
 from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
 from outbox_core.telemetry.context import Spans
-from outbox_core.telemetry.meters import StoredMeters
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.postgres.store import PostgresStore
     from outbox_core.tasks.running import Tasks
     from outbox_core.tasks.sql_rows import SqlCalls
+    from outbox_core.telemetry.stored_meters import StoredMeters
 
 
 _T = TypeVar("_T")
@@ -334,6 +334,7 @@ class Wiring(OutboxBase):
         from outbox_core.stores.mongo.finding import WorkFinder
         from outbox_core.stores.mongo.retention import EventRetention
         from outbox_core.stores.mongo.store import MongoStore
+        from outbox_core.telemetry.stored_meters import StoredMeters
 
         settings = self._settings
         clock = SystemClock()

@@ -23,7 +23,6 @@ from outbox_core.handlers import import_from_here, load_bots, observers, registr
 from outbox_core.outbox import Outbox
 from outbox_core.settings import load_settings, may_use_django, parse_settings
 from outbox_core.tasks.handler import AppTasks
-from outbox_core.tasks.revoking import extend_control
 from outbox_core.tasks.selection import durable_names, parse_patterns, patterns_of, select_tasks, unused_patterns
 from outbox_core.tasks.sending import extend_sending
 from outbox_core.worker.beat import register_tasks, tick_queue, ticks
@@ -41,8 +40,7 @@ _logger = logging.getLogger("tasks.worker")
 _WORKER = "_OUTBOX_WORKER"
 """The variable that passes a worker's name and time limits to its pool processes, which may be spawned."""
 
-
-_WORKER_MODULES = ("worker.step", "lifecycle.poll", "lifecycle.ticks")
+_WORKER_MODULES = ("worker.step", "tasks.revoking", "lifecycle.poll", "lifecycle.ticks")
 """Imported before a worker starts threads. A process forked during an import in another thread could hang."""
 
 
@@ -169,7 +167,7 @@ class Installation:
         app.outbox = self.outbox
         app.outbox_installation = self
         extend_sending(app)
-        extend_control(app)
+        _extend_control(app)
 
     def without_workers(self, queues: Sequence[str], *, own: bool = False) -> list[str] | None:
         """Return the queues that no worker consumes, also checking the outbox's `own` if asked.
@@ -304,6 +302,16 @@ class Installation:
         """Send what is buffered. A pool process exits without running atexit handlers."""
         self.outbox.flush_spans()
         self.outbox.flush_meters()
+
+
+def _extend_control(app: Any) -> None:
+    """Name the class if possible, so that Celery imports it on first use. The import scans all installed packages."""
+    if app.control_cls == "celery.app.control:Control" and "control" not in vars(app):
+        app.control_cls = "outbox_core.tasks.revoking:DurableControl"
+    else:
+        from outbox_core.tasks.revoking import extend_control
+
+        extend_control(app)
 
 
 def extend_flower() -> None:

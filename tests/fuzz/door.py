@@ -13,7 +13,7 @@ from outbox_core.events.subscribing import add_subscription
 from outbox_core.outbox import Outbox
 from outbox_core.settings import Settings
 from outbox_core.stores.mongo.schema import STEPS
-from outbox_core.telemetry.meters import StoredMeters
+from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 from tests.fuzz.hostile import require_one_clear_line
 from tests.fuzz.profile import tried

@@ -8,7 +8,7 @@ from outbox_core import InvalidInputError, Outbox
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.states import State
 from outbox_core.operations import listing as timeline
-from outbox_core.telemetry.meters import StoredMeters
+from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources
 from tests.harness.examples import claim
 from tests.stores.mongo.test_query_plans import profiled

@@ -11,6 +11,7 @@ from fractions import Fraction
 
 import pytest
 from celery import Celery, Task, bootsteps, chord
+from celery.app.control import Control
 from celery.worker.worker import WorkController
 from click.testing import CliRunner
 from kombu import Exchange, Queue, binding, serialization
@@ -24,6 +25,7 @@ from outbox_core.dev import Supervisor, find_mongod
 from outbox_core.dev.programs import runnable
 from outbox_core.dev.servers import port_is_open
 from outbox_core.settings import Settings
+from outbox_core.tasks.revoking import DurableControl
 from outbox_core.testing import OutboxTest
 from tests.tasks.deployment import free_ports
 
@@ -105,6 +107,21 @@ def test_an_async_task_returns_its_pydantic_model_as_a_dict(app, kit, bind):
     result = app.task(name="double", pydantic=True, bind=bind)(double).delay(order={"total": "1.5"})
     kit.run_to_the_end()
     assert result.get(1) == {"total": "3.0"}
+
+
+class OwnControl(Control):
+    pass
+
+
+@pytest.mark.parametrize("used", [False, True])
+@pytest.mark.parametrize("own", [None, Control, OwnControl])
+def test_the_apps_control_stores_revocations_and_keeps_its_own_class(own, used):
+    app = Celery("shop", broker="memory://", control=own, set_as_current=False)
+    earlier = app.control if used else None
+    install(app)
+    assert app.control.revoke.__func__ is DurableControl.revoke
+    assert isinstance(app.control, own or Control)
+    assert (app.control is earlier) == used
 
 
 def test_install_beside_a_running_worker_raises(plain_app):

@@ -51,7 +51,7 @@ def test_built_in_tasks_that_succeed_and_revoked_tasks_are_not_counted(kit, echo
 
 
 def test_names_and_queues_beyond_the_limit_are_counted_as_other(app, kit, monkeypatch):
-    monkeypatch.setattr("outbox_core.telemetry.meters.MAX_SERIES", 2)
+    monkeypatch.setattr("outbox_core.telemetry.stored_meters.MAX_SERIES", 2)
     tasks = {name: app.task(name=name)(lambda: None) for name in "abcd"}
     for name in "abcda":
         tasks[name].apply_async(queue=f"queue.{name}")

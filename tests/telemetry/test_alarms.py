@@ -11,8 +11,8 @@ import pytest
 
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.telemetry.context import LogThrottle
-from outbox_core.telemetry.meters import StoredMeters
 from outbox_core.telemetry.metrics import ALARM_ACTIVE_FOR
+from outbox_core.telemetry.stored_meters import StoredMeters
 from tests.harness.base import ACME
 from tests.harness.examples import subscription
 from tests.simulation.play import append, drain, drain_whole, rows_of

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from outbox_core.errors import TransientError, UnreachableError
-from outbox_core.telemetry.meters import MAX_ALARMS, MAX_LABELS, REST, Alarm, Count, StoredMeters
+from outbox_core.telemetry.meters import REST, Alarm, Count
 from outbox_core.telemetry.metrics import Overview, first_of
+from outbox_core.telemetry.stored_meters import MAX_ALARMS, MAX_LABELS, StoredMeters
 from tests.harness.surroundings import MovableClock
 from tests.waiting import wait_until
 

@@ -1,0 +1,196 @@
+"""Buffer counters and alarms in memory, and write them to the store from a background thread."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections import defaultdict, deque
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.outcomes import DropReason, bounded
+from outbox_core.effects.states import DONE
+from outbox_core.errors import OutboxError, UnreachableError
+from outbox_core.tasks.states import is_built_in
+from outbox_core.telemetry.context import LogThrottle
+from outbox_core.telemetry.meters import FAILURES_PER_MINUTE, REST, Alarm, Count, Failure, Meters, Raised
+from outbox_core.telemetry.task_runs import MAX_SERIES, By, Runs, Series
+
+if TYPE_CHECKING:
+    from outbox_core.common.system import Clock
+    from outbox_core.effects.model import Effect
+    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.telemetry.metrics import MetricsStore
+    from outbox_core.telemetry.task_runs import Timing
+
+
+FLUSH_S = 10.0
+MAX_LABELS = 100
+"""Maximum distinct labels per counter. Further labels are counted under `REST`."""
+
+MAX_ALARMS = 100
+MAX_SUBJECT_CHARS = 300
+_ALARM_INTERVAL = timedelta(minutes=1)
+_ENDED_BY_TASK = (DropReason.IGNORED.value, DropReason.REPLACED.value)
+_log = logging.getLogger("outbox.meters")
+
+
+class StoredMeters(Meters):
+    """Buffers counters and alarms for the store. Create one per process: its thread does not survive a fork.
+
+    Recording never waits for the store or raises. Counters never overcount, but a kill loses up to FLUSH_S of counts,
+    and a write whose response is lost is not retried. Unsent counts and failed alarm writes are retried at the next
+    flush.
+    """
+
+    def __init__(self, store: MetricsStore, clock: Clock, *, every_s: float | None = FLUSH_S) -> None:
+        """Flush every `every_s` seconds, or only on request if it is None."""
+        self._store = store
+        self._clock = clock
+        self._every_s = every_s
+        self._lock = threading.Lock()
+        self._flushing = threading.Lock()
+        self._counts: dict[tuple[str, str], float] = defaultdict(float)
+        self._labels: dict[str, set[str]] = defaultdict(set)
+        self._alarms: dict[tuple[str, str], Raised] = {}
+        self._done = self._failed = 0
+        self._failures: deque[Failure] = deque(maxlen=FAILURES_PER_MINUTE)
+        self._runs: dict[tuple[str, str], Runs] = defaultdict(Runs)
+        self._series: dict[By, set[str]] = {by: set() for by in By}
+        self._alarm_throttle = LogThrottle(_ALARM_INTERVAL)
+        self._closed = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def count(self, what: Count, by: float = 1, label: str = "") -> None:
+        """Add to a counter's buffer."""
+        with self._lock:
+            labels = self._labels[what.value]
+            if label not in labels:
+                if len(labels) >= MAX_LABELS:
+                    label = REST
+                labels.add(label)
+            self._counts[what.value, label] += by
+            self._ensure_thread()
+
+    def settled(self, effect: Effect, settlement: Settlement, timing: Timing | None = None) -> None:
+        """Count the settlement by edge, and in the recent activity."""
+        edge = settlement.edge
+        self.count(Count.SETTLED, 1, edge.name)
+        failed = edge.remembered and bool(settlement.error)
+        with self._lock:
+            if effect.call is not None and (timing or failed):
+                self._count_run(effect, settlement, timing, failed=failed)
+            if edge is DONE:
+                self._done += 1
+            elif failed:
+                self._failed += 1
+                self._failures.append(Failure(effect.effect_id, effect.bot_id or effect.kind, settlement.error[:200]))
+
+    def _count_run(self, effect: Effect, settlement: Settlement, timing: Timing | None, *, failed: bool) -> None:
+        """Count a task's run. A built-in task counts only if it fails, because it is no work of the application."""
+        if not failed and is_built_in(effect.bot_id):
+            return
+        runs = self._runs.get((effect.bot_id, effect.queue))
+        if runs is None:
+            name = effect.bot_id if is_built_in(effect.bot_id) else self._label(By.NAME, effect.bot_id)
+            runs = self._runs[name, self._label(By.QUEUE, broker_queue(effect.queue))]
+        if failed:
+            runs.errors += 1
+        elif settlement.edge is DONE or settlement.outcome in _ENDED_BY_TASK:
+            runs.succeeded += 1
+        if timing is not None:
+            runs.wait.observe(timing.wait)
+            runs.run.observe(timing.run)
+
+    def _label(self, by: By, key: str) -> str:
+        known = self._series[by]
+        if len(known) < MAX_SERIES:
+            known.add(key)
+        return key if key in known else REST
+
+    def alarm(self, alarm: Alarm, subject: str, text: str) -> None:
+        """Buffer an alarm. Each condition is stored at most once a minute."""
+        subject = bounded(subject)[:MAX_SUBJECT_CHARS]
+        text = bounded(text)
+        if not self._alarm_throttle.is_time(f"{alarm.value}|{subject}", self._clock.monotonic()):
+            return
+        with self._lock:
+            if len(self._alarms) < MAX_ALARMS:
+                self._alarms[alarm.value, subject] = Raised(alarm=alarm.value, subject=subject, text=text)
+            self._ensure_thread()
+
+    def flush(self) -> None:
+        """Write the buffered alarms and counts. Store errors are logged."""
+        with self._flushing:
+            try:
+                self._flush_alarms()
+                self._flush_counts()
+                self._flush_activity()
+                self._flush_runs()
+            except OutboxError as error:
+                _log.info("counts of this process were not stored: %s", error)
+
+    def _flush_alarms(self) -> None:
+        with self._lock:
+            alarms = self._alarms
+            self._alarms = {}
+        try:
+            if alarms:
+                self._store.raised(alarms.values())
+        except OutboxError:
+            with self._lock:
+                self._alarms = alarms | self._alarms
+            raise
+
+    def _flush_counts(self) -> None:
+        with self._lock:
+            counts = self._counts
+            self._counts = defaultdict(float)
+        try:
+            if counts:
+                self._store.add(counts)
+        except UnreachableError:
+            with self._lock:
+                for key, by in counts.items():
+                    self._counts[key] += by
+            raise
+
+    def _flush_activity(self) -> None:
+        with self._lock:
+            done = self._done
+            failed = self._failed
+            failures = list(self._failures)
+            self._done = self._failed = 0
+            self._failures.clear()
+        if done or failed:
+            self._store.add_activity(done, failed, failures)
+
+    def _flush_runs(self) -> None:
+        with self._lock:
+            buffered = self._runs
+            self._runs = defaultdict(Runs)
+        runs: dict[Series, Runs] = defaultdict(Runs)
+        for (name, queue), ended in buffered.items():
+            runs[Series(By.NAME, name)].add(ended)
+            runs[Series(By.QUEUE, queue)].add(ended)
+        if runs:
+            self._store.add_runs(runs)
+
+    def close(self) -> None:
+        """Flush and stop the thread. Later counts are buffered until the next `flush` or `close`."""
+        self._closed.set()
+        self.flush()
+
+    def _ensure_thread(self) -> None:
+        """Start the thread on first use. If the thread limit is reached, the next call retries."""
+        if self._every_s is not None and self._thread is None and not self._closed.is_set():
+            thread = threading.Thread(target=self._run, name="outbox-meters", daemon=True)
+            with contextlib.suppress(RuntimeError):
+                thread.start()
+                self._thread = thread
+
+    def _run(self) -> None:
+        while not self._closed.wait(self._every_s):
+            self.flush()
