@@ -71,7 +71,7 @@ APP ?= install
 chaos: $(READY)
 	@$(BIN)/python -m tests.chaos --app $(APP) --seconds $(SECONDS) $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults $(FAULTS))
 
-# Ratios against peers and the raw limit within one run: over an hour on an idle machine. Peers and
+# Ratios against peers and the raw limit within one run: several hours on an idle machine. Peers and
 # results go to .bench; CASES=throughput,latency selects cases. See docs/benchmarks.md.
 BENCH = $(BIN)/python -m benchmarks $(if $(CASES),--cases $(CASES))
 

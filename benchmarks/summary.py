@@ -153,6 +153,12 @@ _SCALE = (
 _EVENTS = (
     _beside_celery("100 ms bots, 16 processes, events/s", "bots-16", HIGHER),
     _beside_celery("No-op bots, events/s", "events-single", HIGHER),
+    Row(
+        "Append to the bot's start, idle, ms",
+        "latency",
+        _figures("idle/outbox/from_call/median", "idle/celery-redis-always/from_call/median"),
+        LOWER,
+    ),
     Row("Deleting an observed row, ms", "postgres", _cells(0, 1, 2, "delete"), LOWER),
     Row("Observer catching up in batches, events/s", "postgres", _cells(1, 1, 2, "batched"), HIGHER),
 )

@@ -93,8 +93,9 @@ def scope_of_bot(bot_id: str, tenant_id: str | None) -> Scope:
 
     A task's name need not be a valid id. One with spaces is rejected, because it is more likely a quoting mistake.
     """
-    if isinstance(bot_id, str) and bot_id and bot_id.isprintable() and " " not in bot_id:
-        bot_id = task_bot_id(bot_id)
+    name = as_id(bot_id)
+    if isinstance(name, str) and name and name.isprintable() and " " not in name:
+        bot_id = task_bot_id(name)
     return Scope(PauseKind.BOT, "" if tenant_id is None else require_id(as_id(tenant_id), "tenant"), bot_id)
 
 
