@@ -207,6 +207,16 @@ def test_a_step_that_is_not_stored_opens_its_chain(client, celery_app):
     assert re.findall(r'class="outbox-stuck".*?title="(\w+)"', page, re.DOTALL) == ["first"]
 
 
+def test_a_step_that_is_not_due_is_not_called_stuck(client, celery_app):
+    @celery_app.task(name="shop.step", base=DurableTask, shared=False)
+    def step(*_): ...
+
+    chain(step.s().set(task_id="first", countdown=3600), step.s()).delay()
+    page = loaded(client, "/outbox/task?id=first")
+    assert "the rest waits for this" in page
+    assert "stuck here" not in page
+
+
 def test_schedules_come_from_beat_and_from_the_store(client, celery_app, outbox):
     celery_app.conf.beat_schedule = {
         "tick": {"task": "outbox.sweep_tick", "schedule": 5},
