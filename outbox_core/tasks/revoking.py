@@ -40,4 +40,4 @@ def extend_control(app: Any) -> None:
     if not issubclass(own, DurableControl):
         app.control_cls = DurableControl if own is Control else type(own.__name__, (DurableControl, own), {})
     if "control" in vars(app):
-        app.control.__class__ = app.control_cls
+        app.control.__class__ = symbol_by_name(app.control_cls)

@@ -305,7 +305,7 @@ class Installation:
 
 
 def _extend_control(app: Any) -> None:
-    """Name the class if possible, so that Celery imports it on first use. The import scans all installed packages."""
+    """Set the class by name if possible. Celery then imports it, which scans all installed packages, on first use."""
     if app.control_cls == "celery.app.control:Control" and "control" not in vars(app):
         app.control_cls = "outbox_core.tasks.revoking:DurableControl"
     else:

@@ -124,6 +124,16 @@ def test_the_apps_control_stores_revocations_and_keeps_its_own_class(own, used):
     assert (app.control is earlier) == used
 
 
+def test_a_copy_of_the_app_may_use_its_control_before_the_outbox_is_attached(plain_app):
+    """A spawned pool process unpickles the app, and imports its task modules first."""
+    install(plain_app)
+    copy = Celery("shop", broker="memory://", control=plain_app.control_cls, set_as_current=False)
+    earlier = copy.control
+    install(copy)
+    assert copy.control is earlier
+    assert isinstance(earlier, DurableControl)
+
+
 def test_install_beside_a_running_worker_raises(plain_app):
     started, finish = threading.Event(), threading.Event()
     worker = WorkController.__new__(WorkController)
