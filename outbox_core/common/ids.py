@@ -12,6 +12,7 @@ from typing import Any, Protocol, TypeAlias
 from uuid import UUID
 
 from outbox_core.common.limits import MAX_EVENT_ID_CHARS, MAX_ID_CHARS
+from outbox_core.common.user_code import is_loaded_instance
 from outbox_core.errors import InvalidInputError, InvariantError
 
 ID_PATTERN = rf"[A-Za-z0-9._-]{{1,{MAX_ID_CHARS}}}"
@@ -41,8 +42,12 @@ def as_id(value: Any) -> Any:  # noqa: ANN401 - other values are left for valida
         return value
     if isinstance(value, int):
         return str(int(value)) if value.bit_length() <= _INT_BITS else value
-    object_id = any((base.__module__, base.__name__) == ("bson.objectid", "ObjectId") for base in type(value).__mro__)
-    return str(value) if object_id or isinstance(value, UUID) else value
+    return str(value) if is_object_id(value) or isinstance(value, UUID) else value
+
+
+def is_object_id(value: object) -> bool:
+    """Return whether `value` is a bson ObjectId, without importing the driver."""
+    return is_loaded_instance(value, "bson.objectid", "ObjectId")
 
 
 def is_event_id(text: object) -> bool:

@@ -1,4 +1,4 @@
-"""Check the functions that applications pass in, and interpret their exceptions."""
+"""Check the functions and objects that applications pass in, and interpret their exceptions."""
 
 from __future__ import annotations
 
@@ -20,6 +20,11 @@ if TYPE_CHECKING:
 _REMEDY = "do the work before returning, with asyncio.run() for async code"
 
 _FRAMES = 30
+
+
+def is_loaded_instance(value: object, module: str, name: str) -> bool:
+    """Like `isinstance`, for a class of a module that may not have been imported."""
+    return isinstance(value, getattr(sys.modules.get(module), name, ()))
 
 
 def is_async(function: object) -> bool:

@@ -11,10 +11,10 @@ from kombu import serialization
 from kombu.exceptions import ContentDisallowed, EncodeError, SerializerNotInstalled
 from kombu.utils import json as celery_json
 
+from outbox_core.common.ids import is_object_id
 from outbox_core.common.redaction import MAX_ARGUMENT_DEPTH
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.display import ENCODED
-from outbox_core.tasks.sql_sessions import is_loaded_instance
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -27,13 +27,9 @@ _JSON = "application/json"
 _UNSIGNED = frozenset({"json", "pickle", "msgpack", "yaml"})
 
 
-def _is_object_id(value: object) -> bool:
-    return is_loaded_instance(value, "bson.objectid", "ObjectId")
-
-
 class _Encoder(celery_json.JSONEncoder):
     def default(self, o: object) -> Any:
-        if _is_object_id(o):
+        if is_object_id(o):
             return {"__type__": "outbox.objectid", "__value__": str(o)}
         return super().default(o)  # type: ignore[no-untyped-call]
 
@@ -146,7 +142,7 @@ def without_object_ids(value: Any, within: tuple[int, ...] = ()) -> Any:
         return {key: without_object_ids(item, within) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [without_object_ids(item, within) for item in value]
-    return str(value) if _is_object_id(value) else value
+    return str(value) if is_object_id(value) else value
 
 
 def read_headers(text: str) -> dict[str, Any]:

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
-
-def is_loaded_instance(value: object, module: str, name: str) -> bool:
-    """Like `isinstance`, for a class of a module that may not have been imported."""
-    return isinstance(value, getattr(sys.modules.get(module), name, ()))
+from outbox_core.common.user_code import is_loaded_instance
 
 
 def unscoped(session: Any) -> Any:

@@ -13,9 +13,10 @@ import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
+from outbox_core.common.user_code import is_loaded_instance
 from outbox_core.errors import InvalidInputError, UnreachableError
 from outbox_core.stores.postgres.database import summary
-from outbox_core.tasks.sql_sessions import is_loaded_instance, unscoped
+from outbox_core.tasks.sql_sessions import unscoped
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

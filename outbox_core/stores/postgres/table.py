@@ -14,6 +14,7 @@ import psycopg
 from psycopg.rows import dict_row
 
 from outbox_core.boards.model import Card
+from outbox_core.common.user_code import is_loaded_instance
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.errors import (
     AccessDeniedError,
@@ -29,7 +30,7 @@ from outbox_core.lifecycle.events import CARD_DELETED, EVENT_TYPES, PriorStatus,
 from outbox_core.stores.postgres.callers import caller_of
 from outbox_core.stores.postgres.database import quoted, translated
 from outbox_core.stores.postgres.stream import APPEND, event_of
-from outbox_core.tasks.sql_sessions import is_async_sql_session, is_loaded_instance, unscoped
+from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
