@@ -154,7 +154,7 @@ _EVENTS = (
     _beside_celery("100 ms bots, 16 processes, events/s", "bots-16", HIGHER),
     _beside_celery("No-op bots, events/s", "events-single", HIGHER),
     Row(
-        "Append to the bot's start, idle, ms",
+        "From event to bot start, idle workers, ms",
         "latency",
         _figures("idle/outbox/from_call/median", "idle/celery-redis-always/from_call/median"),
         LOWER,
