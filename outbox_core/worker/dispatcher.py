@@ -18,14 +18,13 @@ from outbox_core.errors import OutboxError
 from outbox_core.stores.mongo.finding import Watched
 from outbox_core.worker.claimer import Claimer
 from outbox_core.worker.drainer import Drainer
+from outbox_core.worker.leases import Leases
 from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
 from outbox_core.worker.oversight import Oversight
 from outbox_core.worker.settler import Settler
 from outbox_core.worker.watcher import Watcher
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from outbox_core.effects.job import Job, Result
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.runtime import Runtime
@@ -35,10 +34,6 @@ if TYPE_CHECKING:
 
 
 _log = logging.getLogger("outbox.dispatcher")
-
-_UPKEEP_S = 0.2
-
-_INTERVAL_S = 2.0
 
 
 class Dispatcher:
@@ -65,16 +60,15 @@ class Dispatcher:
             spacing=Spacing(self.claimer.spacing),
         )
         self.drainer = Drainer(store, finder, runtime, pool, self._poll_now, watch=watch, in_pool=drain_in_pool)
-        self.recovery = Recovery(store, finder, runtime, self._poll_now)
+        self.leases = Leases(store, finder, runtime, self.held, pool, self._poll_now)
         self._oversight = Oversight(store.workers, finder, runtime, self.held, pool)
         self._find_blocked = True
         self.loops = [
             self.claimer.loop,
             self._settler.loop,
-            Loop("renewing leases", self._keep),
+            *self.leases.loops,
             self._unblocker,
             self.drainer.loop,
-            self.recovery.loop,
             self._oversight.loop,
             self._effects_watcher.loop,
             self.drainer.watcher.loop,
@@ -85,18 +79,6 @@ class Dispatcher:
         settlement = self._settler.finish(job, result)
         self.claimer.note_finished(self._runtime.clock.monotonic() - job.started_at)
         return settlement
-
-    def _keep(self) -> float:
-        held = self.held
-        if self._pool.is_stopping():
-            held.give_up_waiting()
-            held.mark_shutdown()
-        elif held.give_up_waiting(only_late=True):
-            self._pool.note_released()
-        for job in held.renew():
-            self._pool.cancel(job)
-        held.release()
-        return _UPKEEP_S
 
     def _note_insert(self, inserted: Inserted) -> None:
         if inserted.blocked:
@@ -141,40 +123,3 @@ class Dispatcher:
             _log.warning("the last outcomes could not be stored, so their effects will run again: %s", error)
         self._settler.join_separate_writes(deadline)
         self._oversight.report_stopped()
-
-
-class Recovery:
-    """Reclaims only after this worker has reached MongoDB for a whole renewal interval.
-
-    After an outage, every lease may have expired, and live workers need that long to renew theirs. A worker that has
-    just started cannot know whether there was one.
-    """
-
-    def __init__(self, store: Store, finder: WorkFinder, runtime: Runtime, on_reclaimed: Callable[[], None]) -> None:
-        self._store = store
-        self._finder = finder
-        self._runtime = runtime
-        self._on_reclaimed = on_reclaimed
-        self._reachable_since = 0.0
-        self._reached_at = float("-inf")
-        self.loop = Loop("reclaiming expired leases", self._step)
-
-    def _step(self) -> float:
-        if self._runtime.stopping():
-            return _INTERVAL_S
-        tenant_ids = self._finder.expired_tenants()  # Also shows that MongoDB can be reached.
-        grace_s = self._runtime.limits.renew_interval.total_seconds()
-        now = self._runtime.clock.monotonic()
-        if now - self._reached_at > grace_s:  # A shorter outage cannot have expired a live worker's lease.
-            self._reachable_since = now
-        self._reached_at = now
-        if now - self._reachable_since < grace_s:
-            return min(_INTERVAL_S, grace_s / 4)
-        reclaimed = 0
-        for tenant_id in tenant_ids:
-            if self._runtime.clock.monotonic() - now > grace_s / 2:
-                return 0.0  # Check the connection again before continuing.
-            if count := self._store.tenant(tenant_id).effects.reclaim(except_worker=self._runtime.worker):
-                reclaimed += count
-                self._on_reclaimed()
-        return 0.0 if reclaimed else min(_INTERVAL_S, grace_s / 4)

@@ -467,6 +467,23 @@ _WORKFLOWS = (
     Collection(name="chords", indexes=(_index("related", "related", **_RELATED),)),
 )
 
+_POLLING = (
+    Collection(
+        name="trigger_effects",
+        indexes=(
+            # Workers' polls for due effects and expiring leases. Their cost does not grow with the number of tenants.
+            _index(
+                "due",
+                "state",
+                "queue",
+                "not_before",
+                "tenant_id",
+                partialFilterExpression={"state": {"$in": [state.value for state in LIVE]}},
+            ),
+        ),
+    ),
+)
+
 STEPS = (
     Step(number=1, name="log", collections=_LOG),
     Step(number=2, name="drain", collections=_DRAIN),
@@ -483,6 +500,7 @@ STEPS = (
     Step(number=13, name="results", collections=_RESULTS),
     Step(number=14, name="unique", collections=_UNIQUE),
     Step(number=15, name="operating", collections=(*_OPERATING, *_TASK_STATISTICS, *_WORKFLOWS)),
+    Step(number=16, name="polling", collections=_POLLING),
 )
 
 

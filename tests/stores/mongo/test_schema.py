@@ -170,6 +170,7 @@ def test_the_indexes_of_what_is_busy_hold_nothing_that_is_not(databases: Databas
         "_id_": 32,
         "live": 2,
         "queued": 2,
+        "due": 2,
         **dict.fromkeys(("paused", "blocked", "ordered", "key_held", "key_changed", "by_task_id", "by_unique_key"), 0),
         "related": 0,
         "done_ttl": 20,

@@ -1,8 +1,7 @@
-"""Claiming due effects on MongoDB, and reclaiming those whose leases have expired."""
+"""Claiming due effects on MongoDB."""
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import bson
@@ -10,7 +9,7 @@ import pymongo
 from bson.raw_bson import RawBSONDocument
 from pymongo.read_concern import ReadConcern
 
-from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME, MAX_STOPPED_WORKERS
+from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
 from outbox_core.effects import states
 from outbox_core.effects.model import Claim, Effect
 from outbox_core.effects.order import EPOCH, batchable_ids, candidate_limit, in_run_order, select_candidates
@@ -18,9 +17,9 @@ from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.states import State
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.codec.base import why_invalid
-from outbox_core.stores.codec.effects import EFFECTS, decode_effect
+from outbox_core.stores.codec.effects import decode_effect
 from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update
-from outbox_core.stores.effects import BY_ID, CLAIM_ORDER, ids_of
+from outbox_core.stores.effects import BY_ID, CLAIM_ORDER
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.effects.base import EffectCollections
@@ -38,12 +37,11 @@ _SINGLE_WINDOW = 16
 """A claim of one effect takes the first free one among this many, so that concurrent claims rarely fail."""
 
 _READ_BACK_DELAY = 0.25
-_LOCK_WAIT_S = 0.25
 _LINEARIZABLE = ReadConcern("linearizable")
 
 
 class Claiming(EffectCollections):
-    """Claims and reclaims effects."""
+    """Claims effects."""
 
     def claim_due(
         self,
@@ -193,33 +191,3 @@ class Claiming(EffectCollections):
         for identity, reason in malformed:
             self._dead_letter_malformed([identity], reason, claim_id)
         return effects, len(malformed)
-
-    def reclaim(self, *, except_worker: str = "") -> int:
-        query = self._expired_filter(except_worker)
-        limit = self._limits.claim_batch
-        ids = ids_of(self._find(EFFECTS, query, ["_id"], hint="live", limit=limit, batch_size=limit + 1))
-        if not ids:
-            return 0
-        values = TransitionValues(stopped_workers=self._stopped_workers())
-        with suppress(TransientError), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
-            return self._move(states.RECLAIM, ids, values)
-        # The open transaction of a killed worker can lock one effect for a minute. The others must not wait for it.
-        reclaimed = 0
-        for effect_id in ids:
-            with suppress(TransientError), pymongo.timeout(_LOCK_WAIT_S):
-                reclaimed += self._move(states.RECLAIM, [effect_id], values)
-        return reclaimed
-
-    def _stopped_workers(self) -> tuple[str, ...]:
-        tenants = self._database.get_collection("tenant_slots", codec_options=TOLERANT)
-        with translated():
-            found = tenants.find_one({"_id": self._tenant}, ["stopped_workers"]) or {}
-        workers = found.get("stopped_workers")
-        return tuple(map(str, workers)) if isinstance(workers, list) else ()
-
-    def mark_shutdown(self, worker: str) -> None:
-        earlier = {"$cond": [{"$isArray": "$stopped_workers"}, "$stopped_workers", []]}
-        workers = {"$slice": [{"$concatArrays": [earlier, [{"$literal": worker}]]}, -MAX_STOPPED_WORKERS]}
-        update = [{"$set": {"tenant_id": {"$literal": self._tenant}, "stopped_workers": workers}}]
-        with translated():
-            self._database["tenant_slots"].update_one({"_id": self._tenant}, update, upsert=True)

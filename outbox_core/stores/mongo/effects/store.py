@@ -24,6 +24,7 @@ from outbox_core.stores.mongo.client import TOLERANT, database_of, estimated_now
 from outbox_core.stores.mongo.effects.claiming import Claiming
 from outbox_core.stores.mongo.effects.operations import Operations
 from outbox_core.stores.mongo.effects.ordering import Ordering, task_positions
+from outbox_core.stores.mongo.effects.reclaiming import Reclaiming
 from outbox_core.stores.mongo.effects.settling import Settling
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
 from outbox_core.stores.mongo.inserts import insert_all, insert_in_order, insert_missing
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import NewEffect, NewTask
 
 
-class MongoEffectStore(Claiming, Settling, Ordering, Operations):
+class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
     """An `EffectStore` for one tenant, or an `EffectWriter` for several."""
 
     def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> Enqueued:
