@@ -133,7 +133,7 @@ class MessageTask(Task):
                 return
             service.ticker.receive(name)
             if name == "sweep_tick" and service.dispatcher is not None:
-                service.dispatcher.recovery.loop.wake()
+                service.dispatcher.leases.recovery.loop.wake()
             if tenant_id:
                 service.wake(tenant_id)
 
