@@ -2,8 +2,9 @@
 
 `python -m benchmarks.everyday_app outbox|celery|durable` reads a mode and batches of `Job` from each JSON line, sends
 them, and prints the time at which it began. In the mode `session`, that is the start of the commit. With an
-interval, calls arrive at random with that mean spacing, the same for each system, and their times are recorded. In the
-mode `chord`, a job is the body of a chord with `copies` members.
+interval, calls arrive with that mean spacing, evenly or at the same random times for each system, and their times are
+recorded. In the mode `chord`, a job is the body of a chord with `copies` members. In the mode `event`, `durable`
+appends events as `outbox` does.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
     from pymongo import MongoClient
 
-    from outbox_core import Run
+    from outbox_core import Outbox, Run
 
 BOT = "sleep"
 
@@ -85,11 +86,19 @@ if "OUTBOX_BOTS" in os.environ:
     bot(BOT)(sleep)
 
 
-def send_jobs(system: str, mode: str, jobs: list[Job]) -> None:
-    if system == "outbox":
-        from tasks import outbox  # noqa: PLC0415 - it reads the outbox's settings on import
+def _outbox() -> Outbox:
+    if DURABLE:
+        installed: Outbox = app.outbox
+        return installed
+    from tasks import outbox  # noqa: PLC0415 - it reads the outbox's settings on import
 
-        outbox.append_many(jobs[0].tenant, [{"type": f"job-{job.copies}", "data": job._asdict()} for job in jobs])
+    return outbox
+
+
+def send_jobs(system: str, mode: str, jobs: list[Job]) -> None:
+    if system == "outbox" or (DURABLE and mode == "event"):
+        events = [{"type": f"job-{job.copies}", "data": job._asdict()} for job in jobs]
+        _outbox().append_many(jobs[0].tenant, events)
         return
     if mode == "chord":
         (job,) = jobs
@@ -119,7 +128,7 @@ def _send_in_session(job: Job) -> float:
 def main(send: Callable[[str, str, list[Job]], None] = send_jobs) -> None:
     for line in sys.stdin:
         began = time.time()
-        mode, interval, batches = json.loads(line)
+        mode, interval, evenly, batches = json.loads(line)
         arrivals = random.Random(0)  # noqa: S311 - a repeatable workload
         due = began
         for batch in batches:
@@ -127,7 +136,7 @@ def main(send: Callable[[str, str, list[Job]], None] = send_jobs) -> None:
             if DURABLE and mode == "session":
                 began = _send_in_session(jobs[0])
             elif interval:
-                due += arrivals.expovariate(1 / interval)
+                due += interval if evenly else arrivals.expovariate(1 / interval)
                 time.sleep(max(0, due - time.time()))
                 called = time.time()
                 send(sys.argv[1], mode, jobs)

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import time
+from collections import Counter
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
@@ -22,12 +23,15 @@ from benchmarks.peers.redis_server import AppendOnlyRedis
 from outbox_core.dev import Process, Supervisor
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
     from benchmarks.measuring import MongoObserver
 
 FAN_OUT = 8
+CPU_KINDS = ("sender", "main", "pool", "servers")
+"""The sender, the workers' main processes, their pool processes, and MongoDB with the broker."""
+
 _APP = "benchmarks.everyday_app"
 _TIMEOUT = timedelta(minutes=3)
 
@@ -59,20 +63,22 @@ class Pool:
         argv = [sys.executable, "-m", "celery", "-A", self._app, command, *options]
         self._supervisor.spawn(command, argv, log=self._folder / f"{command}.log", env=self._environment)
 
-    def add_workers(self, *sizes: int, kind: str = "prefork") -> None:
+    def add_workers(self, *sizes: int, kind: str = "prefork", queues: Sequence[str] = ()) -> None:
         """Start one worker for each process count, and wait until all are ready."""
         started = []
         for processes in sizes:
             name = f"worker-{len(self.workers)}"
             log = self._folder / f"{name}.log"
             options = ["-lINFO", f"-c{processes}", f"--pool={kind}", "-n", name]
+            if queues:
+                options += ["-Q", ",".join(queues)]
             argv = [sys.executable, "-m", "celery", "-A", self._app, "worker", *options]
             self.workers.append(self._supervisor.spawn(name, argv, log=log, env=self._environment))
             started.append((self.workers[-1], log))
         for worker, log in started:
             worker.await_ready(partial(_is_ready, log), _TIMEOUT)
 
-    def send(
+    def send(  # noqa: PLR0913 - keyword options
         self,
         count: int,
         seconds: float,
@@ -82,23 +88,32 @@ class Pool:
         bulk: bool = False,
         mode: str = "",
         interval: float = 0,
+        evenly: bool = False,
     ) -> float:
         """Send `count` events one by one or in `bulk`, rotating over the tenants. Return the time of the first call.
 
-        With an `interval`, the calls are that many seconds apart on average, and each has a `called` record.
+        With an `interval`, the calls are that many seconds apart, `evenly` or on average, and each has a `called`
+        record.
         """
         names = tenant_names(tenants)
         jobs = [Job(self.sent + index * copies, seconds, names[index % tenants], copies) for index in range(count)]
         self.sent += {"eta": 0, "chord": count}.get(mode, count * copies)
         batches = [jobs] if bulk else [[job] for job in jobs]
-        print(json.dumps([mode, interval, batches]), file=self._sender.stdin, flush=True)
+        print(json.dumps([mode, interval, evenly, batches]), file=self._sender.stdin, flush=True)
         if self._sender.stdout is None or not (began := self._sender.stdout.readline()):
             raise RuntimeError("the sender exited")
         return float(began)
 
-    def cpu(self) -> list[float]:
-        """Return the CPU seconds used so far by the sender, the workers and the servers."""
-        return [cpu_seconds(pids) for pids in ([self._sender.pid], [one.pid for one in self.workers], self.servers)]
+    def cpu(self) -> dict[str, float]:
+        """Return the CPU seconds used so far by each of `CPU_KINDS`."""
+        pids = [worker.pid for worker in self.workers if worker.poll() is None]
+        main = sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids)
+        used = (cpu_seconds([self._sender.pid]), main, cpu_seconds(pids) - main, cpu_seconds(self.servers))
+        return dict(zip(CPU_KINDS, used, strict=True))
+
+    def commands(self) -> Counter[str]:
+        """Return how often MongoDB has run each command so far. Plain Celery has none."""
+        return self.mongo.counts().commands if self.mongo else Counter()
 
     def processes(self) -> list[psutil.Process]:
         """Return the workers' main processes and all their descendants."""
@@ -122,7 +137,7 @@ class Pool:
 
 
 @contextmanager
-def pool(
+def pool(  # noqa: PLR0913 - keyword options
     system: str,
     folder: Path,
     workers: tuple[int, ...],
@@ -131,6 +146,7 @@ def pool(
     *,
     results: bool = False,
     app: str = _APP,
+    beat: bool = True,
     **limits: str,
 ) -> Iterator[Pool]:
     """Start `outbox`, `durable` or `celery` with default settings. `workers` has each worker's process count."""
@@ -146,6 +162,7 @@ def pool(
             environment, servers = stage.environment, stage.servers
         elif system == "durable":
             stage = stack.enter_context(outbox_stage(folder, bots=_APP, **limits))
+            stage.outbox.subscribe(tenant_names(1)[0], "single", BOT, types=["job-1"], vars={"offset": 0})
             environment, servers = {**stage.environment, "BENCH_DURABLE": "1"}, stage.servers
             environment["BENCH_BROKER_URL"] = environment.pop("OUTBOX_BROKER_URL")
         else:
@@ -160,6 +177,7 @@ def pool(
         started.servers = servers
         if stage is not None:
             started.mongo = stage.observer
+        if stage is not None and beat:
             started.add_program("beat", "-s", str(folder / "schedule"))
         started.add_workers(*workers, kind=kind)
         yield started

@@ -81,6 +81,15 @@ def _beside_celery(label: str, name: str, better: int) -> Row:
     return Row(label, f"dispatcher-{name}", _figures(f"{name}/outbox", f"{name}/celery"), better)
 
 
+def _fleet(label: str, name: str, figure: str, better: int) -> Row:
+    return Row(label, f"fleet-{name}", _figures(f"task/{figure}", f"celery/{figure}"), better)
+
+
+def _alone(label: str, name: str, path: str) -> Row:
+    """Return a row for a table that has only one column of figures."""
+    return Row(label, f"fleet-{name}", _figures(path, path))
+
+
 def _beside_queue(label: str, name: str) -> Row:
     return Row(label, "throughput", _figures("2/outbox/rate", f"2/{name}/rate"), HIGHER)
 
@@ -107,6 +116,31 @@ _TASKS = (
         _figures("first call/outbox", "first call/bare Celery"),
         LOWER,
     ),
+)
+_FLEET = (
+    _fleet("1 worker, tasks/s", "1", "rate", NEITHER),
+    _fleet("4 workers, tasks/s", "4", "rate", NEITHER),
+    _fleet("16 workers, tasks/s", "16", "rate", NEITHER),
+    _fleet("1 worker, CPU ms per task", "1", "cpu", LOWER),
+    _fleet("4 workers, CPU ms per task", "4", "cpu", LOWER),
+    _fleet("16 workers, CPU ms per task", "16", "cpu", LOWER),
+)
+_COMMANDS = (
+    _alone("A task, 1 worker", "1", "task/commands"),
+    _alone("A task, 4 workers", "4", "task/commands"),
+    _alone("A task, 16 workers", "16", "task/commands"),
+    _alone("A task with `concurrency=8`, 1 worker", "1", "limited/commands"),
+    _alone("A task with `concurrency=8`, 16 workers", "16", "limited/commands"),
+    _alone("An event and its bot, 1 worker", "1", "bot/commands"),
+    _alone("An event and its bot, 16 workers", "16", "bot/commands"),
+    _alone("A lone event and its bot, 1 worker", "event", "install/commands"),
+    _alone("Each of 8 idle workers, per second", "idle", "idle/commands"),
+    _alone("The same with future tasks in 20 queues", "queues", "idle/commands"),
+)
+_STARTS = (
+    _alone("All processes are idle", "start", "idle"),
+    _alone("All but one have been busy for three seconds", "start", "busy"),
+    _alone("The last of eight slow tasks, in the slowest of three bursts", "start", "burst"),
 )
 _LOSSES = (
     Row("Lost", "task-losses", _counts("durable/lost", "celery/lost"), LOWER),
@@ -153,8 +187,9 @@ _SCALE = (
 _EVENTS = (
     _beside_celery("100 ms bots, 16 processes, events/s", "bots-16", HIGHER),
     _beside_celery("No-op bots, events/s", "events-single", HIGHER),
+    _beside_celery("Event to bot start, 8 idle processes, ms", "start-event", LOWER),
     Row(
-        "From event to bot start, idle workers, ms",
+        "The same on the ready-made app, 2 idle processes, ms",
         "latency",
         _figures("idle/outbox/from_call/median", "idle/celery-redis-always/from_call/median"),
         LOWER,
@@ -165,6 +200,9 @@ _EVENTS = (
 
 TABLES = {
     "tasks": (("Workload", _OURS, "Celery", "Ratio"), _TASKS),
+    "fleet": (("30 tasks/s offered", _OURS, "Celery", "Ratio"), _FLEET),
+    "commands": (("Work", "MongoDB commands"), _COMMANDS),
+    "starts": (("4 workers of 2 processes", "Call to start, ms"), _STARTS),
     "losses": (("Tasks", _OURS, "Celery"), _LOSSES),
     "sql": (("Workload", _OURS, _DJANGO, "Ratio"), _SQL),
     "steps": (("Workflows/s", _OURS, "DBOS", "Ratio"), _STEPS),

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from benchmarks.bench import Table
-from benchmarks.figures import number
+from benchmarks.figures import number, ratios
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,13 +66,52 @@ def _everyday(workload: str) -> Callable[[dict[str, Any]], float]:
     return _figure("everyday", workload, "ratio", "median")
 
 
+def _fleet(case: str, *path: str) -> Callable[[dict[str, Any]], float]:
+    return _figure(f"fleet-{case}", *path, "median")
+
+
+def _added_commands(kind: str) -> Callable[[dict[str, Any]], float]:
+    return lambda cases: _fleet("16", kind, "commands")(cases) - _fleet("1", kind, "commands")(cases)
+
+
+def _event_to_start(cases: dict[str, Any]) -> float:
+    idle = cases["latency"]["figures"]["idle"]
+    return ratios(*(idle[name]["from_call"]["median"]["values"] for name in ("outbox", "celery-redis-always"))).median
+
+
+TASK_COMMANDS, ADDED_COMMANDS, EVENT_COMMANDS, IDLE_COMMANDS = 7, 4, 12, 3
+"""The most MongoDB commands for a task, added to a job by 16 workers, for a lone event, and for an idle second."""
+
 TARGETS = (
+    Target("commands per task, 1 worker", None, TASK_COMMANDS, _fleet("1", "task", "commands")),
+    Target("commands per task, 4 workers", None, TASK_COMMANDS, _fleet("4", "task", "commands")),
+    Target("commands per task, 16 workers", None, TASK_COMMANDS, _fleet("16", "task", "commands")),
+    Target("tasks/s of 30 offered, 1 worker", 27, None, _fleet("1", "task", "rate")),
+    Target("tasks/s of 30 offered, 4 workers", 27, None, _fleet("4", "task", "rate")),
+    Target("tasks/s of 30 offered, 16 workers", 27, None, _fleet("16", "task", "rate")),
+    Target("more commands per bot run, 16 workers vs 1", None, ADDED_COMMANDS, _added_commands("bot")),
+    Target("more commands per limited task, 16 workers vs 1", None, ADDED_COMMANDS, _added_commands("limited")),
+    Target("commands per lone event", None, EVENT_COMMANDS, _fleet("event", "install", "commands")),
+    Target("commands per lone event, ready-made app", None, EVENT_COMMANDS, _fleet("event", "ready-made", "commands")),
+    Target("commands/s per idle worker, 1 queue", None, IDLE_COMMANDS, _fleet("idle", "idle", "commands")),
+    Target("commands/s per idle worker, 20 queues", None, IDLE_COMMANDS, _fleet("queues", "idle", "commands")),
+    Target("ms until the last of a burst of 8 tasks starts", None, 500, _fleet("start", "burst")),
+    Target("call to start, 7 of 8 processes busy vs idle", None, 2, _fleet("start", "ratio")),
+    Target("total CPU per task, 1 worker, against Celery", None, 1.8, _fleet("1", "cpu_ratio")),
+    Target("total CPU per task, 16 workers, against Celery", None, 3, _fleet("16", "cpu_ratio")),
     Target("100 ms tasks, 32 processes, against Celery", 0.9, None, _row("tasks-32")),
     Target("100 ms tasks, 4 workers of 8, against Celery", 0.9, None, _row("tasks-4x8")),
     Target("no-op tasks one by one, against Celery", 1, None, _row("tasks-single")),
     Target("no-op tasks over 500 tenants, against Celery", 1, None, _row("tasks-tenants")),
-    Target("no-op tasks in a batch, against Celery", 3.3, None, _row("tasks-batch")),
-    Target("call to start, idle, against Celery", None, 2.5, _row("start-idle")),
+    Target(
+        "worker CPU per task of a backlog, against Celery",
+        None,
+        0.5,
+        _figure("dispatcher-tasks-batch", "tasks-batch", "worker_cpu_ratio"),
+    ),
+    Target("call to start, idle, against Celery", None, 2.2, _row("start-idle")),
+    Target("event to bot start, idle, against Celery", None, 3.5, _row("start-event")),
+    Target("event to bot start, idle, ready-made app, against Celery", None, 3.5, _event_to_start),
     Target("call to start at 60 tasks/s, against Celery", None, 3.5, _row("start-loaded")),
     Target("worker memory (PSS), 16 processes, against Celery", None, 1.25, _row("memory")),
     Target("100 ms bots, 16 processes, against Celery", 0.8, None, _row("bots-16")),
@@ -117,15 +156,7 @@ TARGETS = (
     Target("bulk throughput against PgQueuer, batched", 1.25, None, _against("pgqueuer")),
     Target("bulk throughput against graphile-worker, batching on", 1, None, _against("graphile-worker")),
     Target("bulk throughput against the raw limit", 0.7, None, _figure("throughput", "2", "raw", "ratio", "median")),
-    Target(
-        "lone effect, commit to bot start: relative to Celery's publish to start, median",
-        None,
-        2.5,
-        _figure("latency", "idle", "ratio", "median"),
-    ),
-    Target("the same, p99", None, 3, _figure("latency", "idle", "ratio", "p99")),
     Target("commands per effect, full batches", None, 0.05, _figure("commands", "full", "total")),
-    Target("commands per effect, lone", None, 12, _figure("commands", "lone", "total")),
     Target("drain and claim, 3,000,000 done effects vs none", None, 1.1, _figure("history", "ratio", "median")),
     Target("commands per tick, 100,000 idle tenants vs none", None, 1, _figure("ticks", "ratio")),
     Target("Jain index of the fairness case", 0.95, None, _figure("fairness", "jain", "median")),

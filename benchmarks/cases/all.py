@@ -11,6 +11,7 @@ from benchmarks.cases import (
     durable,
     everyday,
     fairness,
+    fleet,
     flow,
     history,
     latency,
@@ -27,6 +28,7 @@ from benchmarks.cases import (
 
 CASES = (
     *dispatcher.CASES,
+    *fleet.CASES,
     *durable.CASES,
     *sql.CASES,
     *chords.CASES,

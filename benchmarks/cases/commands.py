@@ -1,4 +1,4 @@
-"""How many MongoDB commands an effect costs, from its append to its settlement.
+"""How many MongoDB commands an effect of a bulk append costs, from its append to its settlement.
 
 A worker of one process and no beat. An idle worker also sends commands, so their rate is measured first and subtracted.
 The counts are therefore estimates.
@@ -17,7 +17,6 @@ from benchmarks.rounds import Running, Tally
 if TYPE_CHECKING:
     from benchmarks.bench import Bench
 
-LONE = 20
 PAUSE_S = 0.25
 IDLE_S = 10
 
@@ -31,37 +30,26 @@ def run(bench: Bench) -> Outcome:
             return counted(one, deployment, bench.size(10_000, 2_000))
 
 
-def counted(one: Running, deployment: OutboxDeployment, full: int, times: int = LONE) -> Outcome:
-    """Return what a lone effect costs, looked at so many times, and one of many."""
-    one.enqueue(1)
-    one.await_done()
-    time.sleep(PAUSE_S)
+def counted(one: Running, deployment: OutboxDeployment, jobs: int) -> Outcome:
+    """Return the commands for each of so many effects, beyond those of the idle worker."""
+    _run(one, 1)
     idle = deployment.mongo.rates(IDLE_S)
-    lone = _per_job(one, deployment, idle, [1] * times)
-    each = _per_job(one, deployment, idle, [full])
-    totals = sum(lone.values()), sum(each.values())
-    figures = {
-        "lone": {"total": totals[0], "by_name": lone},
-        "full": {"total": totals[1], "by_name": each, "jobs": full},
-    }
-    names = sorted({*lone, *each}, key=lambda name: -lone.get(name, 0))
-    rows = [[name, number(lone.get(name, 0)), number(each.get(name, 0) * 200)] for name in names]
-    rows.append(["all", number(totals[0]), number(totals[1] * 200)])
-    columns = ("command", "a lone effect", f"200 effects of {full:,} appended in bulk")
-    return Outcome(figures, [Table("MongoDB commands, from append to done", columns, rows)])
-
-
-def _per_job(one: Running, deployment: OutboxDeployment, idle: dict[str, float], sizes: list[int]) -> dict[str, float]:
-    """Run groups of jobs one after another, and return the commands per job beyond the `idle` rates."""
     before = deployment.mongo.counts()
     began = time.monotonic()
-    for jobs in sizes:
-        one.enqueue(jobs)
-        one.await_done()
-        time.sleep(PAUSE_S)
+    _run(one, jobs)
     sent = deployment.mongo.counts().since(before).commands
     seconds = time.monotonic() - began
-    return {name: max(0, count - idle.get(name, 0) * seconds) / sum(sizes) for name, count in sent.items()}
+    each = {name: max(0, count - idle.get(name, 0) * seconds) / jobs for name, count in sent.most_common()}
+    total = sum(each.values())
+    rows = [[name, number(200 * count)] for name, count in (*each.items(), ("all", total))]
+    table = Table("MongoDB commands, from append to done", ("command", f"200 effects of {jobs:,} in bulk"), rows)
+    return Outcome({"full": {"total": total, "by_name": each, "jobs": jobs}}, [table])
+
+
+def _run(one: Running, jobs: int) -> None:
+    one.enqueue(jobs)
+    one.await_done()
+    time.sleep(PAUSE_S)
 
 
 CASES = (Case("commands", "MongoDB commands per effect", run),)

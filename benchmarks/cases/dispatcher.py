@@ -2,7 +2,7 @@
 
 A durable task is the same function in an app that called `install`. A round of tasks has 2,000 calls, and a batch has
 10,000, which Celery sends one by one. Call to start is the median over calls at random intervals. Memory is the summed
-PSS of the worker's processes after a backlog.
+PSS of the worker's processes after a backlog. Bots run on the ready-made app, except in `start-event`.
 
 Each row is a case named `dispatcher-<row>`, and the group `dispatcher` selects them all.
 """
@@ -10,19 +10,14 @@ Each row is a case named `dispatcher-<row>`, and the group `dispatcher` selects 
 from __future__ import annotations
 
 import statistics
-import time
 from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-import psutil
-
 from benchmarks.bench import Case, Outcome, Table
 from benchmarks.cases.durable import BATCH, BULK
 from benchmarks.cases.everyday import Workload, compare_all, rate
-from benchmarks.everyday_pool import pool
-from benchmarks.figures import number
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -31,7 +26,6 @@ if TYPE_CHECKING:
     from benchmarks.everyday_pool import Pool
 
 GROUP = "dispatcher"
-IDLE_WORKERS = 16
 QUICK_DIVISOR = 4
 """A quick run sends this many times fewer jobs."""
 
@@ -65,6 +59,14 @@ TASKS = (
     Workload("tasks-tenants", "no-op tasks, 500 tenants, 2 processes: jobs/s", (2,), rate, jobs=2_000, tenants=500),
     replace(BATCH, name="tasks-batch"),
     Workload("start-idle", "call to start, 8 idle processes: ms", (8,), call_to_start_ms, jobs=40, interval=0.23),
+    Workload(
+        "start-event",
+        "event to bot start, 8 idle processes: ms",
+        (8,),
+        partial(call_to_start_ms, mode="event"),
+        jobs=40,
+        interval=0.23,
+    ),
     Workload(
         "start-loaded",
         "call to start, 60 tasks/s of 50 ms, 8 processes: ms",
@@ -100,36 +102,6 @@ def gevent(bench: Bench) -> Outcome:
     return compare_all(bench, "durable", [GEVENT], _TABLE)
 
 
-def idle_workers(bench: Bench) -> Outcome:
-    """Count MongoDB's commands and connections for idle workers of one process each, with beat running."""
-    seconds = bench.size(20, 5)
-    with bench.folder("idle") as folder, pool("durable", folder, (1,) * IDLE_WORKERS) as system:
-        if system.mongo is None:
-            raise RuntimeError("the deployment has no MongoDB")
-        system.send(4 * IDLE_WORKERS, 0.1)
-        system.wait()
-        time.sleep(bench.size(5, 1))
-        before = system.cpu()
-        rates = system.mongo.rates(seconds)
-        _, workers, servers = ((now - then) / seconds for now, then in zip(system.cpu(), before, strict=True))
-        connections = _connections(system)
-    commands = sum(rates.values())
-    figures = {"commands": commands, "by_name": rates, "connections": connections}
-    figures |= {"worker_cpu": workers, "server_cpu": servers}
-    columns = ("MongoDB commands/s", "MongoDB connections", "% of a core: workers", "servers")
-    row = [number(commands), str(connections), number(100 * workers, 2), number(100 * servers, 2)]
-    note = "Commands/s by name: " + ", ".join(f"{name} {number(each)}" for name, each in rates.items())
-    return Outcome(figures, [Table(f"{IDLE_WORKERS} idle workers of one process", columns, [row], note)])
-
-
-def _connections(system: Pool) -> int:
-    """Return the number of the workers' connections to MongoDB."""
-    mongod = psutil.Process(system.servers[0])
-    ports = {one.laddr.port for one in mongod.net_connections("tcp") if one.status == psutil.CONN_LISTEN}
-    opened = (one for process in system.processes() for one in process.net_connections("tcp"))
-    return len({one.laddr for one in opened if one.status == psutil.CONN_ESTABLISHED and one.raddr.port in ports})
-
-
 def _case(name: str, run: Callable[[Bench], Outcome]) -> Case:
     return Case(f"{GROUP}-{name}", "The dispatcher", run, GROUP)
 
@@ -138,5 +110,4 @@ CASES = (
     *(_case(workload.name, partial(_compare, "durable", workload)) for workload in TASKS),
     *(_case(workload.name, partial(_compare, "outbox", workload)) for workload in BOTS),
     _case("gevent", gevent),
-    _case("idle-workers", idle_workers),
 )

@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from benchmarks.bench import Case, Outcome, Table, interleaved
-from benchmarks.everyday_pool import FAN_OUT, pool
+from benchmarks.everyday_pool import CPU_KINDS, FAN_OUT, pool
 from benchmarks.figures import Spread, number, ratios
 
 if TYPE_CHECKING:
@@ -94,18 +94,21 @@ def compare_all(bench: Bench, ours: str, workloads: Sequence[Workload], title: s
         figures[workload.name] = {name: spread.document() for name, spread in spreads.items()}
         rows.append([workload.title, *(spread.text() for spread in spreads.values())])
         if workload.measure is rate:
-            per_job = (number(1_000 * seconds / bench.rounds / workload.jobs, 2) for seconds in cpu)
-            cpu_rows.append([workload.title.partition(":")[0], *per_job])
+            for name, used in cpu.items():
+                per_job = (number(1_000 * seconds / bench.rounds / workload.jobs, 2) for seconds in used.values())
+                cpu_rows.append([workload.title.partition(":")[0], name, *per_job])
+            workers = {name: used["main"] + used["pool"] for name, used in cpu.items()}
+            figures[workload.name]["worker_cpu_ratio"] = workers["outbox"] / workers["celery"]
     if "busy" in figures:
         figures["busy-to-idle"] = ratios(*(figures[name]["outbox"]["values"] for name in ("busy", "idle"))).document()
-    cpu_columns = ("workload", "outbox: sender", "workers", "servers", "Celery: sender", "workers", "broker")
+    cpu_columns = ("workload", "system", *CPU_KINDS)
     tables = [Table(title, ("workload", "outbox", "Celery", "ratio"), rows)]
     if cpu_rows:
-        tables.append(Table("CPU milliseconds per job", cpu_columns, cpu_rows))
+        tables.append(Table("CPU milliseconds per job, by process", cpu_columns, cpu_rows))
     return Outcome(figures, tables)
 
 
-def _compare(bench: Bench, ours: str, workload: Workload) -> tuple[dict[str, list[float]], list[float]]:
+def _compare(bench: Bench, ours: str, workload: Workload) -> tuple[dict[str, list[float]], dict[str, dict[str, float]]]:
     """Return each system's measurements, and the CPU seconds that they took."""
     with (
         bench.folder("outbox") as outbox_folder,
@@ -118,10 +121,12 @@ def _compare(bench: Bench, ours: str, workload: Workload) -> tuple[dict[str, lis
         for system in systems.values():
             system.send(warm_up, workload.seconds, tenants=workload.tenants)
             system.wait()
-        before = outbox.cpu() + celery.cpu()
+        before = {name: system.cpu() for name, system in systems.items()}
         steps = [(name, partial(workload.measure, system, workload)) for name, system in systems.items()]
         found = interleaved(bench, steps)
-        cpu = [now - then for now, then in zip(outbox.cpu() + celery.cpu(), before, strict=True)]
+        cpu = {}
+        for name, system in systems.items():
+            cpu[name] = {kind: seconds - before[name][kind] for kind, seconds in system.cpu().items()}
         for name, system in systems.items():
             system.wait()
             if len(system.records("finished")) != system.sent:

@@ -149,9 +149,9 @@ def statistics(bench: Bench) -> Outcome:
 
 def _batch(system: Pool, workload: Workload) -> tuple[float, float]:
     """Return the jobs per second, and the CPU milliseconds per job of the sender, the worker and the servers."""
-    before = sum(system.cpu())
+    before = sum(system.cpu().values())
     jobs_per_second = rate(system, workload)
-    return jobs_per_second, 1_000 * (sum(system.cpu()) - before) / workload.jobs
+    return jobs_per_second, 1_000 * (sum(system.cpu().values()) - before) / workload.jobs
 
 
 def _has_statistics(system: Pool) -> bool:

@@ -22,11 +22,11 @@ def _own_bots(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
-def test_an_effect_appended_in_bulk_costs_less_than_one_command_and_a_lone_one_more(tmp_path: Path) -> None:
+def test_an_effect_appended_in_bulk_costs_less_than_one_command(tmp_path: Path) -> None:
     untimed = {"claim_ahead": "1s", "settle_interval": "1s"}  # Otherwise batch sizes depend on the machine.
     contestant = OutboxContestant(name="outbox", beat=False, limits=untimed)
     with contestant.deploy(tmp_path, tmp_path, processes=1) as deployment:
         one = Running("outbox", deployment, tmp_path, Tally(tmp_path / "ledger"))
-        figures = counted(one, deployment, 1_000, times=5).figures
+        figures = counted(one, deployment, 1_000).figures
         assert one.check() == ""
-    assert 0 < figures["full"]["total"] < 1 < figures["lone"]["total"], figures
+    assert 0 < figures["full"]["total"] < 1, figures

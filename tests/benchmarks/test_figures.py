@@ -34,7 +34,8 @@ def cases(ours: float = 3_000.0) -> dict[str, Any]:
     table = {"title": "At two", "columns": ["who", "jobs/s"], "rows": [["a|b", "1"], ["c", "failed: two\nlines"]]}
     return {
         "throughput": {"title": "Throughput", "figures": {"2": at_two}, "tables": [{**table, "note": "A note."}]},
-        "commands": {"title": "Commands", "figures": {"lone": {"total": 12}, "full": {"total": 0.06}}, "tables": []},
+        "commands": {"title": "Commands", "figures": {"full": {"total": 0.06}}, "tables": []},
+        "fleet-event": {"title": "Many workers", "figures": {"install": {"commands": spread(12)}}, "tables": []},
         "ticks": {"title": "Ticks", "failed": "RuntimeError: nobody answers", "figures": {}, "tables": []},
     }
 
@@ -92,9 +93,17 @@ def test_each_target_is_met_not_met_or_not_measured() -> None:
     # Against the faster of the two variants.
     assert found["bulk throughput against dramatiq"] == (6.0, True)
     assert found["bulk throughput against the raw limit"] == (0.75, True)
-    assert found["commands per effect, lone"] == (12.0, True)
+    assert found["commands per lone event"] == (12.0, True)
     assert found["commands per effect, full batches"] == (0.06, False)
     assert found["bulk throughput against Agenda"] == (None, None)
+
+
+def test_the_commands_that_workers_add_are_judged_only_if_both_fleets_were_measured() -> None:
+    what = "more commands per bot run, 16 workers vs 1"
+    one = {"fleet-1": {"figures": {"bot": {"commands": spread(9)}}}}
+    many = {"fleet-16": {"figures": {"bot": {"commands": spread(14)}}}}
+    assert {"what": what, "goal": "at most 4", "value": 5, "met": False} in judged(one | many)
+    assert {"what": what, "goal": "at most 4", "value": None, "met": None} in judged(many)
 
 
 def test_the_later_part_of_a_run_replaces_the_cases_that_it_has() -> None:
@@ -107,14 +116,15 @@ def test_the_later_part_of_a_run_replaces_the_cases_that_it_has() -> None:
 
 def dispatcher_row(name: str) -> dict[str, Any]:
     table = {"title": "Ratios", "columns": ["workload"], "rows": [[name]], "note": ""}
-    return {"title": "The dispatcher", "figures": {name: {"ratio": spread(1.0)}}, "tables": [table]}
+    figures = {name: {"ratio": spread(1.0), "worker_cpu_ratio": 1.0}}
+    return {"title": "The dispatcher", "figures": figures, "tables": [table]}
 
 
 def test_merging_leaves_out_removed_cases_dropped_cases_and_unused_contestants() -> None:
     published = results(cases={**cases(), "removed": dispatcher_row("removed")})
     published["contestants"]["retired"] = {}
     whole = merged([published], drop=["commands"])
-    assert list(whole["cases"]) == ["throughput", "ticks"]
+    assert list(whole["cases"]) == ["fleet-event", "throughput", "ticks"]
     assert list(whole["contestants"]) == ["outbox"]
 
 
@@ -128,13 +138,13 @@ def test_a_group_is_one_table_and_earlier_cases_name_their_own_run() -> None:
     assert complete(whole) == text
 
 
-def test_every_dispatcher_row_has_a_target_except_the_two_that_are_only_reported() -> None:
+def test_every_dispatcher_row_has_a_target_except_the_one_that_is_only_reported() -> None:
     without = []
     for case in dispatcher.CASES:
         targets = judged({case.name: dispatcher_row(case.name.removeprefix("dispatcher-"))})
         if all(target["value"] is None for target in targets):
             without.append(case.name)
-    assert without == ["dispatcher-gevent", "dispatcher-idle-workers"]
+    assert without == ["dispatcher-gevent"]
 
 
 def test_the_complete_report_shows_what_was_measured_what_failed_and_the_targets() -> None:
@@ -143,7 +153,7 @@ def test_the_complete_report_shows_what_was_measured_what_failed_and_the_targets
     assert "The case ticks failed: RuntimeError: nobody answers" in text
     assert "outbox version: 1 durability: majority batching: 200" in text
     assert "agenda dropped out: no Node here" in text
-    assert "commands per effect, lone at most 12 12.0 met" in text
+    assert "commands per lone event at most 12 12.0 met" in text
     assert "commands per effect, full batches at most 0.05 0.0600 not met" in text
 
 
