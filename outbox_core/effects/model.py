@@ -175,13 +175,22 @@ def key_of(kind: str, tenant_id: str, event_id: str, sub_id: str) -> str | None:
             return None
 
 
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """The claim under which a new effect is stored, and the end of its lease in server time."""
+
+    claim_id: str
+    worker: str
+    until: datetime
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewEffect:
     """An effect to be materialized.
 
     A launch has a `sub_id` and a `bot_id`; a projection has neither. A dead event has an error and is created failed.
     With `paused`, it waits to be resumed. `again` means that it may have existed and run before, so its first claim
-    checks for a finished run. `not_before` is the end of its subscription's delay.
+    checks for a finished run. `not_before` is the end of its subscription's delay. With `holder`, it is claimed.
     """
 
     tenant_id: str
@@ -199,6 +208,7 @@ class NewEffect:
     again: bool = False
     placement: Placement | None = None
     not_before: datetime | None = None
+    holder: Holder | None = None
     effect_id: str = field(init=False)
     """A deterministic key, so draining an event twice creates one effect."""
 
@@ -215,7 +225,7 @@ class NewEffect:
             return states.BORN_BLOCKED
         if self.paused:
             return states.BORN_PAUSED
-        return states.MATERIALIZE
+        return states.BORN_CLAIMED if self.holder else states.MATERIALIZE
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -257,7 +267,7 @@ class Effect:
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """A claim of `rows` that a limit allowed at server time `at`."""
+    """A claim of `rows` that were chosen at server time `at`, by a limit or because they were announced."""
 
     claim_id: str
     rows: Sequence[Mapping[str, Any]]

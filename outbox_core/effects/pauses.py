@@ -7,6 +7,7 @@ bot are created and wait. A paused consumer keeps its cursor.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Protocol
 
@@ -15,7 +16,7 @@ from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
-    from datetime import datetime, timedelta
+    from datetime import datetime
 
     from outbox_core.effects.dead_letters import OperatorRequest
 
@@ -35,6 +36,9 @@ AUDIT_RESUMED = "pause:resumed"
 
 NOT_RECORDED = "(not recorded)"
 """Placeholder for the operator and reason of a consumer pause that did not record them."""
+
+PAUSE_COPY_AGE = timedelta(milliseconds=1_250)
+"""How long a worker may claim on the pauses that its last poll read."""
 
 ALL_TENANTS = "*"
 """The audit tenant for a bot paused across all tenants. It is not a valid tenant id."""

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, TypeVar
 from outbox_core.common.ids import is_id
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.pauses import PauseKind, holds
-from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError
+from outbox_core.effects.pauses import PAUSE_COPY_AGE, PauseKind, holds
+from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, OutboxError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -44,11 +44,22 @@ def pause_work(store: Store, runtime: Runtime, scope: Scope, request: OperatorRe
     Events are still appended and effects keep their order. A running slice or drain continues for about a second, and a
     running bot finishes. Raises SubscriptionNotFoundError, ConsumerNotFoundError, ConsumerRetiredError, or
     TransientError if the store is unavailable for GAP_GRACE.
+
+    Workers keep a copy of the pauses. If any is running, this returns only after those copies have expired.
     """
     changed = _with_retries(runtime, runtime.limits.gap_grace, lambda: _set_paused(store, scope, request, paused=True))
     if changed:
         _log.warning("%s is paused by %s: %s", scope, request.by, request.why)
+    if changed and scope.kind is not PauseKind.CONSUMER and _may_have_workers(store):
+        runtime.clock.sleep(PAUSE_COPY_AGE.total_seconds())
     return changed
+
+
+def _may_have_workers(store: Store) -> bool:
+    try:
+        return any(worker.alive for worker in store.workers.all())
+    except OutboxError:
+        return True
 
 
 def _set_paused(store: Store, scope: Scope, request: OperatorRequest, *, paused: bool) -> bool:

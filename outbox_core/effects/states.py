@@ -113,6 +113,7 @@ _BLOCKED = (State.BLOCKED,)
 
 # fmt: off
 MATERIALIZE = Edge(name="materialize", sources=(), target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="E12")  # noqa: E501
+BORN_CLAIMED = Edge(name="born_claimed", sources=(), target=State.CLAIMED, fence=Fence.MINT, attempts=Attempts.RESET, not_before=NotBefore.LEASE, promise="E12")  # noqa: E501
 BORN_PAUSED = Edge(name="born_paused", sources=(), target=State.PAUSED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="O09")  # noqa: E501
 BORN_DEAD = Edge(name="born_dead", sources=(), target=State.FAILED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="E08")  # noqa: E501
 CLAIM = Edge(name="claim", sources=_PENDING, guard=Guard.DUE, target=State.CLAIMED, fence=Fence.MINT, not_before=NotBefore.LEASE, due_at=Flag.SET, promise="E25")  # noqa: E501

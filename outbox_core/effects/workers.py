@@ -1,4 +1,4 @@
-"""What workers record about themselves. Only operators and alarms read it; no claim depends on it."""
+"""What workers record about themselves, for operators and for dividing new work. No claim depends on it."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ if TYPE_CHECKING:
 
 RECORD_INTERVAL = timedelta(seconds=10)
 SILENT_AFTER = 3 * RECORD_INTERVAL
+MEMBER_FOR = 1.5 * RECORD_INTERVAL
+"""How long other workers leave a share of the new work to a worker after its last report."""
+
 WORKER_TTL = timedelta(days=1)
 
 
@@ -19,7 +22,8 @@ class WorkerReport:
     """A worker's description of itself. `name` is Celery's node name, and `worker_id` is stored with its claims.
 
     `queues` are those that it consumes now. `tasks` are the stored names of its durable tasks. `running` also counts
-    ordinary tasks.
+    ordinary tasks. `topics` are the kinds of new work that it can watch for, and it is `full` if it has had no free
+    process for a while.
     """
 
     worker_id: str
@@ -31,6 +35,8 @@ class WorkerReport:
     concurrency: int
     running: int
     stopped: bool = False
+    topics: Sequence[str] = ()
+    full: bool = False
 
     def consumes(self, queue: str) -> bool:
         """Return whether the worker takes a queue's tasks. "" is the default queue."""
@@ -44,6 +50,27 @@ class Worker(WorkerReport):
     started_at: datetime
     seen_at: datetime
     alive: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """The part of a live worker's report by which workers divide new work."""
+
+    worker_id: str
+    topics: frozenset[str]
+    full: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """The items whose number, modulo `count`, is one of `parts`."""
+
+    count: int = 1
+    parts: tuple[int, ...] = (0,)
+
+    def covers(self, number: int) -> bool:
+        """Return whether the item with this number is in the share."""
+        return number % self.count in self.parts
 
 
 class WorkerStore(Protocol):

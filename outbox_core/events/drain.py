@@ -23,15 +23,18 @@ from outbox_core.telemetry.context import bound
 from outbox_core.telemetry.meters import Alarm, Count
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from datetime import datetime
 
     from outbox_core.effects.model import NewEffect
+    from outbox_core.effects.store import EffectWriter
     from outbox_core.events.matching import Batch
     from outbox_core.events.model import LogEntry
     from outbox_core.events.store import Cursor
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantGroup, TenantStore, Undrained
+
+    Materialize = Callable[[EffectWriter, Sequence[NewEffect], datetime, Mapping[str, Undrained]], frozenset[str]]
 
 
 _log = logging.getLogger("outbox.drain")
@@ -262,20 +265,29 @@ def _hint_new(store: TenantStore, runtime: Runtime, batch: Batch, new_ids: froze
 class _Plan(NamedTuple):
     batch: Batch
     entry: JournalEntry
+    read: Undrained
 
 
-def drain_group(store: Store, runtime: Runtime, tenant_ids: Sequence[str]) -> dict[str, Step]:
+def _materialize_pending(
+    writer: EffectWriter, effects: Sequence[NewEffect], now: datetime, _reads: Mapping[str, Undrained]
+) -> frozenset[str]:
+    return writer.materialize(effects, now)
+
+
+def drain_group(
+    store: Store, runtime: Runtime, tenant_ids: Sequence[str], materialize: Materialize = _materialize_pending
+) -> dict[str, Step]:
     """Drain one batch of each of these distinct tenants, and return the last step of those that are not paused.
 
     One tenant's error is logged and reported as BLOCKED. Raises TransientError if the store cannot be reached, or if
-    every tenant failed with one.
+    every tenant failed with one. `materialize` inserts the effects of the shared commands, and returns the new ids.
     """
     group = store.group(tenant_ids)
     plans = _plan_all(store, runtime, group, len(tenant_ids))
     steps: dict[str, Step] = {}
     errors: dict[str, OutboxError] = {}
     try:
-        steps = _apply(store, runtime, group, plans) if plans else {}
+        steps = _apply(store, runtime, group, plans, materialize) if plans else {}
     except UnreachableError:
         raise
     except TransientError as error:
@@ -320,15 +332,17 @@ def _plan(store: TenantStore, runtime: Runtime, read: Undrained) -> _Plan | None
         batch = plan_batch(store, runtime, cursor, entries, {}, read.subscriptions)
     if batch.length < len(entries) or any(effect.kind == DEAD_EVENT for effect in batch.effects):
         return None
-    return _Plan(batch, _prepare_journal_entry(store, runtime, batch))
+    return _Plan(batch, _prepare_journal_entry(store, runtime, batch), read)
 
 
-def _apply(store: Store, runtime: Runtime, group: TenantGroup, plans: Mapping[str, _Plan]) -> dict[str, Step]:
+def _apply(
+    store: Store, runtime: Runtime, group: TenantGroup, plans: Mapping[str, _Plan], materialize: Materialize
+) -> dict[str, Step]:
     """Store the effects, then move the cursors. Omits a tenant if the store refused one of its effects."""
     now = min(plan.batch.cursor.now for plan in plans.values())
     effects = [effect for plan in plans.values() for effect in plan.batch.effects]
     try:
-        new_ids = group.effects.materialize(effects, now)
+        new_ids = materialize(group.effects, effects, now, {tenant_id: plan.read for tenant_id, plan in plans.items()})
     except RowsRefusedError as error:
         new_ids = error.inserted
         plans = {tenant_id: plan for tenant_id, plan in plans.items() if not _refused(plan.batch, error)}

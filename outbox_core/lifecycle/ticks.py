@@ -12,6 +12,7 @@ from outbox_core.effects.retention import Pass, prune_tenants
 from outbox_core.lifecycle.consumers import floor_of
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
     from datetime import timedelta
 
     from outbox_core.lifecycle.store import LifecycleDatabase, LifecycleStore
@@ -30,11 +31,16 @@ def dispatch_polls(store: LifecycleDatabase, runtime: Runtime) -> int:
     ids = sorted(runtime.observers.ids())
     if not ids:
         return 0
-    digest = hashlib.sha256("|".join(ids).encode()).hexdigest()[:16]
-    if not store.maintenance.tick_due(f"consumers.{digest}", limits.consumer_poll * TICK_SHARE):
+    if not store.maintenance.tick_due(consumers_tick_name(ids), limits.consumer_poll * TICK_SHARE):
         return 0
     due = store.maintenance.due_consumers(ids, limits.slot_hold, _MAX_POLLS)
     return sum(runtime.hints.poll(tenant_id, consumer_id) for tenant_id, consumer_id in due)
+
+
+def consumers_tick_name(consumer_ids: Iterable[str]) -> str:
+    """Return the name that workers with the same observers share."""
+    digest = hashlib.sha256("|".join(sorted(consumer_ids)).encode()).hexdigest()[:16]
+    return f"consumers.{digest}"
 
 
 def wake_consumers(store: LifecycleStore, runtime: Runtime) -> int:

@@ -1,10 +1,9 @@
-"""Find due effects, and claim as many as the pool will start soon.
+"""Claim the due effects that a worker knows of, as far as its pool has room.
 
-Workers share work without coordinating. Each claims for the processes that ordinary tasks leave free, or for half of
-its pool if both kinds have a backlog. While jobs are quick, it also claims those that should start within CLAIM_AHEAD,
-or within 0.4 of SLICE_TIME if more work waits or other workers compete. It releases what has not started after
-SLICE_TIME. Queues and tenants alternate, and one claim serves up to MAX_SHARED_TENANTS tenants. Under TENANT_SLOTS it
-serves one, and takes permits first, so each effect costs more commands; so does a limited bot or task.
+An effect that was announced to this worker is claimed by id, in one command. If more is due than the worker can take,
+or it does not know the ids, it claims in order. Queues and tenants alternate, and one claim serves up to
+MAX_SHARED_TENANTS tenants. Under TENANT_SLOTS it serves one, and takes permits first, so each effect costs more
+commands; so does a limited bot or task.
 
 A lone job is claimed at once. A steady stream is claimed in batches, which `loop.Spacing` keeps apart.
 """
@@ -14,57 +13,65 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from datetime import timedelta
-from itertools import islice
+from collections import OrderedDict
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.limits import Admission
+from outbox_core.effects.model import Reservation
 from outbox_core.effects.pauses import holds_tenant
+from outbox_core.worker.capacity import Capacity
+from outbox_core.worker.due import DueWork, Timers
 from outbox_core.worker.jobs import accept_claim
-from outbox_core.worker.loop import POLL_S, Loop, Rate, Spacing
+from outbox_core.worker.loop import POLL_S, Loop, Spacing
+from outbox_core.worker.members import queue_topic
+from outbox_core.worker.overflow import Overflow
+from outbox_core.worker.poller import HORIZON
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.model import Claim
     from outbox_core.effects.pauses import Scope
+    from outbox_core.events.launching import ExecutionContext
     from outbox_core.runtime import Runtime
-    from outbox_core.store import Store, TenantGroup
+    from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
-    from outbox_core.worker.feeder import Duties, PoolFeeder
+    from outbox_core.worker.due import Turn
+    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.members import Members
+    from outbox_core.worker.poller import Poller
 
 
-_HORIZON = timedelta(seconds=POLL_S)
 _BUSY_CHECK_S = 0.05
 """How often a full pool is checked, because nothing announces the end of an ordinary task."""
 
-_BACKLOG_SHARE = 0.4
-_RECENT_S = 0.5
-_WEIGHT = 0.2
-"""The weight of a new duration in a moving average."""
-
-_POLL_COST = 10
-"""The time between polls is at least this multiple of a poll's duration, which grows with the tenants that wait."""
+_IDLE_CHECK_S = 0.25
+_SLOW_JOB_S = 0.5
+_REMEMBERED_CLAIMS = 1_000
+_REFUSED_GAP_S = 0.1
+"""A worker that a rate has refused waits this much longer for each other worker, so that they do not all try again."""
 
 
 class Claimer:
     """Takes queues in the worker's order and tenants in turn, several to a command.
 
-    It keeps the pool's `share` of processes busy, and claims some jobs `ahead` of that while jobs finish quickly. There
-    is a backlog if the last claim left due effects. The worker is crowded for a moment after another one took effects
-    that it had chosen, and then samples its candidates instead of taking the oldest.
+    The worker is crowded for a moment after another one took effects that it had chosen from a backlog, and then
+    samples its candidates instead of taking the oldest.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913, PLR0917 - the dispatcher's parts
         self,
         store: Store,
         finder: WorkFinder,
         runtime: Runtime,
         held: HeldJobs,
         pool: PoolFeeder,
+        members: Members,
+        poller: Poller,
         on_outcomes: Callable[[], None],
     ) -> None:
         self._store = store
@@ -72,94 +79,81 @@ class Claimer:
         self._runtime = runtime
         self._held = held
         self._pool = pool
+        self._members = members
+        self._poller = poller
         self._on_outcomes = on_outcomes
         self.due = DueWork()
-        self._finished = Rate(_RECENT_S, runtime.limits.claim_batch)
-        self._job_s = POLL_S
-        self._backlog = False
+        self.capacity = Capacity(runtime.limits, held, pool)
         self.spacing = Spacing()
-        self._poll_at = 0.0
-        self._earliest_poll = 0.0
+        self._timers = Timers()
+        self._overflow = Overflow(finder.announcing, members, self.due)
+        self._claiming = threading.Lock()
+        self._claimed: OrderedDict[str, None] = OrderedDict()
+        self._found_by_poll = False
         self._crowded_until = 0.0
         self.loop = Loop("claiming effects", self.step)
 
-    def announce(self, queue: str, tenant_id: str, delay_s: float = 0.0) -> None:
-        """Note that a tenant has an effect that is due in a stored queue after a delay."""
+    def announce(self, queue: str, tenant_id: str, delay_s: float = 0.0, effect_id: str = "") -> None:
+        """Note that a tenant has an effect that is due in a stored queue after a delay. Other workers do not know."""
         if delay_s > 0:
-            self.poll_within(delay_s)
-        else:
-            self.due.add(queue, [tenant_id])
+            self.expect(queue, tenant_id, delay_s)
+        elif effect_id not in self._claimed:
+            if effect_id:
+                self.due.add_effect(queue, tenant_id, effect_id)
+            else:
+                self.due.add(queue, [tenant_id])
+            self._overflow.note(queue)
             self.loop.wake()
 
-    def poll_within(self, seconds: float) -> None:
-        """Bring the next poll forward."""
-        at = time.monotonic() + seconds
-        if at < self._poll_at:
-            self._poll_at = at
+    def expect(self, queue: str, tenant_id: str, delay_s: float, due: Hashable = None) -> None:
+        """Announce an effect after a delay, unless a poll will report it first. A repeated `due` is ignored."""
+        if delay_s <= HORIZON.total_seconds():
+            self._timers.add(queue, tenant_id, delay_s, due)
             self.loop.wake()
+
+    def note_polled(self, queue: str, tenant_ids: Sequence[str]) -> None:
+        """Note that a poll has found due effects, which the other workers' polls find too."""
+        self._found_by_poll = True
+        self.due.add(queue, tenant_ids)
+        self.loop.wake()
 
     def note_finished(self, seconds: float) -> None:
         """Note that a job has left its process after this long."""
-        if self._finished.recent():
-            self._job_s += _WEIGHT * (seconds - self._job_s)
-        else:
-            self._job_s = seconds
-        self._finished.note()
-        if self.due and self._wanted(self._pool.share()):
+        self.capacity.note_finished(seconds)
+        if seconds >= _SLOW_JOB_S and not self.due and not self._members.is_alone:
+            self._poller.poll_within(0.0)  # Effects may be waiting for another worker's processes.
+        if self._members.own.full or (self.due and self.capacity.wanted()):
             self.loop.wake()
 
-    def _ahead(self, share: int) -> int:
-        """Return how many jobs will start within CLAIM_AHEAD or, under load, a part of SLICE_TIME.
-
-        It is none until jobs finish, so that an idle worker does not take slow ones that others could start.
-        """
-        limits = self._runtime.limits
-        within_s = limits.claim_ahead.total_seconds()
-        if self._backlog or self.spacing.is_contended():
-            within_s = max(within_s, _BACKLOG_SHARE * limits.slice_time.total_seconds())
-        expected = int(share * within_s / max(self._job_s, 1e-6))
-        return min(expected, 2 * self._finished.recent(), limits.claim_batch)
-
-    def _wanted(self, share: int) -> int:
-        """Return how many effects to claim."""
-        ahead = self._ahead(share)
-        unfinished = self._held.unfinished
-        if unfinished > share + ahead // 2:
-            return 0
-        return min(share + ahead - unfinished, self._runtime.limits.claim_batch)
-
     def step(self) -> float:
-        """Poll if it is time, make at most one claim, and return the seconds until the next step."""
+        """Make at most one claim, and return the seconds until the next step."""
         if self._pool.is_stopping():
             return POLL_S
-        if not self._wanted(self._pool.share()):
-            return _BUSY_CHECK_S
-        duties = self._pool.duties()
-        if self._until_poll() <= 0:
-            self._poll(duties)
+        for queue, tenant_id in self._timers.take():
+            self.announce(queue, tenant_id)
+        self._members.set_full(full=self.capacity.is_full(has_work=bool(self.due)))
         if not self.due:
-            return self._until_poll()
+            self._overflow.note_caught_up()
+            return min(_IDLE_CHECK_S, self._timers.wait_s())
+        if not self.capacity.wanted():
+            return min(_BUSY_CHECK_S, self._overflow.announce(self.capacity.job_s))
         self.spacing.wait()
-        share = self._pool.share()
-        if (wanted := self._wanted(share)) and (line := self.due.take(duties, self._group_size)):
-            self._serve(*line, wanted, free=share - self._held.unfinished)
+        with self._claiming:
+            wanted = self.capacity.wanted()
+            if wanted and (turn := self.due.take(self._pool.duties(), self._group_size)):
+                self._serve(turn, wanted)
         return 0.0
 
-    def _until_poll(self) -> float:
-        return max(self._poll_at, self._earliest_poll) - time.monotonic()
-
-    def _poll(self, duties: Duties) -> None:
-        started = time.monotonic()
-        self._poll_at = started + POLL_S
-        named = self._finder.queues() if duties.queues else ()
-        for queue in ("", *named):
-            if broker_queue(queue) in duties.queues:
-                delays = self._finder.due_within(queue, _HORIZON)
-                self.due.add(queue, [tenant_id for tenant_id, delay_s in delays.items() if delay_s <= 0])
-                self.poll_within(min((delay_s for delay_s in delays.values() if delay_s > 0), default=POLL_S))
-        used = time.monotonic() - started
-        # A poll that waited for an election or a new connection says nothing about the next one.
-        self._earliest_poll = started + min(_POLL_COST * used, self._runtime.limits.sweep_tick.total_seconds())
+    @contextmanager
+    def room(self) -> Iterator[int]:
+        """Yield how many new effects the caller may claim and `accept`. None may overtake effects that are due."""
+        if self.due or not self._claiming.acquire(blocking=False):
+            yield 0
+            return
+        try:
+            yield self.capacity.wanted()
+        finally:
+            self._claiming.release()
 
     def _group_size(self, queue: str) -> int:
         admission = Admission.of(self._store, self._runtime, queue)
@@ -167,26 +161,45 @@ class Claimer:
             return MAX_SHARED_TENANTS
         return sys.maxsize if admission.across_tenants else 1
 
-    def _serve(self, queue: str, tenant_ids: Sequence[str], wanted: int, free: int) -> None:
-        admission = Admission.of(self._store, self._runtime, queue)
+    def _serve(self, turn: Turn, wanted: int) -> None:
+        admission = Admission.of(self._store, self._runtime, turn.queue)
         if admission is None:
-            self._claim_for_group(queue, tenant_ids, wanted)
-        elif free > 0:
-            self._claim_admitted(admission, queue, tenant_ids[0], free)
+            self._claim_for_group(turn, wanted)
+        elif (free := self.capacity.free()) > 0:
+            self._claim_admitted(admission, turn.queue, turn.tenant_ids[0], free)
         else:  # A permit is taken only for a free process.
-            self.due.add(queue, tenant_ids, this_round=True)
+            self.due.add(turn.queue, turn.tenant_ids, this_round=True)
+            self._overflow.announce(self.capacity.job_s)
             self._runtime.clock.sleep(_BUSY_CHECK_S / 10)
 
-    def _claim_for_group(self, queue: str, tenant_ids: Sequence[str], wanted: int) -> None:
-        runtime = self._runtime
-        group = self._store.group(tenant_ids)
-        pauses = group.pauses()
-        active = [tenant_id for tenant_id in tenant_ids if not holds_tenant(pauses[tenant_id])]
+    def _claim_for_group(self, turn: Turn, wanted: int) -> None:
+        pauses = self._poller.pauses(turn.tenant_ids)
+        active = [tenant_id for tenant_id in turn.tenant_ids if not holds_tenant(pauses[tenant_id])]
         if not active:
             return
-        if len(active) < len(tenant_ids):
-            group = self._store.group(active)
-        claim = group.effects.claim_due(
+        if turn.effect_ids is not None and len(turn.effect_ids) <= wanted:
+            claim = self._claim_by_id(turn.queue, active, turn.effect_ids)
+        else:
+            claim = self._claim_in_order(turn.queue, active, wanted)
+        self.accept(claim, pauses)
+
+    def _claim_by_id(self, queue: str, tenant_ids: Sequence[str], effect_ids: Sequence[str]) -> Claim:
+        runtime = self._runtime
+        rows = [{"_id": effect_id} for effect_id in effect_ids]
+        claim = self._store.group(tenant_ids).effects.claim_due(
+            len(rows),
+            worker=runtime.worker,
+            lease=runtime.limits.effect_lease,
+            queue=queue,
+            reserved=Reservation(runtime.entropy.token(), rows, self._finder.now()),
+        )
+        self.capacity.backlog = self.capacity.backlog and bool(self.due)
+        self.spacing.note(len(claim.effects))
+        return claim
+
+    def _claim_in_order(self, queue: str, tenant_ids: Sequence[str], wanted: int) -> Claim:
+        runtime = self._runtime
+        claim = self._store.group(tenant_ids).effects.claim_due(
             wanted,
             worker=runtime.worker,
             lease=runtime.limits.effect_lease,
@@ -196,84 +209,47 @@ class Claimer:
         )
         if claim.lost:
             self._crowded_until = time.monotonic() + POLL_S
-        self._backlog = claim.more
+        self.capacity.backlog = claim.more
         if claim.more or claim.dead_lettered:
             served = dict.fromkeys(effect.tenant_id for effect in claim.effects)
-            self.due.add(queue, [tenant_id for tenant_id in active if tenant_id not in served], this_round=True)
+            self.due.add(queue, [tenant_id for tenant_id in tenant_ids if tenant_id not in served], this_round=True)
             self.due.add(queue, served)
-        else:
-            contended = claim.lost > 0 or (not claim.effects and time.monotonic() < self._crowded_until)
-            self.spacing.note(len(claim.effects), contended=contended)
-        self._accept(claim, pauses, group)
+            return claim
+        self.spacing.note(len(claim.effects))
+        if self._found_by_poll and claim.effects:
+            self._poller.note_found()
+        self._found_by_poll = False
+        return claim
 
     def _claim_admitted(self, admission: Admission, queue: str, tenant_id: str, free: int) -> None:
-        pauses = self._store.group([tenant_id]).pauses()
+        pauses = self._poller.pauses([tenant_id])
         if not admission.across_tenants and holds_tenant(pauses[tenant_id]):
             return
         claim = admission.claim(tenant_id, free, suspects=not self._held.has_suspect())
         if claim is not None and claim.more:
             self.due.add(queue, [tenant_id])
         elif admission.wait_s:
-            self.poll_within(admission.wait_s)
+            others = 0 if claim else len(self._members.others(queue_topic(broker_queue(queue))))
+            self.expect(queue, tenant_id, admission.wait_s + others * _REFUSED_GAP_S, due="permit")
         if claim is not None:
-            self._accept(claim, pauses)
+            self.accept(claim, pauses)
 
-    def _accept(self, claim: Claim, pauses: Mapping[str, frozenset[Scope]], group: TenantGroup | None = None) -> None:
+    def accept(
+        self,
+        claim: Claim,
+        pauses: Mapping[str, frozenset[Scope]],
+        contexts: Mapping[str, ExecutionContext] | None = None,
+    ) -> None:
+        """Hold a claim's effects and submit them to the pool. Their `contexts` are read unless they are given."""
         if not claim.effects:
             return
-        jobs = accept_claim(self._store.tenant, self._runtime, self._held, claim, pauses, group)
+        # The announcement of an effect can arrive after it was claimed in order.
+        self._claimed.update(dict.fromkeys(effect.effect_id for effect in claim.effects))
+        while len(self._claimed) > _REMEMBERED_CLAIMS:
+            self._claimed.popitem(last=False)
+        group = self._store.group(list(dict.fromkeys(effect.tenant_id for effect in claim.effects)))
+        jobs = accept_claim(self._store.tenant, self._runtime, self._held, claim, pauses, group, contexts)
         self._pool.submit(jobs)
         if len(jobs) < len(claim.effects):
-            self._job_s *= len(jobs) / len(claim.effects)  # The others took no time.
-            self._finished.note(len(claim.effects) - len(jobs))
+            self.capacity.note_skipped(len(claim.effects) - len(jobs), len(claim.effects))
             self._on_outcomes()
-
-
-class _Rounds:
-    """One queue's tenants. Each is served once before any is served again."""
-
-    def __init__(self) -> None:
-        self.this_round: dict[str, None] = {}
-        self.next_round: dict[str, None] = {}
-
-
-class DueWork:
-    """A wrong entry costs one empty claim, and a missing one waits for the next poll. Thread-safe."""
-
-    def __init__(self) -> None:
-        self._queues: dict[str, _Rounds] = {}
-        self._lock = threading.Lock()
-
-    def __bool__(self) -> bool:
-        return bool(self._queues)
-
-    def add(self, queue: str, tenant_ids: Iterable[str], *, this_round: bool = False) -> None:
-        """Add tenants to the end of a stored queue's next round or, if a claim passed them over, to this one."""
-        with self._lock:
-            for tenant_id in tenant_ids:
-                rounds = self._queues.get(queue) or self._queues.setdefault(queue, _Rounds())
-                if this_round:
-                    rounds.next_round.pop(tenant_id, None)
-                    rounds.this_round[tenant_id] = None
-                elif tenant_id not in rounds.this_round:
-                    rounds.next_round[tenant_id] = None
-
-    def take(self, duties: Duties, group_size: Callable[[str], int]) -> tuple[str, list[str]] | None:
-        """Remove and return the next stored queue and its next tenants. Queues that are not consumed are forgotten."""
-        with self._lock:
-            for queue in [queue for queue in self._queues if broker_queue(queue) not in duties.queues]:
-                del self._queues[queue]
-            if not self._queues:
-                return None
-            queue = next(iter(self._queues))
-            if duties.in_order:
-                queue = min(self._queues, key=lambda one: duties.queues.index(broker_queue(one)))
-            rounds = self._queues.pop(queue)
-            if not rounds.this_round:
-                rounds.this_round, rounds.next_round = rounds.next_round, {}
-            tenant_ids = list(islice(rounds.this_round, group_size(queue)))
-            for tenant_id in tenant_ids:
-                del rounds.this_round[tenant_id]
-            if rounds.this_round or rounds.next_round:
-                self._queues[queue] = rounds  # It is now the last.
-            return queue, tenant_ids

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
+from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.events.drain import Step, drain_group
 from outbox_core.handlers import registry
-from outbox_core.stores.mongo.finding import Watched
+from outbox_core.stores.mongo.announcing import Watched
+from outbox_core.stores.mongo.polling import SAMPLE
 from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
+from outbox_core.worker.members import EVENTS
 from outbox_core.worker.pool_process import PoolCall
 from outbox_core.worker.ticks import hint_undrained
 from outbox_core.worker.watcher import Watcher
@@ -19,8 +23,11 @@ if TYPE_CHECKING:
 
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.stores.mongo.finding import WorkFinder
+    from outbox_core.stores.mongo.announcing import Announcing
+    from outbox_core.stores.mongo.polling import Polled
+    from outbox_core.worker.direct import DirectClaims
     from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.members import Members
 
 _YIELD_S = 0.5
 """How long a tenant is left to the worker that moved its cursor first."""
@@ -34,17 +41,19 @@ class Drainer:
 
     Those functions are user code, which must not delay the renewal of leases in the main process.
 
-    A change stream costs the server time for every write to any collection. A worker without bots therefore polls
-    until it meets an event.
+    Workers divide the tenants among them. A change stream costs the server time for every write to any collection, so
+    a worker without bots relies on its polls until it meets an event.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the dispatcher's parts
         self,
         store: Store,
-        finder: WorkFinder,
+        announcing: Announcing,
         runtime: Runtime,
         pool: PoolFeeder,
-        find_effects: Callable[[], None],
+        members: Members,
+        direct: DirectClaims,
+        poll_now: Callable[[], None],
         *,
         watch: bool,
         in_pool: bool,
@@ -52,24 +61,34 @@ class Drainer:
         self._store = store
         self._runtime = runtime
         self._pool = pool
+        self._members = members
+        self._direct = direct
+        self._poll_now = poll_now
+        self._watch = watch
         self._in_pool = in_pool
-        self._find_effects = find_effects
         self._tenants = TenantQueue()
         self._yielded: dict[str, float] = {}
-        self._poll_at = 0.0
+        self._stuck_until: dict[str, float] = {}
+        self._search = False
         self._running_in_pool = False
         self._pool_steps: Mapping[str, Step] | None = None
         self._expects_events = any(registry)
-        self.loop = Loop("draining events", self._step)
+        self.loop = Loop("draining events", self.step)
         self.watcher = Watcher(
-            finder,
             Watched.EVENTS,
+            select=lambda: members.share(EVENTS, needs_process=in_pool) if self._is_on_duty() else None,
+            watch=partial(announcing.watch_tenants, Watched.EVENTS),
             on_insert=lambda inserted: self.announce(inserted.tenant_id),
-            on_missed=self._poll_now,
-            is_wanted=lambda: watch and self._expects_events and self._is_on_duty(),
+            on_missed=self._search_now,
             is_busy=lambda: bool(self._tenants),
             spacing=Spacing(threshold_per_s=_FREQUENT_PER_SECOND),
         )
+        members.offer(self._topics)
+        members.on_change.append(self.watcher.wake)
+
+    def _topics(self) -> list[str]:
+        able = self._watch and not self.watcher.refused
+        return [EVENTS] if able and self._expects_events and self._is_on_duty() else []
 
     def _is_on_duty(self) -> bool:
         return self._pool.duties().drains and not self._pool.is_stopping()
@@ -78,31 +97,45 @@ class Drainer:
         """Note that a tenant has new events."""
         if not self._expects_events:
             self._expects_events = True
-            self.watcher.loop.wake()
+            self._poll_now()
         self._tenants.add(tenant_id)
         self.loop.wake()
 
-    def _poll_now(self) -> None:
-        """Look for undrained tenants in the next step."""
-        self._poll_at = 0.0
+    def note_polled(self, polled: Polled) -> None:
+        """Take the undrained tenants that no other worker is draining."""
+        if not self._is_on_duty():
+            return
+        watched = bool(self._members.listeners(EVENTS))
+        now = time.monotonic()
+        for tenant_id, neglected in polled.undrained.items():
+            stuck = now < self._stuck_until.get(tenant_id, 0.0)
+            paused = Scope(PauseKind.TENANT, tenant_id) in polled.pauses
+            if not paused and (not watched or (neglected and not stuck)):
+                self.announce(tenant_id)
+        if len(polled.undrained) == SAMPLE and not watched:
+            self._search_now()
+
+    def _search_now(self) -> None:
+        """List all undrained tenants in the next step."""
+        self._search = True
         self.loop.wake()
 
-    def _step(self) -> float:
+    def step(self) -> float:
+        """Drain one group of tenants, and return the seconds until the next step."""
         if self._running_in_pool or not self._is_on_duty():
             return POLL_S
         if self._pool_steps is not None:
             self._continue(self._pool_steps)
             self._pool_steps = None
         now = time.monotonic()
-        if now >= self._poll_at:
-            watching = self.watcher.is_watching()
-            self._poll_at = now + (self._runtime.limits.drain_tick.total_seconds() if watching else POLL_S)
+        if self._search:
+            self._search = False
             hint_undrained(self._store, self._runtime)
         for tenant_id in [tenant_id for tenant_id, until in self._yielded.items() if until <= now]:
             del self._yielded[tenant_id]
             self._tenants.add(tenant_id)
         if not self._tenants:
-            return min([self._poll_at, *self._yielded.values()]) - now
+            return min(self._yielded.values(), default=now + POLL_S) - now
         tenant_ids = [one for one in self._tenants.take(MAX_SHARED_TENANTS) if one not in self._yielded]
         if tenant_ids:
             self._drain(tenant_ids)
@@ -110,7 +143,8 @@ class Drainer:
 
     def _drain(self, tenant_ids: list[str]) -> None:
         if not self._in_pool:
-            self._continue(drain_group(self._store, self._runtime, tenant_ids))
+            materialize = partial(self._direct.materialize, self._runtime.clock.monotonic())
+            self._continue(drain_group(self._store, self._runtime, tenant_ids, materialize))
             return
         self._running_in_pool = True
         limits = self._runtime.limits
@@ -120,13 +154,17 @@ class Drainer:
     def _finish_in_pool(self, steps: Mapping[str, Step] | None) -> None:
         self._pool_steps = steps
         self._running_in_pool = False
-        self._find_effects()  # The hints of that process do not reach this one.
+        self._poll_now()  # The hints of that process do not reach this one.
         self.loop.wake()
 
     def _continue(self, steps: Mapping[str, Step]) -> None:
         """Queue the tenants that have a backlog. One that waits for events continues with its next insert or poll."""
+        now = time.monotonic()
+        self._stuck_until = {tenant_id: until for tenant_id, until in self._stuck_until.items() if until > now}
         for tenant_id, step in steps.items():
             if step is Step.ADVANCED:
                 self._tenants.add(tenant_id)
             elif step is Step.AGAIN:
-                self._yielded[tenant_id] = time.monotonic() + _YIELD_S
+                self._yielded[tenant_id] = now + _YIELD_S
+            elif step is not Step.CAUGHT_UP:
+                self._stuck_until[tenant_id] = now + self._runtime.limits.drain_tick.total_seconds()

@@ -176,6 +176,10 @@ class PoolFeeder:
             return max(size - ordinary, (size + 1) // 2)
         return max(size - ordinary, 0)
 
+    def spare(self) -> int:
+        """Return the processes that ordinary tasks leave free."""
+        return max(self._size() - self._ordinary(), 0)
+
     def _size(self) -> int:
         return 0 if self.is_stopping() else self._concurrency()
 

@@ -55,16 +55,19 @@ def accept_claim(
     claim: Claim,
     pauses: TenantPauses,
     group: TenantGroup | None = None,
+    contexts: Mapping[str, ExecutionContext] | None = None,
 ) -> list[Job]:
     """Add a claim's effects to `held`, finish those that must not run, and return the others in order.
 
-    A tenant's pauses are read unless they are in `pauses`. On an error, the effects are left in `held` for release.
+    A tenant's pauses are read unless they are in `pauses`, and its events and subscriptions unless they are in
+    `contexts`. On an error, the effects are left in `held` for release.
     """
-    jobs = [_new_job(runtime, claim, effect) for effect in claim.effects]
+    jobs = [new_job(runtime, claim, effect) for effect in claim.effects]
     held.add(jobs)
     try:
         pauses = _with_missing_pauses(stores, claim, pauses)
-        _read_contexts(stores, claim, jobs, pauses, group)
+        shared = contexts or (read_shared(group, claim.effects) if group else {})
+        _read_contexts(stores, claim, jobs, pauses, shared)
     except BaseException:
         held.give_up(jobs)
         raise
@@ -79,7 +82,8 @@ def accept_claim(
     return runnable
 
 
-def _new_job(runtime: Runtime, claim: Claim, effect: Effect) -> Job:
+def new_job(runtime: Runtime, claim: Claim, effect: Effect) -> Job:
+    """Return the job for one of a claim's effects."""
     job_class = EventJob if effect.call is None else Job
     return job_class(
         effect=effect,
@@ -101,14 +105,13 @@ def _with_missing_pauses(stores: Stores, claim: Claim, known: TenantPauses) -> T
 
 
 def _read_contexts(
-    stores: Stores, claim: Claim, jobs: Sequence[Job], pauses: TenantPauses, group: TenantGroup | None
+    stores: Stores, claim: Claim, jobs: Sequence[Job], pauses: TenantPauses, shared: Mapping[str, ExecutionContext]
 ) -> None:
     """Read the events, subscriptions and bindings of the jobs that are not tasks."""
     by_tenant: dict[str, list[EventJob]] = defaultdict(list)
     for job in jobs:
         if isinstance(job, EventJob):
             by_tenant[job.effect.tenant_id].append(job)
-    shared = read_shared(group, claim.effects) if group else {}
     for tenant_id, tenant_jobs in by_tenant.items():
         store = stores(tenant_id)
         claimed = [job.effect for job in tenant_jobs]

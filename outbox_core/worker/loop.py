@@ -27,7 +27,9 @@ _log = logging.getLogger("outbox.dispatcher")
 class Loop:
     """Calls `step` again after the seconds that it returns, or when woken. It survives every error."""
 
-    def __init__(self, activity: str, step: Callable[[], float]) -> None:
+    def __init__(self, activity: str, step: Callable[[], float], finish: Callable[[], None] = lambda: None) -> None:
+        """The thread calls `finish` after its last step."""
+        self._finish = finish
         self._activity = activity
         self._step = step
         self._woken = threading.Event()
@@ -49,6 +51,10 @@ class Loop:
         self._stopped.set()
         self._woken.set()
 
+    def is_alive(self) -> bool:
+        """Return whether the thread has started and not yet ended."""
+        return self._thread.is_alive()
+
     def join(self, timeout_s: float) -> None:
         """Wait for a stopped thread to end."""
         if self._thread.is_alive():
@@ -65,6 +71,8 @@ class Loop:
                 continue
             if wait_s > 0 and not self._stopped.is_set():
                 self._woken.wait(wait_s)
+        with suppress(OutboxError):
+            self._finish()
 
     def _report(self, error: Exception) -> None:
         now = time.monotonic()

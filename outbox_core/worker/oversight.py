@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from outbox_core.runtime import Runtime
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.members import Members
 
 _log = logging.getLogger("outbox.dispatcher")
 
@@ -35,13 +36,20 @@ class Oversight:
     """It has its own loop, so that its commands never delay the renewal of a lease."""
 
     def __init__(
-        self, workers: WorkerStore, finder: WorkFinder, runtime: Runtime, held: HeldJobs, pool: PoolFeeder
+        self,
+        workers: WorkerStore,
+        finder: WorkFinder,
+        runtime: Runtime,
+        held: HeldJobs,
+        pool: PoolFeeder,
+        members: Members,
     ) -> None:
         self._workers = workers
         self._finder = finder
         self._runtime = runtime
         self._held = held
         self._pool = pool
+        self._members = members
         self._terminated: set[Job] = set()
         self._checked_at = -math.inf
         self._recorded: WorkerReport | None = None
@@ -50,6 +58,7 @@ class Oversight:
         self._running_since = 0.0
         self._denied = False
         self.loop = Loop("reporting to operators", self._step)
+        members.on_change.append(self.loop.wake)
 
     def _step(self) -> float:
         self._terminate_requested()
@@ -77,7 +86,9 @@ class Oversight:
 
     def _report(self) -> None:
         now = self._runtime.clock.monotonic()
-        report = self._pool.describe(self._runtime.worker)
+        own = self._members.own
+        topics = () if self._pool.is_stopping() else tuple(sorted(own.topics))
+        report = replace(self._pool.describe(self._runtime.worker), topics=topics, full=own.full)
         if report.running != self._running:
             self._running = report.running
             self._running_since = now
@@ -101,7 +112,7 @@ class Oversight:
         """After the loop has stopped, record that the worker has. An outage delays the shutdown only briefly."""
         if self._recorded is None:
             return
-        report = replace(self._recorded, queues=(), running=0, stopped=True)
+        report = replace(self._recorded, queues=(), topics=(), running=0, stopped=True)
 
         def write() -> float:
             last.stop()

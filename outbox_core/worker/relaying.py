@@ -10,11 +10,13 @@ from outbox_core.errors import AccessDeniedError
 from outbox_core.tasks.relay import Relay
 from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.loop import POLL_S, Loop, Spacing
+from outbox_core.worker.members import RELAY
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from outbox_core.worker.api import WorkerMethods
+    from outbox_core.worker.dispatcher import Dispatcher
     from outbox_core.worker.feeder import PoolFeeder
 
 _BLOCKED_S = 5.0
@@ -23,17 +25,24 @@ _log = logging.getLogger("outbox.relay")
 
 
 class Relaying:
-    """Notifications wake it. They are only hints: it also polls."""
+    """Notifications wake the first of the workers that relay. They are only hints: every worker also polls."""
 
-    def __init__(self, outbox: WorkerMethods, pool: PoolFeeder) -> None:
+    def __init__(self, outbox: WorkerMethods, pool: PoolFeeder, dispatcher: Dispatcher) -> None:
         self._outbox = outbox
         self._pool = pool
-        self._relay = Relay(outbox.postgres.calls, outbox.store, outbox.runtime)
+        self._relay = Relay(outbox.postgres.calls, outbox.store, dispatcher.inserting_runtime)
+        self._members = dispatcher.members
         self._spacing = Spacing()
         self._stop_listening: Callable[[], None] | None = None
         self._usable = False
+        self._is_listening = False
         self._reported: object = None
         self.loop = Loop("relaying calls from PostgreSQL", self._step)
+        self._members.offer(lambda: [RELAY] if self._is_listening else [])
+
+    def _note_notified(self) -> None:
+        if self._members.is_first(RELAY):
+            self.loop.wake()
 
     def _step(self) -> float:
         if self._pool.is_stopping():
@@ -43,10 +52,15 @@ class Relaying:
             return _BLOCKED_S
         self._usable = False  # After an error, check again.
         if self._stop_listening is None and outbox.settings.postgres_notify:
-            self._stop_listening = outbox.postgres.watch_calls(self.loop.wake)
+            self._stop_listening = outbox.postgres.watch_calls(self._note_notified)
         self._spacing.wait()
         queues = sorted(name for name in self._pool.duties().queues if not name.endswith(TICKS_SUFFIX))
-        moved = self._relay.move(queues[0] if queues else "")
+        try:
+            moved = self._relay.move(queues[0] if queues else "")
+        except Exception:
+            self._is_listening = False
+            raise
+        self._is_listening = self._stop_listening is not None
         self._usable = True
         self._spacing.note(moved)
         return 0.0 if moved else POLL_S

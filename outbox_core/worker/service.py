@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import deque
@@ -12,7 +13,8 @@ from typing import TYPE_CHECKING
 
 from outbox_core.errors import OutboxError
 from outbox_core.handlers import observers
-from outbox_core.stores.mongo.finding import Watched
+from outbox_core.lifecycle.ticks import consumers_tick_name
+from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.worker.dispatcher import Dispatcher
 from outbox_core.worker.loop import POLL_S, Loop, Spacing, TenantQueue
 from outbox_core.worker.pool_process import PoolCall
@@ -24,8 +26,11 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from outbox_core.effects.retention import Pass
+    from outbox_core.stores.mongo.finding import WorkFinder
+    from outbox_core.stores.mongo.polling import Polled
     from outbox_core.worker.api import WorkerMethods
     from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.members import Members
 
 
 _OVERDUE_SHARE = 0.4
@@ -52,6 +57,7 @@ class WorkerService:
         self._loops = [self.ticker.loop, self._polls.loop]
         self._stop_listening: Callable[[], None] = lambda: None
         self.dispatcher: Dispatcher | None = None
+        self._relaying: Relaying | None = None
         settings = outbox.settings
         finder = outbox.finder
         if finder is not None:
@@ -59,20 +65,12 @@ class WorkerService:
                 outbox.store, finder, outbox.runtime, pool, watch=settings.hints, drain_in_pool=drain_in_pool
             )
             self._loops += self.dispatcher.loops
-        self._relaying = Relaying(outbox, pool) if finder is not None and settings.postgres_url else None
-        if self._relaying is not None:
-            self._loops.append(self._relaying.loop)
-        if finder is not None and settings.hints and not (settings.postgres_url and settings.postgres_table):
-            watcher = Watcher(
-                finder,
-                Watched.LIFECYCLE,
-                on_insert=lambda inserted: self._polls.wake(inserted.tenant_id),
-                on_missed=lambda: self.ticker.receive("consumers_tick"),
-                is_wanted=self._watches_cards,
-                is_busy=lambda: False,
-                spacing=Spacing(),
-            )
-            self._loops.append(watcher.loop)
+            self.dispatcher.poller.on_polled.append(self.ticker.note_polled)
+            if settings.postgres_url:
+                self._relaying = Relaying(outbox, pool, self.dispatcher)
+                self._loops.append(self._relaying.loop)
+            if settings.hints and not (settings.postgres_url and settings.postgres_table):
+                self._loops.append(self._watch_cards(finder, self.dispatcher.members))
         self._locator = Loop("asking PostgreSQL whether it holds the consumers", self._locate_consumers)
         if settings.postgres_url:
             self._loops.append(self._locator)
@@ -98,9 +96,26 @@ class WorkerService:
         self.ticker.receive("consumers_tick")
         return 0.0
 
-    def _watches_cards(self) -> bool:
+    def _watch_cards(self, finder: WorkFinder, members: Members) -> Loop:
+        """Two workers listen for each tenant, because an idle consumer that is not woken can wait for a minute."""
         outbox = self.outbox
-        return self._polls.is_wanted() and outbox.is_lifecycle_known and outbox.lifecycle is outbox.store
+        topic = consumers_tick_name(observers.ids())
+
+        def is_wanted() -> bool:
+            return self._polls.is_wanted() and outbox.is_lifecycle_known and outbox.lifecycle is outbox.store
+
+        watcher = Watcher(
+            Watched.LIFECYCLE,
+            select=lambda: members.share(topic, copies=2),
+            watch=partial(finder.announcing.watch_tenants, Watched.LIFECYCLE),
+            on_insert=lambda inserted: self._polls.wake(inserted.tenant_id),
+            on_missed=lambda: self.ticker.receive("consumers_tick"),
+            is_busy=lambda: False,
+            spacing=Spacing(),
+        )
+        members.offer(lambda: [topic] if is_wanted() and not watcher.refused else [])
+        members.on_change.append(watcher.wake)
+        return watcher
 
     def stop(self) -> None:
         """Stop every thread, and store what remains. Call this once the pool has stopped."""
@@ -144,7 +159,7 @@ class WorkerService:
     def unblock(self, tenant_id: str) -> None:
         """Pass on a tenant's free ordering keys."""
         if self.dispatcher is not None:
-            self.dispatcher.unblock(tenant_id)
+            self.dispatcher.unblocker.add(tenant_id)
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:
         """Submit a consumer's poll to the pool."""
@@ -198,6 +213,17 @@ class Ticker:
             tick.received = True
             self.loop.wake()
 
+    def note_polled(self, polled: Polled) -> None:
+        """Run the ticks that are overdue, or have no valid time."""
+        for name, tick in self._ticks.items():
+            if not tick.stored_name:
+                continue
+            margin = tick.interval * _OVERDUE_SHARE
+            ahead = polled.ticks.get(tick.stored_name)
+            # A time far ahead means that the server clock has stepped back.
+            if ahead is None or not -margin < ahead < 10 * margin:
+                self.receive(name)
+
     def continue_pruning(self, position: Pass) -> None:
         """Continue a pass after the ticks that are due."""
         self._passes.append(position)
@@ -225,12 +251,9 @@ class Ticker:
         received, tick.received = tick.received, False
         if not received and now < tick.check_at:
             return False
-        finder = self._outbox.finder
-        if received or not tick.stored_name or finder is None:
-            tick.check_at = now + min(tick.interval.total_seconds(), _MAX_CHECK_S)
-            return True
-        tick.check_at = now + min(tick.interval.total_seconds() / 2, _MAX_CHECK_S)
-        return finder.is_tick_overdue(tick.stored_name, tick.interval * _OVERDUE_SHARE)
+        # Polls show when a tick with a stored name is overdue.
+        tick.check_at = math.inf if tick.stored_name else now + min(tick.interval.total_seconds(), _MAX_CHECK_S)
+        return True
 
 
 class ConsumerPolls:

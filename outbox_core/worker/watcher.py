@@ -6,7 +6,7 @@ It is only a hint, because it needs a privilege and can lag on shards. Polls fin
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 from outbox_core.errors import AccessDeniedError, ConfigurationError, OutboxError
 from outbox_core.worker.loop import POLL_S, Loop, Spacing
@@ -14,52 +14,94 @@ from outbox_core.worker.loop import POLL_S, Loop, Spacing
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Sequence
 
-    from outbox_core.stores.mongo.finding import Inserted, Watched, WorkFinder
+    from outbox_core.stores.mongo.announcing import Inserted, Watched
 
 _log = logging.getLogger("outbox.dispatcher")
+
+_S = TypeVar("_S")
 
 _FLOOD = 400
 """After a batch of this size, polling is cheaper than reading every insert."""
 
+_MAX_READERS = 3
 _BUSY_CHECK_S = 0.1
 _REFUSED_RETRY_S = 30.0
 
 
-class Watcher:
-    """Watches one collection while `is_wanted`. After a flood of inserts, it waits until `is_busy` is false."""
+class Watcher(Loop, Generic[_S]):
+    """Keeps a stream open for the share that `select` returns. After a flood of inserts, it waits while `is_busy`.
+
+    A stream's thread can wait for the server for several seconds. A new share therefore gets a new thread, and the
+    earlier one ends when its wait does.
+    """
 
     def __init__(
         self,
-        finder: WorkFinder,
         watched: Watched,
         *,
+        select: Callable[[], _S | None],
+        watch: Callable[[_S], Generator[Sequence[Inserted]]],
         on_insert: Callable[[Inserted], object],
         on_missed: Callable[[], object],
-        is_wanted: Callable[[], bool],
         is_busy: Callable[[], bool],
         spacing: Spacing,
     ) -> None:
-        self._finder = finder
-        self._watched = watched
-        self._on_insert = on_insert
-        self._on_missed = on_missed
-        self._is_wanted = is_wanted
-        self._is_busy = is_busy
-        self._stream: Generator[Sequence[Inserted]] | None = None
-        self._spacing = spacing
-        self._flooded = False
-        self._refused = False
-        self.loop = Loop(f"watching {watched}", self._step)
+        super().__init__(f"choosing what to watch in {watched}", self._follow)
+        self.watched = watched
+        self.watch = watch
+        self.on_insert = on_insert
+        self.on_missed = on_missed
+        self.is_busy = is_busy
+        self.spacing = spacing
+        self.refused = False
+        self._select = select
+        self._selected: _S | None = None
+        self._readers: list[_Reader[_S]] = []
 
-    def is_watching(self) -> bool:
-        """Return whether the stream is open."""
-        return self._stream is not None
-
-    def _step(self) -> float:
-        if not self._is_wanted():
-            self._close()
+    def _follow(self) -> float:
+        selected = self._selected if self.refused else self._select()  # After a refusal, the same reader tries again.
+        if selected == self._selected:
             return POLL_S
-        if self._flooded and self._is_busy():
+        self._readers = [reader for reader in self._readers if reader.is_alive()]
+        if selected is not None and len(self._readers) >= _MAX_READERS:
+            return _BUSY_CHECK_S
+        self._stop_readers()
+        if selected is not None:
+            reader = _Reader(self, selected)
+            reader.start()
+            self._readers.append(reader)
+        self._selected = selected
+        return POLL_S
+
+    def _stop_readers(self) -> None:
+        for reader in self._readers:
+            reader.stop()
+
+    def stop(self) -> None:
+        """End the threads after their current steps."""
+        super().stop()
+        self._stop_readers()
+
+    def join(self, timeout_s: float) -> None:
+        """Wait for the stopped threads to end."""
+        super().join(timeout_s)
+        self._stop_readers()
+        for reader in self._readers:
+            reader.join(timeout_s)
+
+
+class _Reader(Loop, Generic[_S]):
+    """Reads the stream of one share, and opens it again after an error."""
+
+    def __init__(self, watcher: Watcher[_S], selected: _S) -> None:
+        super().__init__(f"watching {watcher.watched}", self._read_or_wait, finish=self._close)
+        self._watcher = watcher
+        self._selected = selected
+        self._stream: Generator[Sequence[Inserted]] | None = None
+        self._flooded = False
+
+    def _read_or_wait(self) -> float:
+        if self._flooded and self._watcher.is_busy():
             return _BUSY_CHECK_S
         self._flooded = False
         try:
@@ -69,34 +111,36 @@ class Watcher:
             return self._after_error(error)
 
     def _read(self) -> float:
+        watcher = self._watcher
         if self._stream is None:
-            stream = self._finder.watch(self._watched)
+            stream = watcher.watch(self._selected)
             next(stream)
             self._stream = stream
-            self._refused = False
-            self._on_missed()
-        self._spacing.wait()
+            watcher.refused = False
+            watcher.on_missed()
+        watcher.spacing.wait()
         inserts = next(self._stream, None)
         if inserts is None:  # The collection was dropped or renamed.
             self._close()
             return POLL_S
-        self._spacing.note(len(inserts))
+        watcher.spacing.note(len(inserts))
         for inserted in dict.fromkeys(inserts):
-            self._on_insert(inserted)
+            watcher.on_insert(inserted)
         if len(inserts) >= _FLOOD:
             self._close()
             self._flooded = True
-            self._on_missed()
+            watcher.on_missed()
             return _BUSY_CHECK_S
         return 0.0
 
     def _after_error(self, error: OutboxError) -> float:
         """The other threads report an outage, so only a refusal is logged here, once."""
+        watcher = self._watcher
         if not isinstance(error, AccessDeniedError | ConfigurationError):
             return POLL_S
-        if not self._refused:
-            _log.warning("%s cannot be watched, so new work is found by polling: %s", self._watched, error)
-        self._refused = True
+        if not watcher.refused:
+            _log.warning("%s cannot be watched, so new work is found by polling: %s", watcher.watched, error)
+        watcher.refused = True
         return _REFUSED_RETRY_S
 
     def _close(self) -> None:

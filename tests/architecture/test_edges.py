@@ -11,7 +11,9 @@ import pytest
 
 from outbox_core.effects.pauses import PauseStore
 from outbox_core.store import Maintenance, ResultStore, Search, Store, TenantGroup
+from outbox_core.stores.mongo.announcing import Announcing
 from outbox_core.stores.mongo.finding import WorkFinder
+from outbox_core.stores.mongo.polling import Polling
 from outbox_core.telemetry.metrics import MetricsStore
 from tests.harness.faults import port_methods
 
@@ -204,9 +206,14 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
     assert set(port_methods(WorkFinder)) == {
         "terminated_claims",  # Only of the effects that the worker holds.
         "queues",  # Queue names only.
-        "due_within",  # Tenant ids and delays only.
+        "now",  # The server's clock belongs to no tenant.
         "expired_tenants",  # Tenant ids only.
-        "is_tick_overdue",  # The ticks belong to no tenant.
         "scheduled",  # Waiting calls, for operators who run `celery inspect`.
-        "watch",  # Tenant ids, queue names and delays only.
+    }
+    # Tenant ids, queue names, delays, pauses, ticks and workers only.
+    assert set(port_methods(Polling)) == {"poll", "poll_rest"}
+    assert set(port_methods(Announcing)) == {
+        "watch_effects",  # Ids, queue names and delays only.
+        "watch_tenants",  # Tenant ids only.
+        "announce_overflow",  # Returns nothing.
     }

@@ -16,6 +16,8 @@ from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.worker.claimer import Claimer
 from outbox_core.worker.feeder import Duties
 from outbox_core.worker.jobs import run_effect
+from outbox_core.worker.members import Members
+from outbox_core.worker.poller import Poller
 from tests.stores.mongo.test_query_plans import profiled
 
 LEASE = timedelta(minutes=1)
@@ -38,11 +40,12 @@ class Worker:
         self.held = HeldJobs(self.store.tenant, self.runtime, lambda tenants: self.store.group(tenants).effects)
         self.jobs = []
         duties = Duties(queues, in_order)
-        pool = SimpleNamespace(
-            duties=lambda: duties, share=lambda: size, is_stopping=lambda: False, submit=self.jobs.extend
-        )
-        finder = SimpleNamespace(queues=list, due_within=lambda *_: {})
-        self.claimer = Claimer(self.store, finder, self.runtime, self.held, pool, lambda: None)
+        pool = SimpleNamespace(duties=lambda: duties, is_stopping=lambda: False, submit=self.jobs.extend)
+        pool.share = pool.spare = lambda: size
+        finder = SimpleNamespace(announcing=None, now=harness.now)
+        members = Members(self.runtime.worker)
+        poller = Poller(self.store, None, self.runtime, pool, members)
+        self.claimer = Claimer(self.store, finder, self.runtime, self.held, pool, members, poller, lambda: None)
 
     def work(self):
         """Run everything that was announced, and return the effects in the order of their starts."""

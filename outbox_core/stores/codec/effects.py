@@ -108,7 +108,7 @@ def decode_created(document: Mapping[str, Any]) -> CreatedEffect:
 def effect_document(effect: NewEffect, now: datetime) -> dict[str, Any]:
     """Build the document for a new effect of an event."""
     state = effect.birth.target
-    document = {
+    document: dict[str, Any] = {
         "_id": effect.effect_id,
         "tenant_id": effect.tenant_id,
         "seq": effect.seq,
@@ -131,6 +131,9 @@ def effect_document(effect: NewEffect, now: datetime) -> dict[str, Any]:
     }
     if effect.placement:
         document |= effect.placement.fields()
+    if holder := effect.holder:
+        document |= {"claim_id": holder.claim_id, "claimed_by": holder.worker, "claimed_at": now}
+        document |= {"claims": document["claims"] + 1, "not_before": holder.until}
     if state is State.FAILED:
         document |= {"last_error": effect.error, "error_class": effect.error_class}
     return document

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_count, stored_text
-from outbox_core.effects.workers import SILENT_AFTER, Worker
+from outbox_core.effects.workers import SILENT_AFTER, Member, Worker
 from outbox_core.stores.codec.transitions import NOW
 
 if TYPE_CHECKING:
@@ -20,7 +20,8 @@ WORKERS = "workers"
 
 def report_update(report: WorkerReport) -> list[dict[str, Any]]:
     """Return the update that stores a report in the document with its `worker_id`."""
-    values = {**asdict(report), "queues": list(report.queues), "tasks": list(report.tasks)}
+    lists = {"queues": list(report.queues), "tasks": list(report.tasks), "topics": list(report.topics)}
+    values = asdict(report) | lists
     fields = {name: {"$literal": value} for name, value in values.items() if name != "worker_id"}
     return [{"$set": {**fields, "started_at": {"$ifNull": ["$started_at", NOW]}, "seen_at": NOW}}]
 
@@ -43,10 +44,17 @@ def _decode(document: Mapping[str, Any], now: datetime) -> Worker:
         concurrency=stored_count(document, "concurrency"),
         running=stored_count(document, "running"),
         stopped=stopped,
+        topics=_names(document.get("topics")),
+        full=document.get("full") is True,
         started_at=document["started_at"],
         seen_at=document["seen_at"],
         alive=not stopped and now - document["seen_at"] < SILENT_AFTER,
     )
+
+
+def decode_member(document: Mapping[str, Any]) -> Member:
+    """Decode the fields by which workers divide new work. A worker of an earlier release has no topics."""
+    return Member(str(document["_id"]), frozenset(_names(document.get("topics"))), document.get("full") is True)
 
 
 def _names(stored: object) -> tuple[str, ...]:

@@ -67,14 +67,34 @@ def cheaply(harness: MongoHarness, call: Callable[[], _T], commands: int = 1) ->
 def test_due_tenants_are_found_without_reading_their_backlog(mongo_harness, finder, queue):
     insert(mongo_harness, "t1", queue, "pending", -HOUR, rank=-5)
     insert(mongo_harness, "t2", queue, "pending", HOUR, rank=-5)
-    due = cheaply(mongo_harness, lambda: finder.due_within(queue, HORIZON), commands=2)
-    assert sorted(due) == list(TENANTS)
-    assert all(seconds <= 0 for seconds in due.values())
+    polled = cheaply(mongo_harness, lambda: finder.polling.poll([queue], HORIZON))
+    due = cheaply(mongo_harness, lambda: finder.polling.poll_rest(polled, [queue], HORIZON), commands=2)
+    assert sorted(one.tenant_id for one in due) == list(TENANTS)
+    assert all(one.queue == queue and one.delay_s <= 0 for one in due)
 
 
-def test_a_queue_with_only_delayed_effects_is_polled_without_reading_them(mongo_harness, finder):
-    insert(mongo_harness, "t0", "later", "pending", HOUR)
-    assert cheaply(mongo_harness, lambda: finder.due_within("later", HORIZON)) == {}
+def test_a_backlog_hides_no_other_queue(mongo_harness, finder):
+    for queue in ("#limit:a", "#limit:b", "mail#limit:a"):
+        insert(mongo_harness, "limited", queue, "pending", -HOUR)
+    insert(mongo_harness, "few", "#limit:c", "pending", -HOUR, count=1)
+    insert(mongo_harness, "few", "zip.*", "pending", -HOUR, count=1)
+    queues = ["", "mail", "zip.*"]
+    polled = finder.polling.poll(queues, HORIZON)
+    found = {(one.queue, one.tenant_id) for one in finder.polling.poll_rest(polled, queues, HORIZON)}
+    backlogs = {(queue, tenant) for queue in ("", "mail") for tenant in TENANTS}
+    limited = {("#limit:a", "limited"), ("#limit:b", "limited"), ("mail#limit:a", "limited")}
+    assert found == backlogs | limited | {("#limit:c", "few"), ("zip.*", "few")}
+
+
+def test_delayed_effects_of_many_tenants_and_queues_are_polled_without_reading_them(mongo_harness, finder):
+    queues = [f"later{number}" for number in range(20)]
+    due = mongo_harness.now() + HOUR
+    rows = [
+        {"tenant_id": f"t{n}", "queue": queues[n % 20], "state": "pending", "not_before": due} for n in range(1_000)
+    ]
+    mongo_harness.database["trigger_effects"].insert_many(rows)
+    polled = cheaply(mongo_harness, lambda: finder.polling.poll(queues, HORIZON))
+    assert (polled.waiting, polled.cut_at) == ([], None)
 
 
 def test_queues_are_listed_without_reading_their_effects(mongo_harness, finder):
@@ -88,16 +108,16 @@ def test_expired_leases_are_found_without_reading_the_backlog_or_live_leases(mon
 
 
 @pytest.mark.parametrize("queue", ["", "mail"])
-def test_without_a_backlog_one_command_reports_each_tenants_earliest_due_time(mongo_harness, queue):
+def test_without_a_backlog_one_command_reports_each_tenants_due_times(mongo_harness, queue):
     insert(mongo_harness, "soon", queue, "pending", HOUR / 4, count=2)
     insert(mongo_harness, "urgent", queue, "pending", HOUR / 4, count=2, rank=-5)
     insert(mongo_harness, "urgent", queue, "pending", -HOUR, count=2)
     insert(mongo_harness, "later", queue, "pending", HOUR, count=2)
     insert(mongo_harness, "elsewhere", "video", "pending", -HOUR, count=2)
     finder = WorkFinder(mongo_harness.database, timedelta(seconds=10))
-    due = cheaply(mongo_harness, lambda: finder.due_within(queue, HOUR / 2))
-    quarters = [(tenant, round(seconds / (HOUR / 4).total_seconds())) for tenant, seconds in due.items()]
-    assert quarters == [("urgent", -4), ("soon", 1)]
+    polled = cheaply(mongo_harness, lambda: finder.polling.poll([queue], HOUR / 2))
+    quarters = [(one.tenant_id, round(one.delay_s / (HOUR / 4).total_seconds())) for one in polled.waiting]
+    assert list(dict.fromkeys(quarters)) == [("urgent", -4), ("soon", 1), ("urgent", 1)]
 
 
 def test_a_groups_events_are_read_by_id(mongo_harness):

@@ -1,0 +1,241 @@
+"""The poll with which a worker finds work that was not announced to it."""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from collections import defaultdict
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from bson.regex import Regex
+
+from outbox_core.common.ids import is_id
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.flow import broker_queue, limited_bot, limited_queue
+from outbox_core.effects.states import State
+from outbox_core.effects.workers import MEMBER_FOR
+from outbox_core.errors import AccessDeniedError
+from outbox_core.stores.codec.pauses import PAUSES, scopes_of
+from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
+from outbox_core.stores.codec.workers import WORKERS, decode_member
+from outbox_core.stores.mongo.client import estimated_now
+from outbox_core.stores.mongo.errors import translated
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from pymongo.database import Database
+
+    from outbox_core.effects.pauses import Scope
+    from outbox_core.effects.workers import Member
+
+    Stages = list[dict[str, Any]]
+
+SAMPLE = 100
+NEGLECTED_AFTER = timedelta(milliseconds=100)
+"""Newer work is probably being taken by the worker to which it was announced."""
+
+_CURSOR_STALLED_AFTER = timedelta(milliseconds=500)
+_FEW_EVENTS = 3
+_DENIED_RETRY_S = 60.0
+_BATCH = 10_000
+_LAST_CHARACTER = chr(sys.maxunicode)
+_EFFECTS = "trigger_effects"
+_PENDING = State.PENDING.value
+_DEFAULT_QUEUE = {"$not": {"$gt": ""}}
+"""A comparison with null would make the server fetch every document."""
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """A tenant has a pending effect in a stored queue. It is due at `not_before`, which is in `delay_s` seconds."""
+
+    queue: str
+    tenant_id: str
+    not_before: datetime
+    delay_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Polled:
+    """The result of a poll.
+
+    `waiting` is a sample. If it is complete only up to a stored queue, `cut_at` names that queue. `undrained` and
+    `blocked` hold up to SAMPLE tenants with new events and changed ordering keys, and whether no worker seems to be
+    handling them. `ticks` holds the time until each tick is due.
+    """
+
+    waiting: Sequence[Waiting]
+    cut_at: str | None
+    pauses: Sequence[Scope]
+    members: Sequence[Member]
+    undrained: Mapping[str, bool]
+    blocked: Mapping[str, bool]
+    ticks: Mapping[str, timedelta]
+
+
+class Polling:
+    """Reads across tenants, in time that grows with neither history nor future work. May raise TransientError."""
+
+    def __init__(self, database: Database[dict[str, Any]]) -> None:
+        self._database = database
+        self._effects = database[_EFFECTS]
+        self._denied_until = 0.0
+
+    def poll(self, queues: Collection[str], horizon: timedelta) -> Polled:
+        """Read, in one command, the effects that are due in these queues within `horizon`, and the rest of `Polled`."""
+        with_members = time.monotonic() >= self._denied_until
+        try:
+            found = self._read(queues, horizon, with_members=with_members)
+        except AccessDeniedError:
+            if not with_members:
+                raise
+            found = self._read(queues, horizon, with_members=False)  # The reports need a privilege of their own.
+            self._denied_until = time.monotonic() + _DENIED_RETRY_S
+        sample = found[_EFFECTS]
+        return Polled(
+            waiting=_waiting(sample),
+            cut_at=_cut_at(sample),
+            pauses=scopes_of(found[PAUSES]),
+            members=[decode_member(one) for one in found[WORKERS]],
+            undrained=_neglected(found["event_sequences"]),
+            blocked=_neglected(found["blocked"]),
+            ticks={one["_id"]: one["next_at"] - one["now"] for one in found["ticks"] if _has_time(one)},
+        )
+
+    def _read(
+        self, queues: Collection[str], horizon: timedelta, *, with_members: bool
+    ) -> Mapping[str, list[dict[str, Any]]]:
+        now = estimated_now(self._database)
+        pipeline = [
+            *_sample(queues, now + horizon),
+            _union(PAUSES, [{"$match": {"lifted_at": None}}, {"$project": {"_id": 1}}]),
+            _union("ticks", [{"$match": {"_id": {"$in": ["drain", "sweep"]}}}, {"$set": {"now": NOW}}]),
+            _union("event_sequences", _undrained()),
+            _union(_EFFECTS, _blocked(), source="blocked"),
+        ]
+        if with_members:
+            live = {"seen_at": {"$gt": now - MEMBER_FOR}, "stopped": {"$ne": True}}
+            pipeline.append(_union(WORKERS, [{"$match": live}, {"$project": {"topics": 1, "full": 1}}]))
+        found = defaultdict(list)
+        with translated():
+            for document in self._effects.aggregate(pipeline, hint="due", batchSize=_BATCH):
+                found[document.get("source", _EFFECTS)].append(document)
+        return found
+
+    def poll_rest(self, polled: Polled, queues: Collection[str], horizon: timedelta) -> Sequence[Waiting]:
+        """Return what a backlog kept out of a poll's sample, with two commands for each stored queue that has one."""
+        now = estimated_now(self._database)
+        rest: list[Waiting] = []
+        waiting = polled.waiting
+        queue = polled.cut_at
+        while queue is not None:
+            if not waiting or waiting[-1].delay_s <= 0:  # Otherwise the sample has all of the queue's due effects.
+                rest += self._due_tenants(queue, now)
+            with translated():
+                pipeline = _sample(queues, now + horizon, after=queue)
+                sample = list(self._effects.aggregate(pipeline, hint="due"))
+            waiting = _waiting(sample)
+            rest += waiting
+            queue = _cut_at(sample)
+        return rest
+
+    def _due_tenants(self, queue: str, now: datetime) -> list[Waiting]:
+        """Read one index key for each tenant that has pending effects in the queue."""
+        query = {
+            "queue": queue or _DEFAULT_QUEUE,
+            "tenant_id": {"$gt": ""},
+            "state": _PENDING,
+            "not_before": {"$gte": FIRST_DATE, "$lte": now},
+        }
+        with translated():
+            # For the default queue, only `distinct` skips over a tenant's keys; a $group reads them all.
+            tenant_ids = self._effects.distinct("tenant_id", query)
+        delay_s = -NEGLECTED_AFTER.total_seconds()
+        return [Waiting(queue, tenant_id, now, delay_s) for tenant_id in filter(is_id, tenant_ids)]
+
+
+def stored_queues(queues: Collection[str], after: str = "") -> list[Any]:
+    """Return the values for `$in` that match the stored queues of these queues, if they sort after a name."""
+    prefixes = [limited_queue(queue, "") for queue in queues]
+    # A compiled pattern has a flag that prevents the server from using it as an index bound.
+    limited = [Regex("^" + re.escape(prefix)) for prefix in prefixes if prefix > after]
+    return [*(queue for queue in queues if queue > after), *limited]
+
+
+def _sample(queues: Collection[str], until: datetime, after: str | None = None) -> Stages:
+    """Return the stages that read the first pending effects from index keys, by stored queue and due time."""
+    conditions: list[dict[str, Any]] = [{"$in": stored_queues(queues, after or "")}]
+    if after is None and "" in queues:
+        conditions.append(_DEFAULT_QUEUE)
+    elif after and limited_bot(after):
+        conditions.append({"$gt": after, "$lt": limited_queue(broker_queue(after), _LAST_CHARACTER)})
+    pending = {"state": _PENDING, "not_before": {"$gte": FIRST_DATE, "$lte": until}}
+    branches = [{**pending, "queue": condition} for condition in conditions]
+    return [
+        {"$match": {"$or": branches}},
+        {"$sort": {"state": 1, "queue": 1, "not_before": 1}},
+        {"$limit": SAMPLE},
+        {"$project": {"_id": 0, "queue": 1, "tenant_id": 1, "not_before": 1}},
+        {"$set": {"now": NOW}},
+    ]
+
+
+def _undrained() -> Stages:
+    """A tenant is neglected if its cursor stands still, unless it has only a few events that have just arrived."""
+    cursor = {"from": "trigger_cursors", "localField": "_id", "foreignField": "_id", "as": "cursor"}
+    stalled = _older({"$first": "$cursor.updated_at"}, _CURSOR_STALLED_AFTER)
+    reached = {"$convert": {"input": {"$first": "$cursor.seq"}, "to": "double", "onError": 0, "onNull": 0}}
+    many = {"$gt": ["$last_seq", {"$add": [reached, _FEW_EVENTS]}]}
+    late = {"$or": [many, _older("$numbered_at", NEGLECTED_AFTER)]}
+    return [
+        {"$match": {"undrained": True, "tenant_id": {"$gt": ""}}},
+        {"$limit": SAMPLE},
+        {"$lookup": {**cursor, "pipeline": [{"$project": {"seq": 1, "updated_at": 1}}]}},
+        {"$project": {"neglected": {"$and": [stalled, late]}}},
+    ]
+
+
+def _blocked() -> Stages:
+    return [
+        {"$match": {"tenant_id": {"$gt": ""}, "key_changed": True}},
+        {"$limit": SAMPLE},
+        {"$group": {"_id": "$tenant_id", "neglected": {"$max": _older("$updated_at", NEGLECTED_AFTER)}}},
+    ]
+
+
+def _older(moment: object, age: timedelta) -> dict[str, Any]:
+    """A missing time counts as old."""
+    return {"$lt": [moment, {"$subtract": [NOW, age // timedelta(milliseconds=1)]}]}
+
+
+def _union(collection: str, stages: Stages, source: str = "") -> dict[str, Any]:
+    return {"$unionWith": {"coll": collection, "pipeline": [*stages, {"$set": {"source": source or collection}}]}}
+
+
+def _waiting(sample: Sequence[Mapping[str, Any]]) -> list[Waiting]:
+    return [
+        Waiting(stored_text(one, "queue"), one["tenant_id"], one["not_before"], _delay_s(one))
+        for one in sample
+        if is_id(one.get("tenant_id"))
+    ]
+
+
+def _delay_s(effect: Mapping[str, Any]) -> float:
+    delay: timedelta = effect["not_before"] - effect["now"]
+    return delay.total_seconds()
+
+
+def _cut_at(sample: Sequence[Mapping[str, Any]]) -> str | None:
+    return stored_text(sample[-1], "queue") if len(sample) == SAMPLE else None
+
+
+def _neglected(tenants: Sequence[Mapping[str, Any]]) -> dict[str, bool]:
+    return {one["_id"]: one["neglected"] for one in tenants if is_id(one["_id"])}
+
+
+def _has_time(tick: Mapping[str, Any]) -> bool:
+    return isinstance(tick.get("next_at"), datetime)

@@ -1,0 +1,95 @@
+"""Decide how many effects a worker claims.
+
+It claims for the processes that ordinary tasks leave free or, if no other worker can take its work, for at least half
+of its pool. While jobs are quick, it also claims those that should start within CLAIM_AHEAD, or within 0.4 of
+SLICE_TIME if it has a backlog. It releases what has not started after SLICE_TIME.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING
+
+from outbox_core.worker.loop import POLL_S, Rate
+
+if TYPE_CHECKING:
+    from outbox_core.common.limits import Limits
+    from outbox_core.effects.held import HeldJobs
+    from outbox_core.worker.feeder import PoolFeeder
+
+_BACKLOG_SHARE = 0.4
+_RECENT_S = 0.5
+_FULL_AFTER_S = 0.5
+_WEIGHT = 0.2
+"""The weight of a new duration in a moving average."""
+
+
+class Capacity:
+    """`job_s` is the average duration of recent jobs. There is a `backlog` if the last claim left due effects.
+
+    While `others_are_free`, the worker claims nothing that would wait behind its ordinary tasks.
+    """
+
+    def __init__(self, limits: Limits, held: HeldJobs, pool: PoolFeeder) -> None:
+        self._limits = limits
+        self._held = held
+        self._pool = pool
+        self._finished = Rate(_RECENT_S, limits.claim_batch)
+        self._busy_since: float | None = None
+        self._full = False
+        self.job_s = POLL_S
+        self.backlog = False
+        self.others_are_free = False
+
+    def note_finished(self, seconds: float) -> None:
+        """Note that a job has left its process after this long."""
+        if self._finished.recent():
+            self.job_s += _WEIGHT * (seconds - self.job_s)
+        else:
+            self.job_s = seconds
+        self._finished.note()
+
+    def note_skipped(self, skipped: int, claimed: int) -> None:
+        """Note that some of a claim's effects needed no process, and so took no time."""
+        self.job_s *= (claimed - skipped) / claimed
+        self._finished.note(skipped)
+
+    def _processes(self) -> int:
+        return self._pool.spare() if self.others_are_free else self._pool.share()
+
+    def free(self) -> int:
+        """Return how many more jobs could start now."""
+        return self._processes() - self._held.unfinished
+
+    def wanted(self) -> int:
+        """Return how many effects to claim."""
+        processes = self._processes()
+        ahead = self._ahead(processes)
+        unfinished = self._held.unfinished
+        if unfinished > processes + ahead // 2:
+            return 0
+        return min(processes + ahead - unfinished, self._limits.claim_batch)
+
+    def _ahead(self, processes: int) -> int:
+        """Return how many jobs will start within CLAIM_AHEAD or, under load, a part of SLICE_TIME.
+
+        It is none until jobs finish, so that an idle worker does not take slow ones that others could start.
+        """
+        limits = self._limits
+        within_s = limits.claim_ahead.total_seconds()
+        if self.backlog:
+            within_s = max(within_s, _BACKLOG_SHARE * limits.slice_time.total_seconds())
+        expected = int(processes * within_s / max(self.job_s, 1e-6))
+        return min(expected, 2 * self._finished.recent(), limits.claim_batch)
+
+    def is_full(self, *, has_work: bool) -> bool:
+        """Return whether no process has been free for a while. That lasts until one has nothing to do."""
+        now = time.monotonic()
+        if self._pool.spare() > self._held.unfinished:
+            self._busy_since = None
+            self._full = self._full and has_work
+        elif self._busy_since is None:
+            self._busy_since = now
+        elif now - self._busy_since >= _FULL_AFTER_S:
+            self._full = True
+        return self._full

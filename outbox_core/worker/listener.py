@@ -1,0 +1,142 @@
+"""Tell a worker's claimer about due effects, from its share of the announcements and from its polls."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.effects.flow import broker_queue, limited_bot
+from outbox_core.effects.order import in_ms
+from outbox_core.stores.mongo.announcing import Watched
+from outbox_core.stores.mongo.polling import NEGLECTED_AFTER
+from outbox_core.worker.beat import TICKS_SUFFIX
+from outbox_core.worker.loop import POLL_S, Spacing
+from outbox_core.worker.members import queue_topic
+from outbox_core.worker.watcher import Watcher
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from outbox_core.effects.hints import Hints
+    from outbox_core.effects.workers import Share
+    from outbox_core.stores.mongo.announcing import Announcing, Inserted, QueueShares
+    from outbox_core.stores.mongo.polling import Polled, Waiting
+    from outbox_core.worker.claimer import Claimer
+    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.members import Members
+    from outbox_core.worker.poller import Poller
+    from outbox_core.worker.unblocker import Unblocker
+
+_NEGLECTED_S = NEGLECTED_AFTER.total_seconds()
+
+
+class InsertHints:
+    """The hints of a drain or a relay. It passes new effects to `on_stored`, because change streams announce them."""
+
+    def __init__(self, hints: Hints, on_stored: Callable[[str, str, float], None]) -> None:
+        self._hints = hints
+        self._on_stored = on_stored
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._hints, name)
+
+    def slice(self, tenant_id: str, token: str | None) -> bool:
+        """Announce effects in the default queue."""
+        return self.tasks(tenant_id, "", token, 0.0)
+
+    def tasks(self, tenant_id: str, queue: str, token: str | None, seconds: float) -> bool:  # noqa: ARG002 - the names in Hints
+        """Announce effects that are due in a stored queue after a delay."""
+        self._on_stored(queue, tenant_id, seconds)
+        return True
+
+
+class QueueListener:
+    """Leaves an effect that has only just become due to the worker whose share it is in."""
+
+    def __init__(
+        self,
+        announcing: Announcing,
+        pool: PoolFeeder,
+        members: Members,
+        poller: Poller,
+        claimer: Claimer,
+        unblocker: Unblocker,
+        *,
+        watch: bool,
+    ) -> None:
+        self._pool = pool
+        self._members = members
+        self._poller = poller
+        self._claimer = claimer
+        self._unblocker = unblocker
+        self._watch = watch
+        self.watcher = Watcher(
+            Watched.EFFECTS,
+            select=self._shares,
+            watch=announcing.watch_effects,
+            on_insert=self._note_insert,
+            on_missed=poller.poll_now,
+            is_busy=lambda: bool(claimer.due),
+            spacing=Spacing(claimer.spacing),
+        )
+        members.offer(self._topics)
+        members.on_change.append(self.watcher.wake)
+        poller.on_waiting = self._note_waiting
+
+    def _queues(self) -> list[str]:
+        queues = () if self._pool.is_stopping() else self._pool.duties().queues
+        return [queue for queue in queues if not queue.endswith(TICKS_SUFFIX)]
+
+    def _topics(self) -> list[str]:
+        return list(map(queue_topic, self._queues())) if self._watch and not self.watcher.refused else []
+
+    def _shares(self) -> QueueShares | None:
+        shares: dict[Share, list[str]] = defaultdict(list)
+        for queue in sorted(self._queues()):
+            if share := self._members.share(queue_topic(queue)):
+                shares[share].append(queue)
+        return shares or None
+
+    def _is_watched(self, queue: str) -> bool:
+        return bool(self._members.listeners(queue_topic(broker_queue(queue))))
+
+    def _note_insert(self, inserted: Inserted) -> None:
+        if inserted.overflow:
+            if not self._claimer.capacity.backlog or not self._claimer.due:
+                self._poller.poll_now()
+        elif inserted.blocked:
+            self._unblocker.add(inserted.tenant_id)
+        else:
+            self._claimer.announce(inserted.queue, inserted.tenant_id, inserted.delay_s, inserted.effect_id)
+
+    def note_stored(self, queue: str, tenant_id: str, delay_s: float) -> None:
+        """Note an effect that this worker has inserted. A poll follows, in case its announcement is late."""
+        if self._is_watched(queue):
+            self._poller.poll_within(2 * _NEGLECTED_S)
+        else:
+            self._claimer.announce(queue, tenant_id, delay_s)
+
+    def _note_waiting(self, waiting: Sequence[Waiting], thorough: bool) -> None:  # noqa: FBT001 - a callback
+        due: dict[str, list[str]] = defaultdict(list)
+        for one in sorted(waiting, key=lambda one: one.delay_s):
+            watched = self._is_watched(one.queue)
+            if one.delay_s > 0:
+                if not watched or self._is_own(one):
+                    self._claimer.expect(one.queue, one.tenant_id, one.delay_s, one.not_before)
+            elif thorough or not watched or one.delay_s <= -_NEGLECTED_S:
+                due[one.queue].append(one.tenant_id)
+        for queue, tenant_ids in due.items():
+            self._claimer.note_polled(queue, tenant_ids)
+
+    def note_polled(self, polled: Polled) -> None:
+        """Decide whether work can be left to other workers. It cannot if they do not take it."""
+        overdue = any(one.delay_s < -POLL_S and not limited_bot(one.queue) for one in polled.waiting)
+        self._claimer.capacity.others_are_free = not overdue and all(map(self._has_free_listener, self._queues()))
+
+    def _is_own(self, waiting: Waiting) -> bool:
+        """Effects that come due are divided by their time, which the poll reads from the index."""
+        share = self._members.share(queue_topic(broker_queue(waiting.queue)))
+        return share is not None and share.covers(in_ms(waiting.not_before))
+
+    def _has_free_listener(self, queue: str) -> bool:
+        return not all(member.full for member in self._members.others(queue_topic(queue)))

@@ -1,0 +1,113 @@
+"""Poll for everything that a worker must know, in one command a second."""
+
+from __future__ import annotations
+
+import time
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.pauses import PAUSE_COPY_AGE
+from outbox_core.stores.codec.pauses import scopes_for_tenant
+from outbox_core.worker.loop import POLL_S, Loop
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from outbox_core.effects.pauses import Scope
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+    from outbox_core.stores.mongo.polling import Polled, Polling, Waiting
+    from outbox_core.worker.feeder import PoolFeeder
+    from outbox_core.worker.members import Members
+
+HORIZON = timedelta(seconds=1.25 * POLL_S)
+"""A poll reports the effects that come due before the next one has ended."""
+
+_MIN_GAP_S = 0.02
+_SOON_S = 0.1
+_BACKOFF = 3
+_BACKLOG_COST = 10
+"""The time between searches of a backlog is at least this multiple of their duration, which grows with its tenants."""
+
+
+class Poller:
+    """Passes each result to `on_polled`, and its effects to `on_waiting`.
+
+    Those also receive whether the poll is `thorough`: announcements may have been missed, so new work counts too.
+    """
+
+    def __init__(self, store: Store, polling: Polling, runtime: Runtime, pool: PoolFeeder, members: Members) -> None:
+        self._store = store
+        self._polling = polling
+        self._runtime = runtime
+        self._pool = pool
+        self._members = members
+        self._poll_at = 0.0
+        self._polled_at = 0.0
+        self._gap_s = POLL_S
+        self._thorough = True
+        self._search_at = 0.0
+        self._pauses: Sequence[Scope] = ()
+        self._pauses_until = 0.0
+        self.on_polled: list[Callable[[Polled], object]] = []
+        self.on_waiting: Callable[[Sequence[Waiting], bool], object] = lambda *_: None
+        self.loop = Loop("polling for work", self.step)
+
+    def poll_now(self) -> None:
+        """Make a thorough poll at once."""
+        self._thorough = True
+        self.poll_within(0.0)
+
+    def poll_within(self, seconds: float) -> None:
+        """Bring the next poll forward."""
+        at = time.monotonic() + seconds
+        if at < self._poll_at:
+            self._poll_at = at
+            self.loop.wake()
+
+    def note_found(self) -> None:
+        """Note that a poll led to a claim. The next polls come sooner, because more work may be left over."""
+        self._gap_s = _SOON_S * _BACKOFF
+        self.poll_within(_SOON_S)
+
+    def pauses(self, tenant_ids: Sequence[str]) -> Mapping[str, frozenset[Scope]]:
+        """Return the tenants' pauses. They are read unless a recent poll found none, so a resume applies at once."""
+        if self._runtime.clock.monotonic() < self._pauses_until:
+            known = {tenant_id: scopes_for_tenant(self._pauses, tenant_id) for tenant_id in tenant_ids}
+            if not any(known.values()):
+                return known
+        return self._store.group(tenant_ids).pauses()
+
+    def step(self) -> float:
+        """Poll if it is time, and return the seconds until the next step."""
+        if self._pool.is_stopping():
+            return POLL_S
+        now = time.monotonic()
+        wait_s = max(self._poll_at, self._polled_at + _MIN_GAP_S) - now
+        if wait_s > 0:
+            return wait_s
+        self._polled_at = now
+        self._poll_at = now + self._gap_s
+        self._gap_s = min(POLL_S, self._gap_s * _BACKOFF)
+        thorough, self._thorough = self._thorough, False
+        self._poll(thorough=thorough)
+        return 0.0
+
+    def _poll(self, *, thorough: bool) -> None:
+        queues = self._pool.duties().queues
+        sent_at = self._runtime.clock.monotonic()
+        polled = self._polling.poll(queues, HORIZON)
+        self._pauses = polled.pauses
+        # A pause waits for copies to expire only if it finds a live worker's report.
+        if any(member.worker_id == self._runtime.worker for member in polled.members):
+            self._pauses_until = sent_at + PAUSE_COPY_AGE.total_seconds()
+        self._members.update(polled.members)
+        self.on_waiting(polled.waiting, thorough)
+        for callback in self.on_polled:
+            callback(polled)
+        started = time.monotonic()
+        if polled.cut_at is not None and started >= self._search_at:
+            self.on_waiting(self._polling.poll_rest(polled, queues, HORIZON), thorough)
+            used_s = time.monotonic() - started
+            # A search that waited for an election or a new connection says nothing about the next one.
+            self._search_at = started + min(_BACKLOG_COST * used_s, self._runtime.limits.sweep_tick.total_seconds())

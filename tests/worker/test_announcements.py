@@ -1,0 +1,309 @@
+"""The dispatcher's parts, stepped one at a time on MongoDB: announcements, polls, pauses and direct claims."""
+
+import time
+from contextlib import closing
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from outbox_core.effects.dead_letters import OperatorRequest
+from outbox_core.effects.flow import NO_FLOW
+from outbox_core.effects.model import NewTask
+from outbox_core.effects.outcomes import Delivered
+from outbox_core.effects.pauses import PAUSE_COPY_AGE, PauseKind, Scope
+from outbox_core.effects.pausing import pause_work, resume_work
+from outbox_core.effects.workers import Share
+from outbox_core.errors import TransientError
+from outbox_core.events.drain import drain_group, drain_tenant
+from outbox_core.events.subscribing import add_subscription
+from outbox_core.stores.mongo.announcing import Inserted, Watched
+from outbox_core.stores.mongo.effects.store import MongoEffectStore
+from outbox_core.stores.mongo.finding import WorkFinder
+from outbox_core.worker.dispatcher import Dispatcher
+from outbox_core.worker.feeder import Duties
+from outbox_core.worker.jobs import run_effect
+from outbox_core.worker.members import queue_topic
+from outbox_core.worker.slice import run_slice
+from tests.harness.examples import subscription
+from tests.harness.workers import report
+from tests.simulation.play import append
+from tests.waiting import wait_until
+
+TASK = SimpleNamespace(flow=NO_FLOW, transactional=False, run=lambda _: Delivered())
+SECOND = timedelta(seconds=1)
+
+
+def call(task_id, tenant="acme", **options):
+    return NewTask(tenant_id=tenant, task_id=task_id, bot_id="task", message="{}", **options)
+
+
+def request(operation):
+    return OperatorRequest(by="me", why="test", operation=operation)
+
+
+class Worker:
+    """A listed worker whose threads are not started. Its pool keeps the jobs until `finish`."""
+
+    def __init__(self, harness, size, *, ordinary=0):
+        self.harness, self.jobs = harness, []
+        self.runtime = replace(harness.runtime({"bot": lambda _: None}), tasks={"task": TASK}, limits=harness.limits)
+        pool = SimpleNamespace(
+            duties=lambda: Duties([""], drains=True),
+            share=lambda: max(size - ordinary, (size + 1) // 2),
+            spare=lambda: size - ordinary,
+            is_stopping=lambda: False,
+            submit=self.jobs.extend,
+        )
+        self.finder = WorkFinder(harness.database, SECOND)
+        self.parts = Dispatcher(harness.store, self.finder, self.runtime, pool, watch=True, drain_in_pool=False)
+        self.claimer = self.parts.claimer
+        harness.store.workers.record(report(worker_id=self.runtime.worker))
+        self.poll()
+
+    def poll(self):
+        self.parts.poller.poll_within(0)
+        wait_until(lambda: self.parts.poller.step() == 0)
+
+    def send(self, *tasks):
+        """Store tasks and announce them."""
+        for task in tasks:
+            self.harness.store.tenant(task.tenant_id).effects.enqueue([task])
+            self.claimer.announce("", task.tenant_id, effect_id=f"{task.tenant_id}|#task|{task.task_id}")
+
+    def drain(self):
+        direct = partial(self.parts.direct.materialize, self.runtime.clock.monotonic())
+        return drain_group(self.harness.store, self.runtime, ["acme"], direct)
+
+    def claimed(self):
+        self.claimer.step()
+        return [job.effect.event_id for job in self.jobs]
+
+    def finish(self):
+        held = self.parts.held
+        for job in self.jobs:
+            assert held.start(job)
+            held.finish(job, run_effect(self.harness.store.tenant, self.runtime, job))
+        self.jobs.clear()
+        held.write_outcomes()
+
+
+def read(stream, count):
+    seen, deadline = [], time.monotonic() + 20
+    while len(seen) < count and time.monotonic() < deadline:
+        seen += next(stream)
+    return seen
+
+
+def opened(stream):
+    next(stream)
+    return closing(stream)
+
+
+def test_each_new_effect_is_announced_to_one_share_and_an_overflow_to_all(mongo_harness):
+    announcing = WorkFinder(mongo_harness.database, SECOND).announcing
+    queues = ["", "a.b", "aXb", "a.b#limit:task", "other"]
+    tasks = [call(f"t{number}", queue=queues[number % 5]) for number in range(100)]
+    with (
+        opened(announcing.watch_effects({Share(3, (0,)): ["", "a.b"]})) as first,
+        opened(announcing.watch_effects({Share(3, (1, 2)): ["", "a.b"]})) as second,
+    ):
+        mongo_harness.acme.effects.enqueue(tasks)
+        for queue in ("other", "a.b#limit:none", "a.b#limit:task"):
+            announcing.announce_overflow(queue, ["acme"])
+        seen = [[], []]
+        for found, stream in zip(seen, (first, second), strict=True):
+            while not (found and found[-1].overflow):
+                found.extend(read(stream, 1) or pytest.fail("the overflow was not announced"))
+    assert [found.pop() for found in seen] == [Inserted("acme", "a.b#limit:task", overflow=True)] * 2
+    wanted = [f"acme|#task|{task.task_id}" for task in tasks if task.queue not in {"aXb", "other"}]
+    assert sorted(one.effect_id for one in seen[0] + seen[1]) == sorted(wanted)
+    assert 0 < len(seen[0]) < len(seen[1])
+
+
+def test_a_tenants_events_are_all_announced_to_one_share(mongo_harness):
+    announcing, runtime = WorkFinder(mongo_harness.database, SECOND).announcing, mongo_harness.runtime()
+    tenants = [f"t{number}" for number in range(12)]
+    with (
+        opened(announcing.watch_tenants(Watched.EVENTS, Share(2, (0,)))) as first,
+        opened(announcing.watch_tenants(Watched.EVENTS, Share(2, (1,)))) as second,
+    ):
+        for tenant in tenants:
+            append(mongo_harness.store.tenant(tenant), runtime, "one", "two")
+        seen = [[], []]
+        while len(seen[0] + seen[1]) < 24:
+            seen[0] += next(first)
+            seen[1] += next(second)
+    shares = [{one.tenant_id for one in found} for found in seen]
+    assert all(shares)
+    assert sorted([*shares[0], *shares[1]]) == sorted(tenants)
+
+
+def test_an_announced_task_is_claimed_in_one_command(counting_harness):
+    worker = Worker(counting_harness, 2)
+    worker.send(call("t"))
+    before = counting_harness.sent()
+    assert worker.claimed() == ["t"]
+    assert counting_harness.sent() - before == 1
+
+
+@pytest.mark.promise("E30")
+def test_an_announced_task_does_not_overtake_waiting_ones(mongo_harness):
+    worker = Worker(mongo_harness, 1)
+    mongo_harness.acme.effects.enqueue([call("old")])
+    mongo_harness.advance(SECOND)
+    worker.poll()
+    worker.send(call("new"))
+    assert worker.claimed() == ["old"]
+
+
+@pytest.mark.promise("E30")
+def test_priority_decides_if_more_is_announced_than_a_worker_can_take(mongo_harness):
+    worker = Worker(mongo_harness, 1)
+    worker.send(call("low", rank=1), call("high", rank=-1))
+    assert worker.claimed() == ["high"]
+    worker.finish()
+    assert worker.claimed() == ["low"]
+
+
+def test_a_poll_finds_what_a_dead_listener_leaves(mongo_harness):
+    mongo_harness.store.workers.record(report(worker_id="dead", topics=[queue_topic(""), "events"]))
+    worker = Worker(mongo_harness, 2)
+    add_subscription(mongo_harness.acme, subscription("s"))
+    append(mongo_harness.acme, worker.runtime, "event")
+    mongo_harness.acme.effects.enqueue([call("t")])
+    mongo_harness.advance(SECOND)
+    worker.poll()
+    assert worker.claimed() == ["t"]
+    worker.parts.drainer.step()
+    assert len(mongo_harness.raw("trigger_effects", event_id="event")) == 1
+
+
+@pytest.mark.parametrize(("full", "waited", "claimed"), [(False, 0, []), (True, 0, ["t"]), (False, 2, ["t"])])
+def test_a_pool_of_ordinary_tasks_leaves_work_to_a_free_worker_that_takes_it(mongo_harness, full, waited, claimed):
+    mongo_harness.store.workers.record(report(worker_id="other", topics=[queue_topic("")], full=full))
+    worker = Worker(mongo_harness, 2, ordinary=2)
+    worker.send(call("t"))
+    if waited:
+        mongo_harness.advance(waited * SECOND)
+        worker.poll()
+    assert worker.claimed() == claimed
+
+
+def test_a_full_worker_tells_the_others_a_few_times_and_then_leaves_it_to_their_polls(mongo_harness, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: elapsed_s)
+    monkeypatch.setattr("outbox_core.worker.overflow.time", clock)
+    monkeypatch.setattr("outbox_core.stores.mongo.announcing._OVERFLOW_WRITE_S", 10)
+    mongo_harness.store.workers.record(report(worker_id="other", topics=[queue_topic("")]))
+    worker, announced_at = Worker(mongo_harness, 0), {}
+    for number in range(40):
+        elapsed_s = number / 16
+        worker.send(call(f"t{number}"))
+        worker.claimer.step()
+        announced_at.setdefault(mongo_harness.row("acme|#task|t0").get("woken"), number)
+    assert list(announced_at.values()) == [0, 1, 5, 9, 13, 17, 21]
+
+
+@pytest.mark.promise("O09")
+@pytest.mark.parametrize("scope", [Scope(PauseKind.TENANT, "acme"), Scope(PauseKind.BOT, "", "task")], ids=str)
+def test_a_pause_holds_when_it_returns_and_a_resume_applies_at_once(mongo_harness, scope):
+    worker = Worker(mongo_harness, 2)
+    clock = worker.runtime.clock
+    began = clock.monotonic()
+    assert pause_work(mongo_harness.store, worker.runtime, scope, request("pause"))
+    assert clock.monotonic() - began >= PAUSE_COPY_AGE.total_seconds()
+    worker.send(call("held"))
+    assert worker.claimed() == []
+    worker.poll()
+    resume_work(mongo_harness.store, worker.runtime, scope, request("resume"))
+    worker.send(call("free"))
+    assert "free" in worker.claimed()
+
+
+@pytest.mark.promise("O09")
+def test_a_worker_that_is_not_listed_keeps_no_copy_of_the_pauses(mongo_harness):
+    worker = Worker(mongo_harness, 2)
+    mongo_harness.database["workers"].delete_many({})
+    mongo_harness.advance(PAUSE_COPY_AGE)
+    worker.poll()
+    pause_work(mongo_harness.store, worker.runtime, Scope(PauseKind.TENANT, "acme"), request("pause"))
+    worker.send(call("held"))
+    assert worker.claimed() == []
+
+
+def draining(harness, size, *sub_ids):
+    """Return a worker, once the tenant has a cursor and one event that is not drained."""
+    worker = Worker(harness, size)
+    for sub_id in sub_ids:
+        add_subscription(harness.acme, subscription(sub_id))
+    append(harness.acme, worker.runtime, "first")
+    drain_tenant(harness.acme, worker.runtime)
+    run_slice(harness.acme, worker.runtime)
+    append(harness.acme, worker.runtime, "e")
+    return worker
+
+
+def states(harness):
+    return sorted((row["state"], row["attempts"]) for row in harness.raw("trigger_effects", event_id="e"))
+
+
+@pytest.mark.promise("E12")
+def test_a_drain_starts_effects_in_its_free_processes_without_another_command(counting_harness):
+    worker = draining(counting_harness, 2, "a", "b", "c")
+    before = counting_harness.sent()
+    worker.drain()
+    assert (counting_harness.sent() - before, len(worker.jobs)) == (4, 2)
+    assert states(counting_harness) == [("claimed", 0), ("claimed", 0), ("pending", 0)]
+    worker.finish()
+    assert states(counting_harness) == [("done", 0), ("done", 0), ("pending", 0)]
+
+
+@pytest.mark.promise("E30", "O09")
+@pytest.mark.parametrize("obstacle", ["backlog", "pause"])
+def test_a_drain_claims_nothing_ahead_of_a_backlog_or_under_a_pause(mongo_harness, obstacle):
+    worker = draining(mongo_harness, 2, "a")
+    if obstacle == "backlog":
+        worker.send(call("earlier"))
+    else:
+        mongo_harness.store.pauses.pause(Scope(PauseKind.BOT, "", "bot"), request("pause"))
+    worker.drain()
+    assert (worker.jobs, states(mongo_harness)) == ([], [("pending" if obstacle == "backlog" else "paused", 0)])
+
+
+@pytest.mark.promise("E25")
+def test_a_drain_does_not_start_an_effect_that_another_drain_has_inserted(mongo_harness):
+    first = draining(mongo_harness, 2, "a")
+    cursor = mongo_harness.database["trigger_cursors"].find_one()
+    first.drain()
+    mongo_harness.database["trigger_cursors"].replace_one({}, cursor)  # As if it had not moved the cursor yet.
+    second = Worker(mongo_harness, 2)
+    second.drain()
+    second.parts.held.release()
+    assert (len(first.jobs), second.jobs, states(mongo_harness)) == (1, [], [("claimed", 0)])
+
+
+@pytest.mark.promise("E43")
+def test_effects_of_an_unclear_insert_are_released_without_using_an_attempt(mongo_harness, monkeypatch):
+    worker, materialize = draining(mongo_harness, 2, "a"), MongoEffectStore.materialize
+
+    def lose_response(*args):
+        materialize(*args)
+        raise TransientError("the response was lost")
+
+    monkeypatch.setattr(MongoEffectStore, "materialize", lose_response)
+    with pytest.raises(TransientError):
+        worker.drain()
+    worker.parts.held.release()
+    assert (worker.jobs, states(mongo_harness)) == ([], [("pending", 0)])
+
+
+@pytest.mark.promise("E28")
+def test_an_effect_that_a_killed_drain_had_claimed_is_reclaimed(mongo_harness):
+    worker = draining(mongo_harness, 2, "a")
+    worker.drain()
+    assert mongo_harness.acme.effects.reclaim() == 0
+    mongo_harness.advance(mongo_harness.limits.effect_lease)
+    run_slice(mongo_harness.acme, worker.runtime)
+    assert states(mongo_harness) == [("done", 1)]
