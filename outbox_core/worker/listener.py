@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.order import in_ms
 from outbox_core.stores.mongo.announcing import Watched
-from outbox_core.stores.mongo.polling import NEGLECTED_AFTER
 from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.loop import POLL_S, Spacing
 from outbox_core.worker.members import queue_topic
@@ -26,8 +25,6 @@ if TYPE_CHECKING:
     from outbox_core.worker.members import Members
     from outbox_core.worker.poller import Poller
     from outbox_core.worker.unblocker import Unblocker
-
-_NEGLECTED_S = NEGLECTED_AFTER.total_seconds()
 
 
 class InsertHints:
@@ -112,7 +109,7 @@ class QueueListener:
     def note_stored(self, queue: str, tenant_id: str, delay_s: float) -> None:
         """Note an effect that this worker has inserted. A poll follows, in case its announcement is late."""
         if self._is_watched(queue):
-            self._poller.poll_within(2 * _NEGLECTED_S)
+            self._poller.poll_within(2 * self._poller.patience_s)
         else:
             self._claimer.announce(queue, tenant_id, delay_s)
 
@@ -123,7 +120,7 @@ class QueueListener:
             if one.delay_s > 0:
                 if not watched or self._is_own(one):
                     self._claimer.expect(one.queue, one.tenant_id, one.delay_s, one.not_before)
-            elif thorough or not watched or one.delay_s <= -_NEGLECTED_S:
+            elif thorough or not watched or one.delay_s <= -self._poller.patience_s:
                 due[one.queue].append(one.tenant_id)
         for queue, tenant_ids in due.items():
             self._claimer.note_polled(queue, tenant_ids)

@@ -24,7 +24,11 @@ HORIZON = timedelta(seconds=1.25 * POLL_S)
 """A poll reports the effects that come due before the next one has ended."""
 
 _MIN_GAP_S = 0.02
-_SOON_S = 0.1
+_PATIENCE_S = 0.1
+_PATIENCE_POLLS = 6
+"""An announcement and its claim take about as long as this many polls."""
+
+_WEIGHT = 0.3
 _BACKOFF = 3
 _BACKLOG_COST = 10
 """The time between searches of a backlog is at least this multiple of their duration, which grows with its tenants."""
@@ -34,6 +38,8 @@ class Poller:
     """Passes each result to `on_polled`, and its effects to `on_waiting`.
 
     Those also receive whether the poll is `thorough`: announcements may have been missed, so new work counts too.
+    Otherwise work is left to its listener for `patience_s`. That grows when commands are slow, so that workers do not
+    add to an overload by competing for every effect.
     """
 
     def __init__(self, store: Store, polling: Polling, runtime: Runtime, pool: PoolFeeder, members: Members) -> None:
@@ -45,6 +51,7 @@ class Poller:
         self._poll_at = 0.0
         self._polled_at = 0.0
         self._gap_s = POLL_S
+        self._poll_s = 0.0
         self._thorough = True
         self._search_at = 0.0
         self._pauses: Sequence[Scope] = ()
@@ -52,6 +59,11 @@ class Poller:
         self.on_polled: list[Callable[[Polled], object]] = []
         self.on_waiting: Callable[[Sequence[Waiting], bool], object] = lambda *_: None
         self.loop = Loop("polling for work", self.step)
+
+    @property
+    def patience_s(self) -> float:
+        """How long new work is left to the worker to which it was announced."""
+        return min(POLL_S, _PATIENCE_S + _PATIENCE_POLLS * self._poll_s)
 
     def poll_now(self) -> None:
         """Make a thorough poll at once."""
@@ -67,8 +79,8 @@ class Poller:
 
     def note_found(self) -> None:
         """Note that a poll led to a claim. The next polls come sooner, because more work may be left over."""
-        self._gap_s = _SOON_S * _BACKOFF
-        self.poll_within(_SOON_S)
+        self._gap_s = min(POLL_S, self.patience_s * _BACKOFF)
+        self.poll_within(self.patience_s)
 
     def pauses(self, tenant_ids: Sequence[str]) -> Mapping[str, frozenset[Scope]]:
         """Return the tenants' pauses. They are read unless a recent poll found none, so a resume applies at once."""
@@ -96,7 +108,8 @@ class Poller:
     def _poll(self, *, thorough: bool) -> None:
         queues = self._pool.duties().queues
         sent_at = self._runtime.clock.monotonic()
-        polled = self._polling.poll(queues, HORIZON)
+        polled = self._polling.poll(queues, HORIZON, timedelta(seconds=self.patience_s))
+        self._poll_s += _WEIGHT * (min(POLL_S, self._runtime.clock.monotonic() - sent_at) - self._poll_s)
         self._pauses = polled.pauses
         # A pause waits for copies to expire only if it finds a live worker's report.
         if any(member.worker_id == self._runtime.worker for member in polled.members):

@@ -16,8 +16,8 @@ from tests.waiting import wait_until
 RELEASE = "cca9474"
 
 
-def extract_release(folder):
-    archive = subprocess.run(["git", "archive", RELEASE], cwd=ROOT, capture_output=True, check=False)  # noqa: S607
+def extract_release(folder, release=RELEASE):
+    archive = subprocess.run(["git", "archive", release], cwd=ROOT, capture_output=True, check=False)  # noqa: S607
     if archive.returncode:
         pytest.skip("the release is not in this checkout's history")
     (folder / "release").mkdir()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import sys
 import time
@@ -35,10 +36,9 @@ if TYPE_CHECKING:
     Stages = list[dict[str, Any]]
 
 SAMPLE = 100
-NEGLECTED_AFTER = timedelta(milliseconds=100)
-"""Newer work is probably being taken by the worker to which it was announced."""
+_CURSOR_PATIENCE = 5
+"""A cursor stands still if it has not moved for this multiple of a poll's `patience`."""
 
-_CURSOR_STALLED_AFTER = timedelta(milliseconds=500)
 _FEW_EVENTS = 3
 _DENIED_RETRY_S = 60.0
 _BATCH = 10_000
@@ -51,7 +51,10 @@ _DEFAULT_QUEUE = {"$not": {"$gt": ""}}
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """A tenant has a pending effect in a stored queue. It is due at `not_before`, which is in `delay_s` seconds."""
+    """A tenant has a pending effect in a stored queue. It is due at `not_before`, which is in `delay_s` seconds.
+
+    In a backlog, the time may be unknown. The delay is then minus infinity.
+    """
 
     queue: str
     tenant_id: str
@@ -85,15 +88,20 @@ class Polling:
         self._effects = database[_EFFECTS]
         self._denied_until = 0.0
 
-    def poll(self, queues: Collection[str], horizon: timedelta) -> Polled:
-        """Read, in one command, the effects that are due in these queues within `horizon`, and the rest of `Polled`."""
+    def poll(self, queues: Collection[str], horizon: timedelta, patience: timedelta) -> Polled:
+        """Read, in one command, the effects that are due in these queues within `horizon`, and the rest of `Polled`.
+
+        Work that is newer than `patience` is probably being handled by the worker to which it was announced.
+        """
         with_members = time.monotonic() >= self._denied_until
         try:
-            found = self._read(queues, horizon, with_members=with_members)
+            found = self._read(queues, horizon, patience, with_members=with_members)
         except AccessDeniedError:
             if not with_members:
                 raise
-            found = self._read(queues, horizon, with_members=False)  # The reports need a privilege of their own.
+            found = self._read(
+                queues, horizon, patience, with_members=False
+            )  # The reports need a privilege of their own.
             self._denied_until = time.monotonic() + _DENIED_RETRY_S
         sample = found[_EFFECTS]
         return Polled(
@@ -107,15 +115,15 @@ class Polling:
         )
 
     def _read(
-        self, queues: Collection[str], horizon: timedelta, *, with_members: bool
+        self, queues: Collection[str], horizon: timedelta, patience: timedelta, *, with_members: bool
     ) -> Mapping[str, list[dict[str, Any]]]:
         now = estimated_now(self._database)
         pipeline = [
             *_sample(queues, now + horizon),
             _union(PAUSES, [{"$match": {"lifted_at": None}}, {"$project": {"_id": 1}}]),
             _union("ticks", [{"$match": {"_id": {"$in": ["drain", "sweep"]}}}, {"$set": {"now": NOW}}]),
-            _union("event_sequences", _undrained()),
-            _union(_EFFECTS, _blocked(), source="blocked"),
+            _union("event_sequences", _undrained(patience)),
+            _union(_EFFECTS, _blocked(patience), source="blocked"),
         ]
         if with_members:
             live = {"seen_at": {"$gt": now - MEMBER_FOR}, "stopped": {"$ne": True}}
@@ -154,8 +162,7 @@ class Polling:
         with translated():
             # For the default queue, only `distinct` skips over a tenant's keys; a $group reads them all.
             tenant_ids = self._effects.distinct("tenant_id", query)
-        delay_s = -NEGLECTED_AFTER.total_seconds()
-        return [Waiting(queue, tenant_id, now, delay_s) for tenant_id in filter(is_id, tenant_ids)]
+        return [Waiting(queue, tenant_id, now, -math.inf) for tenant_id in filter(is_id, tenant_ids)]
 
 
 def stored_queues(queues: Collection[str], after: str = "") -> list[Any]:
@@ -184,13 +191,13 @@ def _sample(queues: Collection[str], until: datetime, after: str | None = None) 
     ]
 
 
-def _undrained() -> Stages:
+def _undrained(patience: timedelta) -> Stages:
     """A tenant is neglected if its cursor stands still, unless it has only a few events that have just arrived."""
     cursor = {"from": "trigger_cursors", "localField": "_id", "foreignField": "_id", "as": "cursor"}
-    stalled = _older({"$first": "$cursor.updated_at"}, _CURSOR_STALLED_AFTER)
+    stalled = _older({"$first": "$cursor.updated_at"}, _CURSOR_PATIENCE * patience)
     reached = {"$convert": {"input": {"$first": "$cursor.seq"}, "to": "double", "onError": 0, "onNull": 0}}
     many = {"$gt": ["$last_seq", {"$add": [reached, _FEW_EVENTS]}]}
-    late = {"$or": [many, _older("$numbered_at", NEGLECTED_AFTER)]}
+    late = {"$or": [many, _older("$numbered_at", patience)]}
     return [
         {"$match": {"undrained": True, "tenant_id": {"$gt": ""}}},
         {"$limit": SAMPLE},
@@ -199,11 +206,11 @@ def _undrained() -> Stages:
     ]
 
 
-def _blocked() -> Stages:
+def _blocked(patience: timedelta) -> Stages:
     return [
         {"$match": {"tenant_id": {"$gt": ""}, "key_changed": True}},
         {"$limit": SAMPLE},
-        {"$group": {"_id": "$tenant_id", "neglected": {"$max": _older("$updated_at", NEGLECTED_AFTER)}}},
+        {"$group": {"_id": "$tenant_id", "neglected": {"$max": _older("$updated_at", patience)}}},
     ]
 
 

@@ -67,7 +67,7 @@ def cheaply(harness: MongoHarness, call: Callable[[], _T], commands: int = 1) ->
 def test_due_tenants_are_found_without_reading_their_backlog(mongo_harness, finder, queue):
     insert(mongo_harness, "t1", queue, "pending", -HOUR, rank=-5)
     insert(mongo_harness, "t2", queue, "pending", HOUR, rank=-5)
-    polled = cheaply(mongo_harness, lambda: finder.polling.poll([queue], HORIZON))
+    polled = cheaply(mongo_harness, lambda: finder.polling.poll([queue], HORIZON, HORIZON))
     due = cheaply(mongo_harness, lambda: finder.polling.poll_rest(polled, [queue], HORIZON), commands=2)
     assert sorted(one.tenant_id for one in due) == list(TENANTS)
     assert all(one.queue == queue and one.delay_s <= 0 for one in due)
@@ -79,7 +79,7 @@ def test_a_backlog_hides_no_other_queue(mongo_harness, finder):
     insert(mongo_harness, "few", "#limit:c", "pending", -HOUR, count=1)
     insert(mongo_harness, "few", "zip.*", "pending", -HOUR, count=1)
     queues = ["", "mail", "zip.*"]
-    polled = finder.polling.poll(queues, HORIZON)
+    polled = finder.polling.poll(queues, HORIZON, HORIZON)
     found = {(one.queue, one.tenant_id) for one in finder.polling.poll_rest(polled, queues, HORIZON)}
     backlogs = {(queue, tenant) for queue in ("", "mail") for tenant in TENANTS}
     limited = {("#limit:a", "limited"), ("#limit:b", "limited"), ("mail#limit:a", "limited")}
@@ -93,7 +93,7 @@ def test_delayed_effects_of_many_tenants_and_queues_are_polled_without_reading_t
         {"tenant_id": f"t{n}", "queue": queues[n % 20], "state": "pending", "not_before": due} for n in range(1_000)
     ]
     mongo_harness.database["trigger_effects"].insert_many(rows)
-    polled = cheaply(mongo_harness, lambda: finder.polling.poll(queues, HORIZON))
+    polled = cheaply(mongo_harness, lambda: finder.polling.poll(queues, HORIZON, HORIZON))
     assert (polled.waiting, polled.cut_at) == ([], None)
 
 
@@ -115,7 +115,7 @@ def test_without_a_backlog_one_command_reports_each_tenants_due_times(mongo_harn
     insert(mongo_harness, "later", queue, "pending", HOUR, count=2)
     insert(mongo_harness, "elsewhere", "video", "pending", -HOUR, count=2)
     finder = WorkFinder(mongo_harness.database, timedelta(seconds=10))
-    polled = cheaply(mongo_harness, lambda: finder.polling.poll([queue], HOUR / 2))
+    polled = cheaply(mongo_harness, lambda: finder.polling.poll([queue], HOUR / 2, HORIZON))
     quarters = [(one.tenant_id, round(one.delay_s / (HOUR / 4).total_seconds())) for one in polled.waiting]
     assert list(dict.fromkeys(quarters)) == [("urgent", -4), ("soon", 1), ("urgent", 1)]
 
