@@ -132,6 +132,8 @@ class Pool:
         while len(times := dict(self.records(name))) < (count or self.sent):
             if time.monotonic() > deadline:
                 raise TimeoutError(f"only {len(times)} of {self.sent} jobs {name}")
+            if self.workers and all(worker.poll() is not None for worker in self.workers):
+                raise RuntimeError(f"every worker has exited; the last one's log ends: {self.workers[-1].log_tail()}")
             time.sleep(0.1)
         return max(times.values())
 
