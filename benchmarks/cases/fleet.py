@@ -193,7 +193,7 @@ def _idle_case(queues: Sequence[str], bench: Bench) -> Outcome:
 
 
 def _event_case(bench: Bench) -> Outcome:
-    found = {}
+    found: dict[str, list[Cost]] = {}
     for row, name in (("install", "durable"), ("ready-made", "outbox")):
         with bench.folder(name) as folder, fleet(name, folder, (2,)) as system:
             found |= interleaved(bench, [(row, partial(lone_event, system, bench.size(IDLE_S, 5)))])
