@@ -65,11 +65,11 @@ mutants: servers postgres
 	@$(BIN)/python -m tests.mutants
 
 # Injects faults into real processes. Options: SECONDS=3600, SEED=7, FAULTS=kill-worker,step-down.
-# APP=tasks runs the ready-made app, which has no durable tasks.
+# APP=tasks runs the ready-made app, which has no durable tasks. WORKERS=8 runs eight workers instead of two.
 SECONDS ?= 120
 APP ?= install
 chaos: $(READY)
-	@$(BIN)/python -m tests.chaos --app $(APP) --seconds $(SECONDS) $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults $(FAULTS))
+	@$(BIN)/python -m tests.chaos --app $(APP) --seconds $(SECONDS) $(if $(WORKERS),--workers $(WORKERS)) $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults $(FAULTS))
 
 # Ratios against peers and the raw limit within one run: several hours on an idle machine. Peers and
 # results go to .bench; CASES=throughput,latency selects cases. See docs/benchmarks.md.

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.long
 
-SEED = 213
-"""Its plan throws every kind within so short a time."""
+SEED = 602
+"""Its plan throws every kind within so short a time, and its stall and its partition outlast a lease."""
 
-SECONDS = 14
+SECONDS = 17
 
 
 @pytest.mark.promise("C01", "C03", "C04", "C07", "E26", "E31", "E36", "E37", "L01", "L04", "L05", "L06", "L07")
@@ -41,6 +41,7 @@ def test_under_every_kind_of_fault_nothing_is_lost_nothing_doubled_and_no_proces
     assert found["events"] > 0
     assert found["effects done:delivered"] > 0
     assert found["processes killed"] > 0
+    assert found["warm shutdowns"] > 0
     assert found["lifecycle events task:deleted"] > 0
     assert found["lifecycle events observed"] > 0
     assert found["lifecycle tries failed"] > 0

@@ -13,6 +13,7 @@ from tests.chaos.journal import (
     COUNTED,
     RATE,
     SLOW_LIMIT,
+    TIMED_LIMIT,
     TRANSACTIONAL_LIMIT,
     first_time,
     note,
@@ -35,6 +36,15 @@ def slow(run: Run, seconds: float) -> None:
     """Outlasts its lease, which its worker renews."""
     note("start", run)
     time.sleep(seconds)
+    note("end", run)
+
+
+@bot("timed", time_limit=TIMED_LIMIT)
+def timed(run: Run) -> None:
+    """Runs for the milliseconds at the end of its event's id. A repeat ends at once, so that it holds no process."""
+    note("start", run)
+    if first_time(run.effect_id):
+        time.sleep(int(run.event.event_id.rpartition("-")[2]) / 1000)
     note("end", run)
 
 

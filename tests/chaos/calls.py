@@ -21,6 +21,13 @@ class Struck:
     since: float
     until: float
     pids: frozenset[int] | None = None
+    kind: str = ""
+
+    def affects(self, pid: int) -> bool:
+        return self.pids is None or pid in self.pids
+
+    def overlaps(self, since: float, until: float) -> bool:
+        return self.since - _SLACK_S <= until and self.until + _SLACK_S >= since
 
 
 @dataclass(slots=True)
@@ -69,8 +76,4 @@ def unprovoked(calls: Sequence[Call], struck: Sequence[Struck]) -> Iterator[str]
 
 
 def _excuses(stretch: Struck, one: Call, again: Call) -> bool:
-    return (
-        (stretch.pids is None or one.pid in stretch.pids)
-        and stretch.since - _SLACK_S <= again.start
-        and stretch.until + _SLACK_S >= one.start
-    )
+    return stretch.affects(one.pid) and stretch.overlaps(one.start, again.start)

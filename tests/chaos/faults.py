@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, TypeVar
 
 import redis
@@ -28,7 +28,7 @@ _ROWS = "insert of rows"
 """Only into the collection of effects: what a drain writes before its cursor moves."""
 
 _WRITES = ("insert", _ROWS, "update", "findAndModify", "commitTransaction")
-_READS = ("find", "aggregate")
+_READS = ("find", "aggregate", "getMore")
 _ANSWERED = ("insert", "update", "findAndModify", "commitTransaction", *_READS)
 _REFUSALS = (189, 91, 11602, 10107, 8, 262)
 """PrimarySteppedDown, ShutdownInProgress, InterruptedDueToReplStateChange, NotWritablePrimary, UnknownError, and
@@ -71,6 +71,48 @@ def kill_child(world: World, fault: Fault) -> str:
     return f"{child} of {fault.lane}"
 
 
+def stop_worker(world: World, fault: Fault) -> str:
+    """Replace a busy worker after a warm shutdown, as in a deployment."""
+    seat = world.seats[fault.lane]
+    with seat.lock:
+        child = world.caught(seat, fault.draw)
+        world.wake([child.pid])
+        try:
+            took_s = world.shut_down(seat)
+            time.sleep(fault.lasts.total_seconds())
+        finally:
+            world.take(seat)
+    return f"{fault.lane} in {took_s:.1f} s, during {child}"
+
+
+def join_and_leave(world: World, fault: Fault) -> str:
+    seat = world.seats[fault.lane]
+    world.take(seat)
+    time.sleep(fault.lasts.total_seconds())
+    with seat.lock:
+        took_s = world.shut_down(seat)
+    return f"it stayed for {fault.lasts.total_seconds():.1f} s, and left in {took_s:.1f} s"
+
+
+def partition_worker(world: World, fault: Fault) -> str:
+    """Cut one worker off from MongoDB, if possible during a run that outlasts the partition."""
+    running = _begin_outlasting_run(world, fault)
+    silently = fault.draw < 1 / 2
+    with world.holding_a_worker(running) as seat, world.striking(fault.kind, seat):
+        route = world.routes[seat.name]
+        if route.is_bypassed_by(seat.alive.pid):
+            raise AssertionError(f"{seat.name} has a connection to MongoDB that does not use its proxies")
+        during = "during a long run" if running in children(seat.alive) else "without a long run"
+        with route.partitioned(silently=silently):
+            time.sleep(fault.lasts.total_seconds())
+    how = "messages held" if silently else "connections closed"
+    return f"{seat.name} for {fault.lasts.total_seconds():.1f} s, {how}, {during}"
+
+
+def _begin_outlasting_run(world: World, fault: Fault) -> int | None:
+    return world.begin_long_run(fault.lasts + world.stack.outbox.settings.limits.renew_interval)
+
+
 def kill_watcher(world: World, fault: Fault) -> str:
     seat = world.seats[fault.lane]
     with seat.lock:
@@ -92,7 +134,7 @@ def pause_watcher(world: World, fault: Fault) -> str:
 
 def pause_worker(world: World, fault: Fault) -> str:
     seat = world.seats[fault.lane]
-    with world.pausing, seat.lock:
+    with seat.lock, world.pausing:
         child = world.caught(seat, fault.draw, "slow")
         _pause(world, [seat.alive.pid, *children(seat.alive)], fault)
     return f"{fault.lane}, {child} with it"
@@ -254,6 +296,24 @@ def slow_database(world: World, fault: Fault) -> str:
     return _fail(world, fault, [command], failpoints.blocked(longer_ms), f"{command} held for {longer_ms} ms")
 
 
+def stall_writes(world: World, fault: Fault) -> str:
+    """Let MongoDB answer reads but finish no majority write, if possible during a run that outlasts the stall.
+
+    With locked secondaries the primary applies writes and cannot acknowledge them. A locked primary applies none.
+    """
+    running = _begin_outlasting_run(world, fault)
+    role = "secondaries" if fault.draw < 2 / 3 else "primary"
+    members = world.mongo.secondaries() if role == "secondaries" else [world.mongo.primary()]
+    with ExitStack() as locks:
+        for member in members:
+            member.client.admin.command("fsync", lock=True)
+            locks.callback(member.client.admin.command, "fsyncUnlock")
+        time.sleep(fault.lasts.total_seconds())
+    world.mongo.await_all_healthy()
+    during = "during a long run" if running else "without a long run"
+    return f"the {role} locked for {fault.lasts.total_seconds():.1f} s, {during}"
+
+
 def _fail(world: World, fault: Fault, commands: Sequence[str], data: dict[str, object], said: str) -> str:
     primary = world.mongo.primary()
     times: int | None = _STRUCK_TIMES
@@ -277,7 +337,7 @@ def heal(world: World) -> None:
         failpoints.turn_off(member.client, "failCommand")
     world.mongo.await_all_healthy()
     world.broker.start()
-    wait_until(lambda: all(seat.process is not None for seat in world.seats.values()), 60, "everybody is back")
+    wait_until(lambda: all(seat.process is not None for seat in world.permanent), 60, "everybody is back")
 
 
 THROW: dict[str, Callable[[World, Fault], str]] = {
@@ -287,6 +347,9 @@ THROW: dict[str, Callable[[World, Fault], str]] = {
     "pause-worker": pause_worker,
     "pause-child": pause_child,
     "shift-worker": shift_clock,
+    "stop-worker": stop_worker,
+    "join-and-leave": join_and_leave,
+    "partition-worker": partition_worker,
     "kill-beat": kill_seat,
     "shift-beat": shift_clock,
     "kill-producer": kill_seat,
@@ -305,4 +368,5 @@ THROW: dict[str, Callable[[World, Fault], str]] = {
     "network-error": network_error,
     "write-concern-error": write_concern_error,
     "slow-database": slow_database,
+    "stall-writes": stall_writes,
 }

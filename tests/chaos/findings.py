@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from tests.chaos.calls import Call, Struck, paired, unprovoked
+from tests.chaos.claims import claim_violations, is_transactional, with_departures
 from tests.chaos.journal import COUNTED
 from tests.chaos.load import BOARD, FLOW, FLOW_BOTS, LIFE, ORDERS, SHOPS, SHOTS, TENANTS, Told
 from tests.chaos.observed import judge_lifecycle
@@ -46,6 +47,8 @@ class History:
     observed: Sequence[Line]
     killed: Sequence[Killed]
     struck: Sequence[Struck]
+    departures: Sequence[Struck]
+    """The warm shutdowns, each from its signal to the worker's exit."""
     max_attempts: int
     lease_s: float
 
@@ -96,8 +99,13 @@ def find(database: Database[dict[str, Any]], history: History) -> Found:
     found.violations += _one_shots(database)
     found.violations += _reports(database)
     found.violations += _runs_end_before_their_rows(database)
-    found.violations += _repeats(calls, history.struck)
-    lifecycle = judge_lifecycle(database, paired(history.observed), history.struck)
+    struck = with_departures(history.struck, history.departures)
+    rows = list(database["trigger_effects"].find({"history": {"$exists": True}}, {"history": 1}))
+    found.violations += _repeats(calls, struck)
+    found.violations += claim_violations(rows, calls, struck, history.departures)
+    found.figures["leases expired"] = sum(entry["edge"] == "reclaim" for row in rows for entry in row["history"])
+    found.figures["warm shutdowns"] = len(history.departures)
+    lifecycle = judge_lifecycle(database, paired(history.observed), struck)
     found.violations += [f"{LIFE}: {line}" for line in lifecycle.violations]
     found.figures.update(lifecycle.figures)
     found.longest_leases, found.longest_effect = _longest(database, calls, history)
@@ -117,7 +125,9 @@ def _rules(tenant: str, counted: Counter[str], repeats: int) -> tuple[Rule, ...]
             shaky = Rule(
                 sub_id="shaky", types=frozenset({"shaky"}), repeats=repeats, rests=frozenset({DELIVERED, _FAILED})
             )
-            others = (Rule(sub_id=name, types=frozenset({name}), repeats=repeats) for name in ("later", "slow"))
+            others = (
+                Rule(sub_id=name, types=frozenset({name}), repeats=repeats) for name in ("later", "slow", "timed")
+            )
             return (Rule(sub_id="plain", types=order, repeats=repeats), often, shaky, *others)
         case _ if tenant == BOARD:
             stamp = Rule(
@@ -204,14 +214,16 @@ def _runs_end_before_their_rows(database: Database[dict[str, Any]]) -> Iterator[
 def _repeats(calls: Sequence[Call], struck: Sequence[Struck]) -> Iterator[str]:
     """Check each repeat of a call that came to its end has a cause: its process or the database was struck.
 
-    A transactional one comes to its end before its commit, which others may undo: there the database tells.
+    A transactional one comes to its end before its commit, which others may undo: there the database tells. Stalled
+    writes are no cause, because the worker keeps the outcome and stores it afterwards (T09).
     """
+    causes = [one for one in struck if one.kind != "stall-writes"]
     by_effect: dict[str, list[Call]] = defaultdict(list)
     for call in calls:
-        if not call.what.endswith("|counted") and "|#task|commit-" not in call.what:
+        if not is_transactional(call.what):
             by_effect[call.what].append(call)
     for mine in by_effect.values():
-        yield from unprovoked(mine, struck)
+        yield from unprovoked(mine, causes)
 
 
 def _longest(database: Database[dict[str, Any]], calls: Sequence[Call], history: History) -> tuple[float, str]:

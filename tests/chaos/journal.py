@@ -22,6 +22,7 @@ COUNTED = "chaos_counted"
 
 TRANSACTIONAL_LIMIT = timedelta(seconds=5)
 SLOW_LIMIT = timedelta(seconds=45)
+TIMED_LIMIT = timedelta(minutes=2)
 
 
 CONCURRENCY, RATE = 2, 2

@@ -11,6 +11,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from uuid import uuid4
 
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
@@ -109,6 +110,7 @@ def prepare(outbox: Outbox) -> None:
         outbox.subscribe(shop, "counted", "counted", types=["order"])
         outbox.subscribe(shop, "shaky", "shaky", types=["shaky"])
         outbox.subscribe(shop, "later", "later", types=["later"])
+        outbox.subscribe(shop, "timed", "timed", types=["timed"])
         lease = outbox.settings.limits.effect_lease.total_seconds()
         outbox.subscribe(shop, "slow", "slow", types=["slow"], vars={"seconds": 1.3 * lease})
     outbox.subscribe(BOARD, "promote", "plain", mode=BOARD_MODE, types=["card"])
@@ -158,6 +160,14 @@ class Producer:
         tenant, (event_id,) = self._dice.choice(SHOPS), self._ids()
         call = partial(self._outbox.append, tenant, type="slow", event_id=event_id)
         self._until_answered(tenant, "append", [event_id], call)
+
+    def occupy(self, processes: int, seconds: float) -> list[str]:
+        """Write events whose bots run for `seconds`, and return the ids of their effects. Thread-safe."""
+        tenant = SHOPS[0]
+        ids = [f"{self._name}-{uuid4().hex[:8]}-{round(1000 * seconds)}" for _ in range(processes)]
+        events = [{"type": "timed", "event_id": event_id} for event_id in ids]
+        self._until_answered(tenant, "append_many", ids, lambda: self._outbox.append_many(tenant, events))
+        return [f"{tenant}|{event_id}|timed" for event_id in ids]
 
     def probe(self) -> None:
         """Write a few orders for each shop, and take a card away, so that there is work for everybody."""

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 WORKERS = 2
+"""The default number of workers, and the least."""
+
 BEATS = 2
 MOST_SHIFT_S = 240
 """Two clocks then differ by eight minutes at most."""
@@ -26,19 +28,31 @@ class Kind:
     leases: bool = False
 
 
-WORKER_LANES = tuple(f"worker-{number}" for number in range(WORKERS))
+def worker_lanes(workers: int) -> tuple[str, ...]:
+    return tuple(f"worker-{number}" for number in range(workers))
+
+
+EACH_WORKER = ("worker",)
+"""Stands for the lanes of all workers of a run."""
+
+VISITOR = "visitor"
+"""An additional worker, which runs only during its fault."""
+
 BEAT_LANES = tuple(f"beat-{number}" for number in range(BEATS))
 WATCHER = "watcher"
 BROKER = ("broker",)
 DATABASE = ("database",)
 
 KINDS = (
-    Kind("kill-worker", WORKER_LANES, 0.2, 2.0),
-    Kind("kill-main", WORKER_LANES, 0.2, 2.0),
-    Kind("kill-child", WORKER_LANES, 0.2, 0.5),
-    Kind("pause-worker", WORKER_LANES, 1.2, 1.5, leases=True),
-    Kind("pause-child", WORKER_LANES, 1.2, 1.5, leases=True),
-    Kind("shift-worker", WORKER_LANES, 0.2, 1.0),
+    Kind("kill-worker", EACH_WORKER, 0.2, 2.0),
+    Kind("kill-main", EACH_WORKER, 0.2, 2.0),
+    Kind("kill-child", EACH_WORKER, 0.2, 0.5),
+    Kind("pause-worker", EACH_WORKER, 1.2, 1.5, leases=True),
+    Kind("pause-child", EACH_WORKER, 1.2, 1.5, leases=True),
+    Kind("shift-worker", EACH_WORKER, 0.2, 1.0),
+    Kind("stop-worker", EACH_WORKER, 0.2, 2.0),
+    Kind("join-and-leave", (VISITOR,), 1.0, 15.0),
+    Kind("partition-worker", ("network",), 0.3, 1.8, leases=True),
     Kind("kill-beat", BEAT_LANES, 0.5, 3.0),
     Kind("shift-beat", BEAT_LANES, 0.2, 1.0),
     Kind("kill-producer", ("producer",), 0.2, 1.0),
@@ -57,6 +71,7 @@ KINDS = (
     Kind("network-error", DATABASE, 0.8, 2.5),
     Kind("write-concern-error", DATABASE, 0.8, 2.5),
     Kind("slow-database", DATABASE, 0.8, 2.5),
+    Kind("stall-writes", DATABASE, 0.3, 1.8, leases=True),
 )
 BY_NAME = {kind.name: kind for kind in KINDS}
 
@@ -75,35 +90,41 @@ class Fault:
     draw: float
 
 
-def make_plan(seed: int, duration: timedelta, lease: timedelta, kinds: frozenset[str]) -> list[Fault]:
+def make_plan(seed: int, duration: timedelta, lease: timedelta, kinds: frozenset[str], workers: int) -> list[Fault]:
     """Return the faults in the order of their beginning.
 
     Each lane throws its own one after the other, so that no two faults undo each other. Its kinds come in shuffled
     rounds: each comes once before any comes twice. What would begin after the end is left out; what begins before may
-    last beyond it.
+    last beyond it. With more workers each one rests longer, because starting workers takes much of the machine's time.
     """
     dice = random.Random(seed)  # noqa: S311 - a plan, no secret
-    lanes = dict.fromkeys(lane for kind in KINDS for lane in kind.lanes)
-    rounds = {lane: [kind for kind in KINDS if lane in kind.lanes and kind.name in kinds] for lane in lanes}
+    rounds: dict[str, list[Kind]] = {}
+    for kind in KINDS:
+        if kind.name in kinds:
+            for lane in worker_lanes(workers) if kind.lanes == EACH_WORKER else kind.lanes:
+                rounds.setdefault(lane, []).append(kind)
     dense = min(1.0, duration / _UNHURRIED)
     plan: list[Fault] = []
     for lane, mine in rounds.items():
-        at = timedelta(seconds=dice.uniform(0.2, 2.0))
+        spread = workers / WORKERS if lane in worker_lanes(workers) else 1.0
+        at = timedelta(seconds=spread * dice.uniform(0.2, 2.0))
         waiting: list[Kind] = []
-        while mine and at < duration:
+        while at < duration:
             if not waiting:
                 waiting = dice.sample(mine, len(mine))
             kind = waiting.pop()
             unit = lease.total_seconds() if kind.leases else 1.0
             lasts = timedelta(seconds=unit * dice.uniform(kind.least_s, kind.most_s))
             plan.append(Fault(at, kind.name, lane, lasts, dice.random()))
-            rest = timedelta(seconds=dice.uniform(*_RESTS[lane.partition("-")[0]]))
+            rest = timedelta(seconds=spread * dice.uniform(*_RESTS[lane.partition("-")[0]]))
             at += lasts + (rest if len(mine) < _FEW else dense * rest)
     return sorted(plan, key=lambda fault: fault.at)
 
 
 _RESTS = {
     "worker": (2.0, 8.0),
+    "visitor": (3.0, 12.0),
+    "network": (15.0, 45.0),
     "beat": (3.0, 12.0),
     "producer": (3.0, 10.0),
     "watcher": (2.0, 8.0),

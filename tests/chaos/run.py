@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import Counter
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -15,24 +15,25 @@ import pytest
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.dev import EmbeddedRedis
 from tests.acceptance.stack import children, running_stack
-from tests.chaos.calls import Struck
 from tests.chaos.faults import THROW, heal
 from tests.chaos.findings import Found, History, find
 from tests.chaos.flow import FlowHistory
 from tests.chaos.journal import TRANSACTIONAL_LIMIT
 from tests.chaos.load import SHOPS, TENANTS, Journal, Producer, prepare
+from tests.chaos.network import Route
 from tests.chaos.observed import cursors_of, head_of
 from tests.chaos.onlookers import Onlookers
-from tests.chaos.plan import BEAT_LANES, DATABASE, WATCHER, WORKER_LANES, Fault, make_plan
+from tests.chaos.plan import BEAT_LANES, DATABASE, VISITOR, WATCHER, Fault, make_plan, worker_lanes
 from tests.chaos.tasks import TaskCalls
 from tests.chaos.unique import UniqueCalls
 from tests.chaos.workflows import Workflows
-from tests.chaos.world import PRODUCER, World, now
+from tests.chaos.world import POOL, PRODUCER, World, now
+from tests.cluster.proxy import ProxyThread
 from tests.cluster.replica_set import ReplicaSet
 from tests.waiting import wait_until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from datetime import timedelta
     from pathlib import Path
 
@@ -65,6 +66,7 @@ died of it, one for polls and ticks. How long what has gathered takes is a matte
 _REST_WITHIN_S = 900.0
 _ANSWERED_WITHIN_S = 60.0
 _ALIVE_WITHIN_S = 90.0
+_PROBE_S = 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,6 +76,7 @@ class Run:
     seed: int
     duration: timedelta
     kinds: frozenset[str]
+    workers: int
     writers: int
     installed: bool
     """Whether workers run an application's own app, with durable tasks, instead of the ready-made one."""
@@ -112,6 +115,8 @@ def run_chaos(run: Run) -> Ledger:
     with (
         ReplicaSet(run.folder / "mongo") as mongo,
         EmbeddedRedis(run.folder / "broker") as broker,
+        ProxyThread() as proxies,
+        ExitStack() as opened,
         pytest.MonkeyPatch.context() as patch,
         running_stack(
             run.folder, patch, mongo_url=mongo.url, broker_url=broker.url, database="chaos", **SETTINGS
@@ -124,8 +129,11 @@ def run_chaos(run: Run) -> Ledger:
             patch.delenv("OUTBOX_BROKER_URL")
             patch.setenv("CHAOS_BROKER_URL", broker.url)
             app = import_module(stack.app).app  # It reads the environment, which is set only now.
-        world = World(stack, mongo, broker, [str(run.seed), str(PACE_S)])
+        names = (*worker_lanes(run.workers), VISITOR)
+        routes = {name: opened.enter_context(closing(Route(proxies, mongo))) for name in names}
         with closing(app.outbox if app else stack.outbox) as outbox:
+            writer = Producer(outbox, Journal(run.folder), "long", "long")
+            world = World(stack, mongo, broker, routes=routes, writer=writer, producer=[str(run.seed), str(PACE_S)])
             ledger = _Driver(run, world, outbox, app).drive()
     ledger.elapsed_s = time.monotonic() - begun
     return ledger
@@ -139,7 +147,6 @@ class _Driver:
         self._limits = outbox.settings.limits
         self._journal = Journal(run.folder)
         self._ledger = Ledger(run)
-        self._struck: list[Struck] = []
         self._lock = threading.Lock()
         self._begun = 0.0
         with outbox.tenant(SHOPS[0]).transactions.begin() as transaction:
@@ -201,7 +208,7 @@ class _Driver:
 
     def _throw_all(self) -> None:
         lease = self._limits.effect_lease
-        plan = make_plan(self._run.seed, self._run.duration, lease, self._run.kinds)
+        plan = make_plan(self._run.seed, self._run.duration, lease, self._run.kinds, self._run.workers)
         self._begun = time.monotonic()
         lanes = {fault.lane for fault in plan}
         threads = [
@@ -229,25 +236,30 @@ class _Driver:
             late_s = time.monotonic() - self._begun - (fault.at + fault.lasts).total_seconds()
 
     def _throw(self, fault: Fault) -> None:
-        since = now()
-        self._say(f"{fault.kind} begins, {fault.lane}")
-        pids = self._pids(fault)
         try:
-            what = THROW[fault.kind](self._world, fault)
+            with self._recording(fault):
+                self._say(f"{fault.kind} begins, {fault.lane}")
+                what = THROW[fault.kind](self._world, fault)
         except Exception as error:  # noqa: BLE001 - a fault that cannot be thrown is a finding, and the others go on
             what = f"cannot be thrown or healed: {type(error).__name__}: {error}"
             self._ledger.troubles.append(f"{fault.kind} of {fault.lane} {what}")
         with self._lock:
             self._ledger.thrown[fault.kind] += 1
-            if fault.lane in (*WORKER_LANES, WATCHER, *DATABASE):
-                self._struck.append(Struck(since, now(), pids))
         self._say(f"{fault.kind} ended: {what}")
 
-    def _pids(self, fault: Fault) -> frozenset[int] | None:
-        if fault.lane not in (*WORKER_LANES, WATCHER):
-            return None
-        seated = self._world.seats[fault.lane].process
-        return frozenset() if seated is None else frozenset({seated.pid, *children(seated)})
+    @contextmanager
+    def _recording(self, fault: Fault) -> Iterator[None]:
+        """Record a fault that may cause a repeat. A warm shutdown may not, and a partition records itself."""
+        world = self._world
+        if fault.lane in DATABASE:
+            with world.striking(fault.kind):
+                yield
+        elif fault.lane in (*world.workers, WATCHER) and fault.kind != "stop-worker":
+            seat = world.seats[fault.lane]
+            with seat.lock, world.striking(fault.kind, seat):
+                yield
+        else:
+            yield
 
     def _say(self, said: str) -> None:
         self._run.say(f"{time.monotonic() - self._begun:7.1f} s  {said}")
@@ -262,26 +274,30 @@ class _Driver:
                 self._ledger.troubles.append(f"an append is unanswered {_ANSWERED_WITHIN_S:g} s after all was healed")
 
     def _await_signs_of_life(self, healed_at: float) -> None:
-        """Give every worker something to do, and see each of them do it, and each beat tick."""
+        """Give every worker something to do, and see each of them do it, and each beat tick.
+
+        A few workers may take all quick effects, so each probe also occupies every pool process.
+        """
         probe = Producer(self._outbox, self._journal, "probe", "probe")
         deadline = time.monotonic() + _ALIVE_WITHIN_S
         ticked = {name: self._ticks(name) for name in BEAT_LANES}
         while True:
             probe.probe()
+            probe.occupy(POOL * self._run.workers, _PROBE_S)
             idle = [*self._idle(healed_at), *(name for name, before in ticked.items() if self._ticks(name) == before)]
             if not idle:
                 return
             if time.monotonic() > deadline:
                 self._ledger.troubles += [f"{name} runs, and does nothing any more" for name in idle]
                 return
-            time.sleep(0.5)
+            time.sleep(2 * _PROBE_S)
 
     def _ticks(self, beat: str) -> int:
         return self._world.seats[beat].alive.log.read_text("utf-8", "replace").count("Sending due task")
 
     def _idle(self, since: float) -> list[str]:
         at_work = {pid for phase, _, _, pid, at in self._world.watched.all() if phase == "start" and at > since}
-        pools = {name: children(self._world.seats[name].alive) for name in WORKER_LANES}
+        pools = {name: children(self._world.seats[name].alive) for name in self._world.workers}
         idle = [name for name, pids in pools.items() if not at_work.intersection(pids)]
         watcher = self._world.seats[WATCHER].alive.pid
         saw = any(pid == watcher and at > since for _, _, _, pid, at in self._world.observed.all())
@@ -344,7 +360,8 @@ class _Driver:
                 lines=world.watched.all(),
                 observed=world.observed.all(),
                 killed=world.killed,
-                struck=self._struck,
+                struck=world.struck,
+                departures=world.departures,
                 max_attempts=MAX_ATTEMPTS,
                 lease_s=self._limits.effect_lease.total_seconds(),
             ),

@@ -8,10 +8,11 @@ import signal
 import threading
 import time
 import uuid
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from itertools import count
+from functools import partial
+from itertools import count, cycle
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,13 +24,16 @@ from kombu.exceptions import OperationalError
 from outbox_core.dev import EmbeddedServerError
 from outbox_core.dev.supervisor import wait_for
 from tests.acceptance.stack import READY_WITHIN, Stack, children
+from tests.chaos.calls import Struck
 from tests.chaos.journal import EXECUTIONS, OBSERVATIONS
-from tests.chaos.plan import BEAT_LANES, WATCHER, WORKER_LANES
+from tests.chaos.plan import BEAT_LANES, VISITOR, WATCHER
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from outbox_core.dev import EmbeddedRedis, Process
+    from tests.chaos.load import Producer
+    from tests.chaos.network import Route
     from tests.cluster.replica_set import ReplicaSet
 
 Line = tuple[str, str, int, int, float]
@@ -41,6 +45,10 @@ POOL = 2
 _LOOK_S = 0.1
 _STARTS = 3
 _ORPHANS_EXIT_WITHIN = timedelta(seconds=10)
+_LONG_RUN_STARTS_WITHIN = timedelta(seconds=10)
+_STOPS_WITHIN = timedelta(seconds=90)
+"""Long enough for the longest bot, followed by the longest outage."""
+
 _LOOKS_AT_A_POOL = 40
 """Asking for a process's children reads all processes of the machine."""
 
@@ -126,7 +134,22 @@ class Watched:
 class World:
     """All processes of a deployment and what they stand on; who ends without being struck is noted, and replaced."""
 
-    def __init__(self, stack: Stack, mongo: ReplicaSet, broker: EmbeddedRedis, producer: list[str]) -> None:
+    def __init__(
+        self,
+        stack: Stack,
+        mongo: ReplicaSet,
+        broker: EmbeddedRedis,
+        *,
+        routes: dict[str, Route],
+        writer: Producer,
+        producer: list[str],
+    ) -> None:
+        """`routes` has an entry for each worker, including the visitor. `writer` appends the events of long runs."""
+        self.routes = routes
+        self.workers = tuple(name for name in routes if name != VISITOR)
+        self.struck: list[Struck] = []
+        self.departures: list[Struck] = []
+        self._writer = writer
         self.stack = stack
         self.mongo = mongo
         self.broker = broker
@@ -135,7 +158,7 @@ class World:
         self.killed: list[Killed] = []
         self.ended_by_themselves: list[str] = []
         self.logs: list[Path] = []
-        self.pausing = threading.Lock()
+        self.pausing = threading.Semaphore(len(self.workers) // 2)
         """Held while a whole pool stands still: somebody must be there to take its rows."""
         self._producer = producer
         self._sender = Celery("chaos", broker=stack.broker_url)
@@ -143,17 +166,18 @@ class World:
         self.queues = ("maintenance",) if stack.app == "tasks" else ("celery", "celery.outbox-ticks")
         """The queues that receive messages. The first is the default one."""
         self.seats = {
-            **{name: Seat(name, self._worker, " ready.") for name in WORKER_LANES},
+            **{name: Seat(name, partial(self._worker, route), " ready.") for name, route in routes.items()},
             **{name: Seat(name, self._beat, "beat: Starting") for name in BEAT_LANES},
             PRODUCER: Seat(PRODUCER, self._produce, "producer: ready"),
             WATCHER: Seat(WATCHER, self._observe, "watcher: ready"),
         }
+        self.permanent = [seat for seat in self.seats.values() if seat.name != VISITOR]
         self._stop = threading.Event()
         self._watch = threading.Thread(target=self._keep_watch, name="watch", daemon=True)
 
     def start(self) -> None:
         """Seat everybody, and keep watch."""
-        threads = [threading.Thread(target=self.take, args=(seat,)) for seat in self.seats.values()]
+        threads = [threading.Thread(target=self.take, args=(seat,)) for seat in self.permanent]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -191,6 +215,55 @@ class World:
             self.killed.append(Killed(now(), pids))
             self.stack.forget(process)
             seat.process = None
+
+    def shut_down(self, seat: Seat) -> float:
+        """Stop a worker with SIGTERM, and return how many seconds that took. It must exit, and with status 0."""
+        process = seat.alive
+        pids = _family(process)
+        since = now()
+        process.signal(signal.SIGTERM)
+        ended = process.ended_within(_STOPS_WITHIN)
+        self.departures.append(Struck(since, now(), pids))
+        code = process.kill()
+        self.stack.forget(process)
+        seat.process = None
+        if not ended:
+            raise AssertionError(f"it still ran {_STOPS_WITHIN.seconds} s after SIGTERM; see {process.log}")
+        if code != 0:
+            raise AssertionError(f"its warm shutdown ended with {code}: {process.log} ends: {process.log_tail()}")
+        return now() - since
+
+    @contextmanager
+    def striking(self, kind: str, seat: Seat | None = None) -> Iterator[None]:
+        """Record the time of a fault, and the processes of its seat. A fault without a seat affects all processes."""
+        since = now()
+        process = seat.process if seat else None
+        pids = _family(process)
+        try:
+            yield
+        finally:
+            # The pool may have replaced a process meanwhile.
+            pids |= _family(process)
+            pids = pids.union(*(killed.pids for killed in self.killed if killed.at >= since and killed.pids & pids))
+            self.struck.append(Struck(since, now(), pids if seat else None, kind))
+
+    def begin_long_run(self, lasts: timedelta) -> int | None:
+        """Start a bot that runs for this long, and return its process. Returns None if it starts late."""
+        (effect_id,) = self._writer.occupy(1, lasts.total_seconds())
+        wait_for(lambda: effect_id in self.watched.at_work().values(), _LONG_RUN_STARTS_WITHIN)
+        return next((pid for pid, what in self.watched.at_work().items() if what == effect_id), None)
+
+    @contextmanager
+    def holding_a_worker(self, preferred_pid: int | None) -> Iterator[Seat]:
+        """Lock the seat of a worker that no other fault holds, if possible the one with this pool process."""
+        seats = [self.seats[name] for name in self.workers]
+        seats.sort(key=lambda seat: preferred_pid not in _family(seat.process))
+        seat = next(seat for seat in cycle(seats) if seat.lock.acquire(timeout=_LOOK_S))
+        try:
+            self._look_at(seat)
+            yield seat
+        finally:
+            seat.lock.release()
 
     def kill_main(self, seat: Seat) -> list[int]:
         """Kill only the main process of a seat with -9, and return the pool processes that did not exit."""
@@ -279,11 +352,12 @@ class World:
         """Ask the broker, without waiting long."""
         return redis.Redis(port=self.broker.port, socket_timeout=2, socket_connect_timeout=2)
 
-    def _worker(self, variables: dict[str, str]) -> Process:
+    def _worker(self, route: Route, variables: dict[str, str]) -> Process:
         options = ["--concurrency", str(POOL), "--without-gossip", "--without-mingle", "-n", f"w{len(self.logs)}@chaos"]
+        options += ["--include", "tests.chaos.detour"]
         if self.stack.app != "tasks":
             options += ["--queues", "celery,paced"]
-        return self.stack.celery("worker", "--loglevel=INFO", *options, name="worker", **variables)
+        return self.stack.celery("worker", "--loglevel=INFO", *options, name="worker", **variables, **route.variables)
 
     def _beat(self, variables: dict[str, str]) -> Process:
         schedule = str(self.stack.folder / f"schedule-{uuid.uuid4().hex}")
@@ -319,6 +393,16 @@ class World:
         self.ended_by_themselves.append(said)
         self.stack.forget(process)
         seat.process = None
+
+
+def _family(process: Process | None) -> frozenset[int]:
+    """Return the ids of a process and its pool, or none if it has exited."""
+    if process is None:
+        return frozenset()
+    try:
+        return frozenset({process.pid, *children(process)})
+    except psutil.NoSuchProcess:
+        return frozenset()
 
 
 def _is_running(pid: int) -> bool:
