@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from outbox_core.boards.model import BoardStore, CardStore
     from outbox_core.common.transactions import Transaction, Transactions
     from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.leases import LeaseStore
     from outbox_core.effects.limits import LimiterStore
     from outbox_core.effects.pauses import PauseStore, Scope
     from outbox_core.effects.places import WorkflowReads
@@ -148,6 +149,10 @@ class TenantGroup(Protocol):
 
 class Maintenance(LifecycleMaintenance, Protocol):
     """Every call may raise TransientError. Pages of tenants are in ascending order after `after`."""
+
+    @property
+    def leases(self) -> LeaseStore:
+        """The leases of all tenants' effects."""
 
     def undrained_tenants(self, after: str, limit: int) -> Sequence[str]:
         """Return tenants whose undrained flag is set. Idle tenants add no cost."""

@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 import threading
 from dataclasses import replace
+from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.effects.ending import calls_after_outcome
 from outbox_core.effects.flow import DEFAULT_RETRIES
 from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.leases import Held
 from outbox_core.effects.outcomes import PassedOver, settlement
 from outbox_core.effects.running import report_unknown
 from outbox_core.effects.settling import Finished, OutcomeWriter, by_claim
@@ -30,6 +32,17 @@ _log = logging.getLogger("outbox.slice")
 
 _KILLED = ("WorkerLostError", "TimeLimitExceeded")
 """The error classes of a run whose process ended before it could report its time."""
+
+_MAX_WITHOUT_OUTCOME = 1_000
+
+
+class Standing(Enum):
+    """What a worker knows of an effect that is claimed in its name."""
+
+    HELD = auto()
+    RAN = auto()
+    """It was started, and nothing is left to write, as after an unclear commit."""
+    UNSTARTED = auto()
 
 
 class HeldJobs:
@@ -51,6 +64,8 @@ class HeldJobs:
         self._running: dict[Job, None] = {}
         self._finished: list[Finished] = []
         self._releasing: dict[Job, None] = {}
+        self._ended: dict[Job, Finished | None] = {}
+        self._abandoned: dict[Held, float] = {}
         self._renew_at: dict[Job, float] = {}
         self._marked: set[str] = set()
         self.released = 0
@@ -91,7 +106,31 @@ class HeldJobs:
         start_by = self._runtime.clock.monotonic() + limits.slice_time.total_seconds()
         with self._lock:
             for job in jobs:
-                self._waiting[job] = start_by
+                if not (self._abandoned and _held(job) in self._abandoned):
+                    self._waiting[job] = start_by
+
+    def compare(self, claimed: Iterable[Held]) -> dict[Held, Standing]:
+        """Return the standing of effects that are claimed in this worker's name.
+
+        The unstarted ones can then be released: if their claim is still on its way to `add`, they will not start.
+        """
+        now = self._runtime.clock.monotonic()
+        with self._lock:
+            self._prune(now)
+            known = {_held(job): Standing.HELD if one else Standing.RAN for job, one in self._ended.items()}
+            known |= dict.fromkeys(map(_held, (*self._waiting, *self._running, *self._releasing)), Standing.HELD)
+            standings = {one: known.get(one, Standing.UNSTARTED) for one in claimed}
+            self._abandoned |= {one: now for one in standings if one not in known}
+        return standings
+
+    def _prune(self, now: float) -> None:
+        """Forget the written outcomes, the oldest runs without one, and the claims that `start` would refuse anyway."""
+        written = [job for job, finished in self._ended.items() if finished and finished.written]
+        without_outcome = [job for job, finished in self._ended.items() if finished is None]
+        for job in (*written, *without_outcome[:-_MAX_WITHOUT_OUTCOME]):
+            del self._ended[job]
+        oldest = now - self._runtime.limits.effect_lease.total_seconds()
+        self._abandoned = {one: at for one, at in self._abandoned.items() if at >= oldest}
 
     def keep_waiting(self, job: Job, duration: timedelta) -> None:
         """Let a job wait longer before it is released. `duration` must be well within the lease."""
@@ -130,8 +169,10 @@ class HeldJobs:
     def take_result(self, job: Job, result: Result) -> Finished | None:
         """Stop holding a running job, and return what must be written, if anything."""
         runtime = self._runtime
-        if not self._forget(job):
-            return None
+        with self._lock:
+            if not self._forget(job):
+                return None
+            self._ended[job] = None
         if result.ran is not None:
             name, seconds = result.ran
             runtime.meters.count(Count.RUNS, 1, name)
@@ -149,7 +190,10 @@ class HeldJobs:
         if result.failed_steps:
             settled = replace(settled, failed_steps=result.failed_steps)
         follow_ons = [*result.follow_ons, *calls_after_outcome(runtime.entropy, job.effect, settled, result.follow_ons)]
-        return Finished(job, settled, follow_ons, committed=result.committed, timing=_timing(job, result, settled))
+        finished = Finished(job, settled, follow_ons, committed=result.committed, timing=_timing(job, result, settled))
+        with self._lock:
+            self._ended[job] = finished
+        return finished
 
     def _forget(self, job: Job) -> bool:
         with self._lock:
@@ -186,6 +230,9 @@ class HeldJobs:
         with self._lock:
             jobs = list(self._releasing)
         for claim, group in by_claim(jobs):
+            with self._lock:  # If an effect is locked, this write fails, and the next call tries the others first.
+                for job in group:
+                    self._releasing[job] = self._releasing.pop(job, None)
             self.writer.effects_of(group).release(claim, [job.effect.effect_id for job in group])
             with self._lock:
                 for job in group:
@@ -195,31 +242,32 @@ class HeldJobs:
                 hint_queue(self._runtime, tenant_id, queue)
 
     def renew(self) -> list[Job]:
-        """Renew the leases that are due for it, and return the running jobs whose claim was lost."""
-        now = self._runtime.clock.monotonic()
+        """Renew the leases that are due for it in one write, and return the running jobs whose claim was lost."""
+        limits = self._runtime.limits
+        sent_at = self._runtime.clock.monotonic()
+        jobs = {_held(job): job for job in self._to_renew(sent_at)}
+        if not jobs:
+            return []
+        renewal = self.writer.effects_of(jobs.values()).renew_claims(jobs.keys(), limits.effect_lease)
         with self._lock:
-            due = [job for job, renew_at in self._renew_at.items() if renew_at <= now]
-        lost: list[Job] = []
-        for _, group in by_claim(due):
-            if not self._renew(group):
-                lost += [job for job in group if len(group) == 1 or not self._renew([job])]
-        with self._lock:
+            for job in (jobs[one] for one in renewal.renewed):
+                job.lease_ends = sent_at + limits.effect_lease.total_seconds()
+                if job in self._renew_at:
+                    self._renew_at[job] = sent_at + limits.renew_interval.total_seconds()
+            lost = [job for one, job in jobs.items() if one in renewal.lost]
             lost = [job for job in lost if self._renew_at.pop(job, None) is not None]
         # A transactional job may have committed, and otherwise cannot commit.
         return [job for job in lost if job.transaction_limit is None]
 
-    def _renew(self, jobs: Sequence[Job]) -> bool:
-        limits = self._runtime.limits
-        sent_at = self._runtime.clock.monotonic()
-        effect_ids = [job.effect.effect_id for job in jobs]
-        if self.writer.effects_of(jobs).renew(jobs[0].claim, effect_ids, limits.effect_lease) < len(jobs):
-            return False
+    def _to_renew(self, now: float) -> list[Job]:
+        """Once a lease is due, those that are halfway there join it, so that the writes do not grow with the jobs."""
+        soon = now + self._runtime.limits.renew_interval.total_seconds() / 2
         with self._lock:
-            for job in jobs:
-                job.lease_ends = sent_at + limits.effect_lease.total_seconds()
-                if job in self._renew_at:
-                    self._renew_at[job] = sent_at + limits.renew_interval.total_seconds()
-        return True
+            due = [job for job, renew_at in self._renew_at.items() if renew_at <= now]
+            if not due:
+                return []
+            early = [job for job, renew_at in self._renew_at.items() if now < renew_at <= soon]
+        return due + [job for job in early if job.transaction_limit is None]
 
     def mark_shutdown(self) -> None:
         """Record that the running jobs' worker was asked to stop, so that they use no attempt if it is killed."""
@@ -236,6 +284,13 @@ class HeldJobs:
         finally:
             with self._lock:
                 self._finished[:0] = [one for one in finished if not one.written]
+                for one in finished:
+                    if one.written:
+                        self._ended.pop(one.job, None)
+
+
+def _held(job: Job) -> Held:
+    return Held(job.effect.effect_id, job.claim_id)
 
 
 def _timing(job: Job, result: Result, settled: Settlement) -> Timing | None:

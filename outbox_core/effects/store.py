@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.chords import Chord, ChordState
     from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
+    from outbox_core.effects.leases import Held, Renewal
     from outbox_core.effects.limits import Limiter
     from outbox_core.effects.model import (
         Attributes,
@@ -111,6 +112,16 @@ class EffectWriter(Protocol):
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
         """Extend the leases that the claim still holds to at least `lease` from now. Return the count."""
 
+    def renew_claims(self, held: Collection[Held], lease: timedelta) -> Renewal:
+        """Like `renew`, for any number of claims in one command. It leaves out the effects that are locked."""
+
+    def reclaim(self, *, except_worker: str = "", only: Collection[str] | None = None) -> int:
+        """Make effects with expired leases pending again, in their due order. Return the count.
+
+        It takes those in `only`, or else up to CLAIM_BATCH, and leaves out any that are locked. A killed worker's
+        effects wait for their leases too, because a dead worker cannot be told from a slow one.
+        """
+
     def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
         """Release effects that have not run, keeping their due order and attempts. Return how many were still held."""
 
@@ -170,12 +181,6 @@ class EffectStore(EffectWriter, Protocol):
 
     def limiter(self, bot_id: str) -> Limiter | None:
         """Return the most recently used limiter that applies to this tenant's effects of a bot."""
-
-    def reclaim(self, *, except_worker: str = "") -> int:
-        """Make up to CLAIM_BATCH effects with expired leases pending again, in their due order. Return the count.
-
-        A killed worker's effects wait for their leases too, because a dead worker cannot be told from a slow one.
-        """
 
     def mark_shutdown(self, worker: str) -> None:
         """Record that a worker was asked to stop, so that reclaiming its effects uses no attempt.

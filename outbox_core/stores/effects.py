@@ -21,6 +21,7 @@ from outbox_core.effects.dead_letters import (
     LetterKind,
     settled_detail,
 )
+from outbox_core.effects.leases import Held
 from outbox_core.effects.model import DEAD_EVENT, MALFORMED_ROW, SUSPECT_ATTEMPTS, TASK
 from outbox_core.effects.order import EffectPosition, in_ms, parse_position, position_text
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues, bounded
@@ -175,8 +176,22 @@ class BaseEffectStore(StepWrites, UniqueWrites):
             return {**query, "$nor": [{"runs_alone": True, "attempts": {"$gte": SUSPECT_ATTEMPTS}}]}
         return query
 
-    def _expired_filter(self, except_worker: str) -> dict[str, Any]:
-        return {"tenant_id": self._tenants, "state": State.CLAIMED.value, "claimed_by": {"$ne": except_worker}, **DUE}
+    def _expired(self, except_worker: str, only: Collection[str] | None) -> Sequence[Mapping[str, Any]]:
+        """Return the effects that `reclaim` takes."""
+        query = {"tenant_id": self._tenants, "state": State.CLAIMED.value, "claimed_by": {"$ne": except_worker}, **DUE}
+        find = partial(self._find, EFFECTS, fields=["_id"])
+        if only is not None:
+            return find({"_id": {"$in": list(only)}, **query}, hint=BY_ID, batch_size=len(only) + 1)
+        limit = self._limits.claim_batch
+        return find(query, hint="live", sort=_OLDEST_DUE, limit=limit, batch_size=limit + 1)
+
+    def _lost(self, held: Collection[Held]) -> frozenset[Held]:
+        """Return the effects that their claims no longer hold."""
+        ids = [one.effect_id for one in held]
+        query = {"_id": {"$in": ids}, "tenant_id": self._tenants, "state": State.CLAIMED.value}
+        # A new primary's majority snapshot may be older than a claim.
+        found = self._find(EFFECTS, query, ["claim_id"], hint=BY_ID, batch_size=len(ids) + 1, latest=True)
+        return frozenset(held) - {Held(effect["_id"], stored_text(effect, "claim_id")) for effect in found}
 
     def _dead_letter_never_due(self) -> int:
         """Dead-letter live effects whose due time is out of range or not a date."""

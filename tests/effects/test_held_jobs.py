@@ -69,11 +69,11 @@ def test_running_jobs_are_renewed_together_after_a_third_of_the_lease(harness):
     worker.start(*worker.jobs[:2])
     harness.advance(timedelta(seconds=9))
     worker.held.renew()
-    assert "effects.renew" not in worker.store.calls
+    assert "effects.renew_claims" not in worker.store.calls
     harness.advance(timedelta(seconds=2))
     before = worker.rows("not_before")
     assert [worker.held.renew(), worker.held.renew()] == [[], []]
-    assert worker.store.calls.count("effects.renew") == 1
+    assert worker.store.calls.count("effects.renew_claims") == 1
     assert [new > old for new, old in zip(worker.rows("not_before"), before, strict=True)] == [True, True, False]
 
 
@@ -92,7 +92,7 @@ def test_a_job_is_renewed_for_as_long_as_it_runs(harness):
 
 @pytest.mark.promise("E32")
 def test_a_failed_renewal_is_repeated_by_the_next_call(harness):
-    worker = Worker(harness, 1, transient_at("effects.renew"))
+    worker = Worker(harness, 1, transient_at("effects.renew_claims"))
     worker.start(*worker.jobs)
     harness.advance(RENEWAL)
     with pytest.raises(TransientError):
@@ -124,7 +124,7 @@ def test_a_transactional_job_is_not_renewed_within_its_limit(harness):
     worker.start(*worker.jobs)
     harness.advance(worker.runtime.limits.transactional_time_limit)
     worker.held.renew()
-    assert "effects.renew" not in worker.store.calls
+    assert "effects.renew_claims" not in worker.store.calls
 
 
 @pytest.mark.promise("E27")

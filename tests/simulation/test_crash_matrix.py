@@ -72,7 +72,7 @@ REPEAT_POINTS = {
     # A worker is asked to stop while it holds an outcome.
     *(f"{when.value} effects.mark_shutdown" for when in When),
     # While a neighbour still runs, its lease is renewed and the waiting rows are released.
-    *(f"{when.value} effects.{call}" for when in When for call in ("renew", "release")),
+    *(f"{when.value} effects.{call}" for when in When for call in ("renew_claims", "release")),
 }
 """Where a plain bot may be repeated: after it ended and before its settle landed, or while a stalled one was at it."""
 

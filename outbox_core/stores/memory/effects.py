@@ -14,6 +14,7 @@ from outbox_core.effects import states
 from outbox_core.effects.chords import without_needless_checks
 from outbox_core.effects.dead_letters import REPAIRED, LetterGroup, kind_of_effect, order_of, repaired_detail
 from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.leases import Renewal
 from outbox_core.effects.model import Claim, Enqueued, Revoked, Unblocked
 from outbox_core.effects.order import batchable_ids, candidate_limit, in_run_order, select_candidates
 from outbox_core.effects.outcomes import DropReason, TransitionValues
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.chords import ChordWrite
     from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
+    from outbox_core.effects.leases import Held
     from outbox_core.effects.limits import Limiter
     from outbox_core.effects.model import NewEffect, NewTask, Reservation
     from outbox_core.effects.outcomes import Settlement
@@ -191,11 +193,18 @@ class MemoryEffectStore(BaseEffectStore):
             dead_lettered=dead_lettered,
         )
 
-    def reclaim(self, *, except_worker: str = "") -> int:
+    def renew_claims(self, held: Collection[Held], lease: timedelta) -> Renewal:
+        values = TransitionValues(duration=lease)
         with self._database.lock:
-            expired = self._select(self._expired_filter(except_worker), [("not_before", 1)])
-            values = TransitionValues(stopped_workers=self._stopped_workers())
-            return self._move(states.RECLAIM, ids_of(expired[: self._limits.claim_batch]), values)
+            unlocked = [one for one in held if not self._database.is_locked(EFFECTS, one.effect_id)]
+            renewed = [one for one in unlocked if self._move(states.RENEW, [one.effect_id], values, one.claim_id)]
+            return Renewal(frozenset(renewed), self._lost(held))
+
+    def reclaim(self, *, except_worker: str = "", only: Collection[str] | None = None) -> int:
+        with self._database.lock:
+            expired = ids_of(self._expired(except_worker, only))
+            unlocked = [effect_id for effect_id in expired if not self._database.is_locked(EFFECTS, effect_id)]
+            return self._move(states.RECLAIM, unlocked, TransitionValues(stopped_workers=self._stopped_workers()))
 
     def mark_shutdown(self, worker: str) -> None:
         with self._database.lock:

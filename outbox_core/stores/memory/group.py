@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self
 
 from outbox_core.common.ids import split_key
+from outbox_core.effects.leases import Renewal
 from outbox_core.effects.model import Enqueued
 from outbox_core.effects.store import Settled
 from outbox_core.store import MAX_SUBSCRIPTIONS, Undrained
@@ -15,6 +16,7 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.leases import Held
     from outbox_core.effects.model import Claim, NewEffect, NewTask, Revoked
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.pauses import Scope
@@ -95,6 +97,14 @@ class MemoryGroup:
 
     def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
         return sum(self._store_of(key).renew(claim, [key], lease) for key in effect_ids)
+
+    def renew_claims(self, held: Collection[Held], lease: timedelta) -> Renewal:
+        each = [self._store_of(one.effect_id).renew_claims([one], lease) for one in held]
+        renewed = frozenset(effect for renewal in each for effect in renewal.renewed)
+        return Renewal(renewed, frozenset(effect for renewal in each for effect in renewal.lost))
+
+    def reclaim(self, *, except_worker: str = "", only: Collection[str] | None = None) -> int:
+        return sum(store.effects.reclaim(except_worker=except_worker, only=only) for store in self._stores.values())
 
     def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
         return sum(self._store_of(key).release(claim, [key]) for key in effect_ids)

@@ -10,6 +10,7 @@ from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS
 from outbox_core.stores.memory.database import storable_document
 from outbox_core.stores.memory.effects import due_time
+from outbox_core.stores.memory.leases import MemoryLeases
 from outbox_core.stores.memory.lifecycle.consumers import is_pollable
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ class MemoryMaintenance:
         self._database = database
         self._limits = limits
         self._entropy = entropy
+        self.leases = MemoryLeases(database)
 
     def now(self) -> datetime:
         return self._database.clock.now()

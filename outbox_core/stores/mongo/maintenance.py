@@ -19,6 +19,7 @@ from outbox_core.stores.effects import BY_ID, STATE_INDEX
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT, server_now
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.leases import MongoLeases
 from outbox_core.stores.mongo.lifecycle.due import due_consumers
 from outbox_core.stores.mongo.schema import apply_steps, pending_steps
 
@@ -37,6 +38,7 @@ class MongoMaintenance:
     def __init__(self, database: Database[dict[str, Any]], limits: Limits) -> None:
         self._database = database
         self._limits = limits
+        self.leases = MongoLeases(database)
 
     def now(self) -> datetime:
         return server_now(self._database)

@@ -684,7 +684,7 @@ def _long(_scene: Scene, actor: Actor) -> dict[str, Any]:
     def bot(run: Run) -> None:
         if actor.name == "first" and run.event.event_id == "a":
             wait_for("effects.release", actor.runtime.limits.slice_time)
-            wait_for("effects.renew", actor.runtime.limits.renew_interval)
+            wait_for("effects.renew_claims", actor.runtime.limits.renew_interval)
 
     return {"bot": bot}
 

@@ -13,6 +13,7 @@ from outbox_core.effects import states as lifecycle
 from outbox_core.effects.chords import CHECK, ChordStarted, ChordState
 from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
 from outbox_core.effects.flow import OrderingKey
+from outbox_core.effects.leases import Held
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.states import State
@@ -215,6 +216,10 @@ ATTACKS: dict[str, Attack] = {
     ),
     "effects.claim_due": (lambda acme, _: claim(acme, 10, LEASE).effects, ()),
     "effects.renew": (lambda acme, v: acme.effects.renew(v.claim, [_HELD], LEASE), 0),
+    "effects.renew_claims": (
+        lambda acme, v: acme.effects.renew_claims([Held(_HELD, v.claim.claim_id)], LEASE).renewed,
+        frozenset(),
+    ),
     "effects.release": (lambda acme, v: acme.effects.release(v.claim, [_HELD]), 0),
     "effects.reclaim": (lambda acme, _: acme.effects.reclaim(), 0),
     "effects.mark_shutdown": (lambda acme, v: acme.effects.mark_shutdown(v.claim.worker), None),

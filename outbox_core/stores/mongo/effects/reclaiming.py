@@ -1,49 +1,136 @@
-"""Reclaiming the effects whose leases have expired, on MongoDB."""
+"""Renewing leases, and reclaiming the effects whose leases have expired, on MongoDB."""
 
 from __future__ import annotations
 
+import random
+from collections import defaultdict, deque
 from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
 import pymongo
+from pymongo import UpdateMany, WriteConcern
 
-from outbox_core.common.limits import CLAIM_WRITE_TIME, MAX_STOPPED_WORKERS
+from outbox_core.common.ids import split_key
+from outbox_core.common.limits import MAX_STOPPED_WORKERS
 from outbox_core.effects import states
+from outbox_core.effects.leases import Renewal
 from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.errors import TransientError
-from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.effects import ids_of
+from outbox_core.errors import AccessDeniedError, ContentionError, TransientError, UnstorableRowError
+from outbox_core.stores.codec.transitions import edge_filter, edge_update
+from outbox_core.stores.effects import BY_ID, ids_of
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import translated
 
-_LOCK_WAIT_S = 0.25
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Sequence
+    from datetime import timedelta
+
+    from outbox_core.effects.leases import Held
+
+    _Update = list[dict[str, Any]]
+
+_RENEW_WAIT_S = 2.0
+_RECLAIM_WAIT_S = 0.5
+"""How long a write may take before its effects are checked for locks."""
+
+_MAX_TRIALS = 32
 
 
 class Reclaiming(EffectCollections):
-    """Reclaims effects, and remembers the workers that were asked to stop."""
+    """Renews leases, reclaims effects, and remembers the workers that were asked to stop."""
 
-    def reclaim(self, *, except_worker: str = "") -> int:
-        query = self._expired_filter(except_worker)
-        limit = self._limits.claim_batch
-        ids = ids_of(self._find(EFFECTS, query, ["_id"], hint="live", limit=limit, batch_size=limit + 1))
+    def renew_claims(self, held: Collection[Held], lease: timedelta) -> Renewal:
+        update = edge_update(states.RENEW, TransitionValues(duration=lease))
+
+        def write(effect_ids: Collection[str]) -> int:
+            wanted = set(effect_ids)
+            by_claim = defaultdict(list)
+            for effect_id, claim_id in held:
+                if effect_id in wanted:
+                    by_claim[claim_id].append(effect_id)
+            writes = [
+                UpdateMany(edge_filter(states.RENEW, self._owners(ids), ids, claim_id), update, hint=BY_ID)
+                for claim_id, ids in by_claim.items()
+            ]
+            with translated():
+                return self._effects.bulk_write(writes, ordered=False).matched_count
+
+        all_ids = [one.effect_id for one in held]
+        written, matched = self._write_unlocked(all_ids, write, update, _RENEW_WAIT_S)
+        if not written:
+            raise TransientError(f"no lease could be written; MongoDB is down, or {all_ids[0]} is locked")
+        lost = frozenset() if matched == len(held) else self._lost(held)
+        skipped = set(all_ids).difference(written)
+        return Renewal(frozenset(one for one in held if one.effect_id not in skipped) - lost, lost)
+
+    def _owners(self, effect_ids: Sequence[str]) -> str | dict[str, Any]:
+        """Name only these effects' tenants, so that the statements of a bulk write do not each list the whole group."""
+        if not self._others:
+            return self._tenant
+        owners = dict.fromkeys(split_key(effect_id)[0] for effect_id in effect_ids)
+        return {"$in": [owner for owner in owners if owner == self._tenant or owner in self._others]}
+
+    def reclaim(self, *, except_worker: str = "", only: Collection[str] | None = None) -> int:
+        ids = ids_of(self._expired(except_worker, only))
         if not ids:
             return 0
-        values = TransitionValues(stopped_workers=self._stopped_workers())
-        with suppress(TransientError), pymongo.timeout(CLAIM_WRITE_TIME.total_seconds()):
-            return self._move(states.RECLAIM, ids, values)
-        # The open transaction of a killed worker can lock one effect for a minute. The others must not wait for it.
-        reclaimed = 0
-        for effect_id in ids:
-            with suppress(TransientError), pymongo.timeout(_LOCK_WAIT_S):
-                reclaimed += self._move(states.RECLAIM, [effect_id], values)
-        return reclaimed
+        update = edge_update(states.RECLAIM, TransitionValues(stopped_workers=self._stopped_workers()))
+
+        def write(effect_ids: Collection[Any]) -> int:
+            query = edge_filter(states.RECLAIM, self._tenants, effect_ids)
+            with translated():
+                return self._effects.update_many(query, update, hint=BY_ID).matched_count
+
+        return self._write_unlocked(ids, write, update, _RECLAIM_WAIT_S)[1]
+
+    def _write_unlocked(
+        self, effect_ids: Sequence[Any], write: Callable[[Collection[Any]], int], update: _Update, wait_s: float
+    ) -> tuple[Collection[Any], int]:
+        """Call `write` for the effects that can be written. Return their ids, and the count that it returns.
+
+        An open transaction can lock one effect for a minute, and the others must not wait for it.
+        """
+        try:
+            with pymongo.timeout(wait_s):
+                return effect_ids, write(effect_ids)
+        except AccessDeniedError:
+            raise
+        except TransientError:
+            with pymongo.timeout(self._limits.op_timeout.total_seconds()):
+                writable = self._writable(effect_ids, update)
+        return writable, write(writable) if writable else 0
+
+    def _writable(self, effect_ids: Sequence[Any], update: _Update) -> list[Any]:
+        """Halve the groups that cannot be updated. Each call splits them differently, because trials are limited."""
+        groups = deque([random.sample(effect_ids, len(effect_ids))])
+        writable = []
+        for _ in range(_MAX_TRIALS):
+            if not groups:
+                break
+            group = groups.popleft()
+            if self._can_update(group, update):
+                writable += group
+            elif len(group) > 1:
+                groups += [group[: len(group) // 2], group[len(group) // 2 :]]
+        return writable
+
+    def _can_update(self, effect_ids: Sequence[Any], update: _Update) -> bool:
+        """Try the update in a transaction, where a conflict is reported at once. Ending the session aborts it."""
+        query = {"_id": {"$in": effect_ids}, "tenant_id": self._tenants, "state": states.State.CLAIMED.value}
+        with suppress(ContentionError, UnstorableRowError), translated():
+            with self._database.client.start_session() as session:
+                session.start_transaction(write_concern=WriteConcern(w=1))  # The abort must not wait for a majority.
+                self._effects.update_many(query, update, hint=BY_ID, session=session)
+            return True
+        return False
 
     def _stopped_workers(self) -> tuple[str, ...]:
         tenants = self._database.get_collection("tenant_slots", codec_options=TOLERANT)
         with translated():
-            found = tenants.find_one({"_id": self._tenant}, ["stopped_workers"]) or {}
-        workers = found.get("stopped_workers")
-        return tuple(map(str, workers)) if isinstance(workers, list) else ()
+            found = tenants.find({"_id": self._tenants}, ["stopped_workers"]).batch_size(len(self._others) + 2)
+            lists = [tenant.get("stopped_workers") for tenant in found]
+        return tuple({str(worker) for workers in lists if isinstance(workers, list) for worker in workers})
 
     def mark_shutdown(self, worker: str) -> None:
         earlier = {"$cond": [{"$isArray": "$stopped_workers"}, "$stopped_workers", []]}

@@ -1,0 +1,117 @@
+"""Leases under a slow, stalled or unreachable MongoDB, with real workers and a replica set of three."""
+
+import os
+import signal
+import time
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from tests.cluster.failpoints import failing, refused
+from tests.cluster.proxy import Side
+from tests.tasks.deployment import pids
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+
+LEASE_S = 14.5
+"""The lease of a test deployment."""
+
+
+@pytest.fixture
+def shop(replica_set, deploy):
+    return deploy(replica_set, backend=None)
+
+
+def started(shop, results, times=1, timeout=60):
+    wait_until(lambda: all(len(pids(shop, result)) >= times for result in results), timeout)
+
+
+def assert_undisturbed(shop, results):
+    rows = [shop.row(result) for result in results]
+    assert {(row["state"], row["claims"], row["attempts"]) for row in rows} == {("claimed", 1, 0)}
+    assert {len(pids(shop, result)) for result in results} == {1}
+
+
+@contextmanager
+def at_every_member(replica_set, fault, *args):
+    with ExitStack() as stack:
+        for member in replica_set.members:
+            stack.enter_context(getattr(member.proxy, fault)(*args))
+        yield
+
+
+def without_majority(replica_set):
+    return replica_set.unreplicated()
+
+
+@contextmanager
+def locked_for_a_snapshot(replica_set):
+    admin = replica_set.primary().client.admin
+    admin.command("fsync", lock=True)
+    try:
+        yield
+    finally:
+        admin.command("fsyncUnlock")
+
+
+def refusing_writes(replica_set):
+    return failing(replica_set.primary().client, ["update"], refused(14031), times=None)
+
+
+@pytest.mark.promise("E32", "T09")
+@pytest.mark.parametrize("stall", [without_majority, locked_for_a_snapshot, refusing_writes])
+def test_running_tasks_survive_a_time_in_which_only_reads_succeed(replica_set, shop, stall):
+    shop.worker("-nfirst")
+    shop.worker("-nsecond")
+    results = []
+    for _ in range(4):
+        results.append(shop.sleep.delay(600))
+        started(shop, results)
+    with stall(replica_set):
+        time.sleep(1.5 * LEASE_S)
+    time.sleep(LEASE_S)
+    assert_undisturbed(shop, results)
+
+
+@pytest.mark.promise("E32")
+def test_many_claims_keep_their_leases_while_mongodb_is_slow_and_one_is_locked(replica_set, shop):
+    shop.worker("-nfirst", "-Pgevent", "-c60")
+    shop.worker("-nsecond", "-Qother")
+    results = []
+    for _ in range(60):
+        results.append(shop.sleep.delay(600))
+        started(shop, results[-1:])
+    with shop.database.client.start_session() as session, at_every_member(replica_set, "delaying", 0.15):
+        session.start_transaction()
+        shop.database["trigger_effects"].update_one({"event_id": results[0].id}, {"$set": {"x": 1}}, session=session)
+        time.sleep(2 * LEASE_S)
+        assert_undisturbed(shop, results[1:])
+
+
+@pytest.mark.promise("E43")
+def test_a_claim_that_could_not_be_read_back_is_released_by_its_own_worker(replica_set, shop):
+    first = shop.worker("-nfirst")
+    shop.worker("-nsecond", "-Qother")
+    primary = replica_set.primary()
+    with primary.proxy.cutting("findAndModify", Side.REPLY, times=1_000) as cut:
+        result = shop.sleep.delay(0)
+        wait_until(lambda: shop.database["trigger_effects"].find_one({"state": "claimed"}), 30)
+        with at_every_member(replica_set, "hanging"):
+            time.sleep(1.5 * LEASE_S)
+    assert cut.struck
+    wait_until(lambda: shop.row(result)["state"] == "done", 60)
+    assert (shop.row(result)["attempts"], len(pids(shop, result))) == (0, 1)
+    assert "never reached it" in first.log.read_text()
+
+
+@pytest.mark.promise("T09")
+def test_several_workers_reclaim_a_killed_workers_tasks_once(shop):
+    first = shop.worker("-nfirst")
+    results = [shop.sleep.delay(600) for _ in range(2)]
+    started(shop, results)
+    for name in ("second", "third"):
+        shop.worker(f"-n{name}")
+    os.kill(first.pid, signal.SIGKILL)
+    started(shop, results, 2)
+    assert [(shop.row(result)["claims"], shop.row(result)["attempts"]) for result in results] == [(2, 1)] * 2

@@ -1,0 +1,216 @@
+"""Renewals in one write, forgotten claims, and when a worker may reclaim. Both stores, step by step."""
+
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+
+from outbox_core.effects.held import HeldJobs
+from outbox_core.effects.job import Result
+from outbox_core.effects.outcomes import Crashed, Delivered
+from outbox_core.errors import TransientError
+from outbox_core.events.bots import Bot
+from outbox_core.events.subscribing import add_subscription
+from outbox_core.worker.jobs import accept_claim
+from outbox_core.worker.recovery import Recovery
+from tests.harness.base import ACME, OTHER
+from tests.harness.examples import subscription
+from tests.harness.faults import FaultyStore, When, transient_at
+from tests.simulation.play import append, drain_whole
+from tests.stores.mongo.test_query_plans import profiled
+
+pytestmark = pytest.mark.long_on_mongo
+
+LEASE = timedelta(seconds=30)
+
+
+class Worker:
+    def __init__(self, harness, name, *faults):
+        if harness.name == "mongo":
+            harness.local_clock.freeze()
+        self.harness = harness
+        runtime = harness.runtime({"bot": Bot(bot_id="bot", function=print)}, effect_lease=LEASE)
+        self.runtime = replace(runtime, worker=name)
+        self.store = store = FaultyStore(harness.store, *faults)
+        self.held = HeldJobs(store.tenant, self.runtime, lambda tenant_ids: store.group(tenant_ids).effects)
+        self.recovery = Recovery(harness.store, self.runtime, self.held, lambda: None)
+
+    def claim(self, tenant_id=ACME):
+        """Store an effect and claim it, without holding it."""
+        tenant = self.harness.store.tenant(tenant_id)
+        add_subscription(tenant, subscription("s", tenant=tenant_id))
+        append(tenant, self.runtime, self.harness.entropy.token())
+        drain_whole(tenant, self.runtime)
+        return tenant.effects.claim_due(1, worker=self.runtime.worker, lease=LEASE)
+
+    def accept(self, claim):
+        (job,) = accept_claim(self.store.tenant, self.runtime, self.held, claim, {})
+        return job
+
+    def start(self, tenant_id=ACME):
+        job = self.accept(self.claim(tenant_id))
+        assert self.held.start(job)
+        return job
+
+    def recover_for(self, seconds):
+        while seconds > 0:
+            wait_s = 0.5
+            with suppress(TransientError):
+                wait_s = self.recovery.step()
+            wait_s = min(wait_s + 0.002, seconds)
+            self.harness.advance(timedelta(seconds=wait_s))
+            seconds -= wait_s
+
+
+def rows(harness):
+    return sorted((row["state"], row["attempts"]) for row in harness.raw("trigger_effects"))
+
+
+def stalled():
+    raise TransientError("no majority")
+
+
+@pytest.mark.promise("E32")
+def test_the_leases_of_many_claims_and_tenants_are_renewed_in_two_writes_an_interval(harness):
+    worker = Worker(harness, "me")
+    jobs = []
+    for number in range(9):
+        jobs.append(worker.start(f"tenant{number % 3}"))
+        harness.advance(timedelta(seconds=1))
+    for _ in range(10):
+        harness.advance(timedelta(seconds=1))
+        assert worker.held.renew() == []
+    assert worker.store.calls.count("effects.renew_claims") == 2
+    assert all(harness.row(job.effect.effect_id)["not_before"] - harness.now() > LEASE / 2 for job in jobs)
+
+
+@pytest.mark.promise("E32")
+def test_a_renewal_is_one_command(mongo_harness):
+    worker = Worker(mongo_harness, "me")
+    for number in range(6):
+        worker.start(f"tenant{number}")
+    mongo_harness.advance(LEASE / 2)
+    counters = mongo_harness.database.client.admin.command
+    before = counters("serverStatus")["metrics"]["commands"]
+    worker.held.renew()
+    after = counters("serverStatus")["metrics"]["commands"]
+    assert [after[name]["total"] - before[name]["total"] for name in ("update", "find")] == [1, 0]
+
+
+@pytest.mark.promise("E32")
+@pytest.mark.long
+def test_a_locked_effect_stops_no_other_renewal(harness):
+    worker = Worker(harness, "me")
+    locked, *others = (worker.start(tenant_id) for tenant_id in (ACME, ACME, OTHER, OTHER))
+    harness.advance(LEASE / 2)
+    ends = locked.lease_ends
+    with harness.acme.transactions.begin() as transaction:
+        harness.acme.effects.mark_consumed(transaction, locked.claim, locked.effect.effect_id)
+        assert worker.held.renew() == []
+        assert locked.lease_ends == ends
+        assert all(harness.row(job.effect.effect_id)["not_before"] - harness.now() > LEASE / 2 for job in others)
+        assert all(job.lease_ends > ends for job in others)
+    assert worker.held.renew() == []
+    assert locked.lease_ends > ends
+
+
+@pytest.mark.promise("E41")
+def test_a_release_that_fails_does_not_keep_the_others_waiting(harness):
+    worker = Worker(harness, "me", *(transient_at("effects.release", when) for when in When))
+    first, second = (worker.accept(worker.claim()) for _ in range(2))
+    worker.held.give_up_waiting()
+    for _ in When:
+        with pytest.raises(TransientError):
+            worker.held.release()
+    assert [harness.row(job.effect.effect_id)["state"] for job in (first, second)] == ["claimed", "pending"]
+
+
+@pytest.mark.promise("E43")
+def test_a_claim_that_never_arrived_is_released_and_cannot_start_if_it_arrives_later(harness, caplog):
+    worker = Worker(harness, "me")
+    claim = worker.claim()
+    worker.recover_for(21)
+    assert rows(harness) == [("pending", 0)]
+    assert "never reached it" in caplog.text
+    assert not worker.held.start(worker.accept(claim))
+
+
+@pytest.mark.promise("E28", "E43")
+def test_a_run_whose_commit_was_unclear_is_reclaimed_by_its_own_worker_and_uses_an_attempt(harness, caplog):
+    worker = Worker(harness, "me")
+    worker.held.finish(worker.start(), Result())
+    worker.recover_for(25)
+    assert rows(harness) == [("claimed", 0)]
+    worker.recover_for(9)
+    assert rows(harness) == [("pending", 1)]
+    assert "no outcome was stored" in caplog.text
+
+
+@pytest.mark.promise("E43")
+def test_a_worker_leaves_what_it_holds_alone_until_its_write_is_long_overdue(harness):
+    worker = Worker(harness, "me")
+    worker.start()
+    worker.accept(worker.claim())
+    worker.held.give_up([worker.start()])
+    worker.held.finish(worker.start(), Result(Delivered()))
+    worker.held.take_result(worker.start(), Result(Crashed("killed")))
+    worker.recover_for(100)
+    assert rows(harness) == [("claimed", 0)] * 5
+    worker.recover_for(50)
+    assert rows(harness) == [("pending", 1)] * 5
+
+
+@pytest.mark.promise("E28", "T09")
+def test_a_lost_workers_effects_are_reclaimed_soon_after_their_leases_end(harness):
+    worker = Worker(harness, "me")
+    for tenant_id in (ACME, OTHER):
+        Worker(harness, "lost").start(tenant_id)
+    worker.recover_for(25)
+    assert rows(harness) == [("claimed", 0)] * 2
+    worker.recover_for(8)
+    assert rows(harness) == [("pending", 1)] * 2
+
+
+@pytest.mark.promise("E32", "T09")
+def test_nothing_is_reclaimed_until_writes_have_succeeded_for_a_renewal_interval(harness):
+    worker, healthy = Worker(harness, "me"), Worker(harness, "healthy")
+    healthy.start()
+    Worker(harness, "lost").start()
+    worker.recover_for(23)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(harness.store.maintenance.leases, "check_writes", stalled)
+        worker.recover_for(45)
+    worker.recover_for(9)
+    assert rows(harness) == [("claimed", 0)] * 2
+    assert healthy.held.renew() == []
+    worker.recover_for(5)
+    assert rows(harness) == [("claimed", 0), ("pending", 1)]
+
+
+@pytest.mark.promise("T09")
+@pytest.mark.long
+def test_a_locked_effect_stops_no_other_reclaim(harness):
+    lost = Worker(harness, "lost")
+    locked, *_ = (lost.start(tenant_id) for tenant_id in (ACME, ACME, OTHER))
+    harness.advance(2 * LEASE)
+    with harness.acme.transactions.begin() as transaction:
+        harness.acme.effects.mark_consumed(transaction, locked.claim, locked.effect.effect_id)
+        assert harness.store.group([ACME, OTHER]).effects.reclaim() == 2
+    assert harness.row(locked.effect.effect_id)["state"] == "claimed"
+
+
+def test_an_idle_worker_sends_few_commands_and_reads_neither_pending_effects_nor_healthy_leases(mongo_harness):
+    worker, commands = Worker(mongo_harness, "me"), []
+    later = mongo_harness.now() + timedelta(days=1)
+    mongo_harness.database["trigger_effects"].insert_many(
+        {"_id": f"t{number}|{state}", "tenant_id": f"t{number}", "state": state, "not_before": later}
+        for number in range(300)
+        for state in ("pending", "claimed")
+    )
+    with profiled(mongo_harness.database, commands):
+        wait_s = worker.recovery.step()
+        worker.recovery.step()
+    (command,) = (one for one in commands if "profile" not in one["command"])
+    assert command["keysExamined"] + command["docsExamined"] < 5
+    assert wait_s >= 4
