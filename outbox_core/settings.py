@@ -32,7 +32,7 @@ from outbox_core.common.redaction import safe_repr
 from outbox_core.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
 PREFIX = "OUTBOX_"
 DEFAULT_MONGO_URL = "mongodb://127.0.0.1:27017/"
@@ -232,17 +232,20 @@ def _one_of(*choices: str) -> BeforeValidator:
     return BeforeValidator(check)
 
 
+def _parse_limit(text: str, default: object) -> object:
+    if isinstance(default, bool):
+        return _switch(text)
+    return parse_duration(text) if isinstance(default, timedelta) else parse_count(text, default)
+
+
 def _parse_limits(variables: Mapping[str, str]) -> tuple[dict[str, Any], list[str]]:
     """Return the limits that the variables set, and a message for each invalid one."""
     limits: dict[str, Any] = {}
     problems = []
     for name, default in _limit_defaults().items():
         if (variable := f"{PREFIX}{name.upper()}") in variables:
-            parse: Callable[[str], object] = (
-                parse_duration if isinstance(default, timedelta) else partial(parse_count, example=default)
-            )
             try:
-                limits[name] = parse(variables[variable])
+                limits[name] = _parse_limit(variables[variable], default)
             except ValueError as error:
                 problems.append(f"{variable}: {error}")
     return limits, problems

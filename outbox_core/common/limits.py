@@ -145,6 +145,7 @@ class Limits:
     settle_interval: timedelta = timedelta(milliseconds=25)
     slice_time: timedelta = timedelta(seconds=1)
     effect_lease: timedelta = DEFAULT_LEASE
+    end_unrenewed_runs: bool = False
     effect_time_limit: timedelta = timedelta(seconds=60)
     max_time_limit: timedelta = timedelta(hours=1)
     kill_grace: timedelta = timedelta(seconds=30)
@@ -183,7 +184,7 @@ class Limits:
             if isinstance(value, timedelta) and value <= timedelta(0):
                 yield f"{name.upper()} must be above 0"
         for name, value in values.items():
-            if isinstance(value, int) and value < 1 and name != "tenant_slots":
+            if isinstance(value, int) and value < 1 and name not in {"tenant_slots", "end_unrenewed_runs"}:
                 yield f"{name.upper()} must be at least 1"
         if self.tenant_slots < 0:
             yield "TENANT_SLOTS must be at least 1, or 0 for no limit"

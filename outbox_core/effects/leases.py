@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from outbox_core.effects.flow import limited_bot
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -44,6 +47,17 @@ class Lease:
         return Held(self.effect_id, self.claim_id)
 
 
+class Ends(StrEnum):
+    """The runs that a worker ends when it cannot renew their leases. Under TENANT_SLOTS, every run is limited."""
+
+    LIMITED = "limited"
+    ALL = "all"
+
+    def covers(self, queue: str, ordering_key: str) -> bool:
+        """Return whether the run of an effect with this stored queue and ordering key is ended."""
+        return self is Ends.ALL or bool(limited_bot(queue) or ordering_key)
+
+
 class LeaseStore(Protocol):
     """Every call may raise TransientError."""
 
@@ -55,3 +69,10 @@ class LeaseStore(Protocol):
 
     def check_writes(self) -> None:
         """Make a small write that changes a document, and return once it is on a majority."""
+
+    def record_ends(self, worker: str, ends: Ends) -> None:
+        """Record that a worker ends these runs itself, so that reclaiming their effects uses no attempt.
+
+        A worker that is cut off cannot be told from one that the effect has killed. So this spares each effect at most
+        MAX_EFFECT_ATTEMPTS times.
+        """

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import dead_event_key, join_key, task_key
-from outbox_core.common.payload import stored_text
+from outbox_core.common.payload import stored_count, stored_text
 from outbox_core.effects import states
 from outbox_core.effects.chords import ChordState, failed_parts, stored_members
 from outbox_core.effects.dead_letters import (
@@ -27,11 +27,14 @@ from outbox_core.effects.order import EffectPosition, in_ms, parse_position, pos
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues, bounded
 from outbox_core.effects.states import LIVE, State
 from outbox_core.effects.store import MAX_SCANNED, EffectPage
+from outbox_core.errors import AccessDeniedError
 from outbox_core.store import FINISHED_AT
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.chords import CHORDS, chord_key, decode_chord
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_created
+from outbox_core.stores.codec.leases import ENDS, decode_ends
 from outbox_core.stores.codec.transitions import DUE, FIRST_DATE, LAST_DATE, MALFORMED, NOW, terminate_update
+from outbox_core.stores.codec.workers import WORKERS
 from outbox_core.stores.steps import StepWrites
 from outbox_core.stores.unique import UniqueWrites
 
@@ -179,11 +182,26 @@ class BaseEffectStore(StepWrites, UniqueWrites):
     def _expired(self, except_worker: str, only: Collection[str] | None) -> Sequence[Mapping[str, Any]]:
         """Return the effects that `reclaim` takes."""
         query = {"tenant_id": self._tenants, "state": State.CLAIMED.value, "claimed_by": {"$ne": except_worker}, **DUE}
-        find = partial(self._find, EFFECTS, fields=["_id"])
+        find = partial(self._find, EFFECTS, fields=["claimed_by", "queue", "ordering_key", "spared"], lenient=True)
         if only is not None:
             return find({"_id": {"$in": list(only)}, **query}, hint=BY_ID, batch_size=len(only) + 1)
         limit = self._limits.claim_batch
         return find(query, hint="live", sort=_OLDEST_DUE, limit=limit, batch_size=limit + 1)
+
+    def _spared(self, expired: Sequence[Mapping[str, Any]], stopped_workers: Collection[str]) -> Sequence[Any]:
+        """Return the ids of the effects whose workers end their runs; see `LeaseStore.record_ends`."""
+        workers = list({stored_text(effect, "claimed_by") for effect in expired}.difference(stopped_workers))
+        try:
+            ends = decode_ends(self._find(WORKERS, {"_id": {"$in": workers}}, [ENDS], hint=BY_ID, lenient=True))
+        except AccessDeniedError:  # A role of an earlier release lacks this collection.
+            return []
+        return [
+            effect["_id"]
+            for effect in expired
+            if (runs := ends.get(stored_text(effect, "claimed_by")))
+            and runs.covers(stored_text(effect, "queue"), stored_text(effect, "ordering_key"))
+            and stored_count(effect, "spared") < self._limits.max_effect_attempts
+        ]
 
     def _lost(self, held: Collection[Held]) -> frozenset[Held]:
         """Return the effects that their claims no longer hold."""

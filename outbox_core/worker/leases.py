@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
+from outbox_core.worker.cutoff import Cutoff
 from outbox_core.worker.loop import Loop
 from outbox_core.worker.recovery import Recovery
 
@@ -15,6 +17,8 @@ if TYPE_CHECKING:
     from outbox_core.store import Store
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.worker.feeder import PoolFeeder
+
+_log = logging.getLogger("outbox.dispatcher")
 
 _RENEW_S = 0.5
 _RELEASE_S = 0.2
@@ -37,6 +41,10 @@ class Leases:
         self.recovery = Recovery(store, runtime, held, on_reclaimed)
         self.loops = [Loop("renewing leases", self._renew), Loop("releasing effects", self._release)]
         self.loops.append(self.recovery.loop)
+        if runtime.limits.end_unrenewed_runs and pool.has_limits:
+            self.loops += Cutoff(store.maintenance.leases, runtime, held, pool).loops
+        elif runtime.limits.end_unrenewed_runs:
+            _log.warning("OUTBOX_END_UNRENEWED_RUNS is ignored: this pool cannot end a run; use prefork or gevent")
 
     def _renew(self) -> float:
         for job in self._held.renew():

@@ -49,7 +49,9 @@ def test_a_broken_relation_is_refused_by_name_and_by_itself(values: dict[str, An
 
 
 @pytest.mark.promise("E06")
-@pytest.mark.parametrize("name", [field.name for field in fields(Limits) if field.name != "tenant_slots"])
+@pytest.mark.parametrize(
+    "name", [field.name for field in fields(Limits) if field.name not in {"tenant_slots", "end_unrenewed_runs"}]
+)
 def test_no_limit_is_nothing(name: str) -> None:
     nothing: Any = timedelta(0) if isinstance(getattr(Limits(), name), timedelta) else 0
     with pytest.raises(ConfigurationError, match=name.upper()):

@@ -2,8 +2,11 @@
 
 import os
 import signal
+import subprocess
+import sys
 import time
 from contextlib import ExitStack, contextmanager
+from itertools import groupby
 
 import pytest
 
@@ -16,6 +19,21 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 LEASE_S = 14.5
 """The lease of a test deployment."""
+
+HEARTBEAT_TASKS = ("limited", "ordered", "plain")
+HEARTBEATS = """
+import os, time
+
+def beat(self):
+    while True:
+        with open(self.name, "a") as file:
+            file.write(f"{os.getpid()} ")
+        time.sleep(0.1)
+
+limited = app.task(beat, bind=True, name="limited", concurrency=1)
+ordered = app.task(beat, bind=True, name="ordered", ordering_key=lambda: "key")
+plain = app.task(beat, bind=True, name="plain")
+"""
 
 
 @pytest.fixture
@@ -103,6 +121,31 @@ def test_a_claim_that_could_not_be_read_back_is_released_by_its_own_worker(repli
     wait_until(lambda: shop.row(result)["state"] == "done", 60)
     assert (shop.row(result)["attempts"], len(pids(shop, result))) == (0, 1)
     assert "never reached it" in first.log.read_text()
+
+
+@pytest.mark.promise("F01", "F03")
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_worker_that_is_cut_off_ends_its_limited_and_ordered_runs_before_they_are_repeated(replica_set, shop, pool):
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write(HEARTBEATS)
+    # The proxies tell this worker's connections by the compressor that it asks for.
+    url = f"{replica_set.url}&compressors=zlib"
+    shop.worker("-nfirst", "-c3", f"-P{pool}", OUTBOX_MONGO_URL=url, OUTBOX_END_UNRENEWED_RUNS="on")
+    send = "import tasks; tasks.limited.delay(); tasks.ordered.delay(); tasks.plain.delay()"
+    subprocess.run([sys.executable, "-c", send], cwd=shop.folder, env=shop.environment, check=True)
+
+    def beats(name):
+        return (shop.folder / name).read_text().split() if (shop.folder / name).exists() else []
+
+    wait_until(lambda: all(map(beats, HEARTBEAT_TASKS)), 60)
+    shop.worker("-nsecond", "-c3")
+    with at_every_member(replica_set, "hanging", b"zlib"):
+        wait_until(lambda: all(len(set(beats(name))) == 2 for name in HEARTBEAT_TASKS), 90)
+        time.sleep(2)
+        overlaps = {name: len(list(groupby(beats(name)))) > 2 for name in HEARTBEAT_TASKS}
+    assert overlaps == {"limited": False, "ordered": False, "plain": True}
+    attempts = {row["bot_id"]: row["attempts"] for row in shop.database["trigger_effects"].find()}
+    assert attempts == {"limited": 0, "ordered": 0, "plain": 1}
 
 
 @pytest.mark.promise("T09")

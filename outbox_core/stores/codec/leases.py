@@ -1,4 +1,4 @@
-"""The stored form of leases, and the write that shows whether writes succeed."""
+"""The stored form of leases, and of the runs that a worker ends when it cannot renew them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.leases import Lease
+from outbox_core.effects.leases import Ends, Lease
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
 
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from datetime import timedelta
 
+ENDS = "ends_unrenewed"
 LEASE_FIELDS = ("tenant_id", "claim_id", "claimed_by", "not_before")
 
 
@@ -25,6 +26,16 @@ def overdue_filter(within: timedelta) -> dict[str, Any]:
         "not_before": {"$gte": FIRST_DATE},
         "$expr": {"$lte": ["$not_before", horizon]},
     }
+
+
+def ends_update(ends: Ends) -> list[dict[str, Any]]:
+    """Return the update of a worker's document. `seen_at` lets it expire even if the worker never reports."""
+    return [{"$set": {ENDS: ends.value, "seen_at": {"$ifNull": ["$seen_at", NOW]}}}]
+
+
+def decode_ends(workers: Iterable[Mapping[str, Any]]) -> dict[str, Ends]:
+    """Return the runs that these workers end, by worker id."""
+    return {worker["_id"]: Ends(worker[ENDS]) for worker in workers if worker.get(ENDS) in list(Ends)}
 
 
 def decode_leases(documents: Iterable[Mapping[str, Any]]) -> list[Lease]:

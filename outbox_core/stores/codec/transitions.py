@@ -28,7 +28,7 @@ from outbox_core.errors import InvariantError
 from outbox_core.stores.codec.effects import call_fields
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     from outbox_core.effects.outcomes import TransitionValues
     from outbox_core.effects.steps import Wait
@@ -63,6 +63,16 @@ def revoke_update(queue: str) -> list[dict[str, Any]]:
 def terminate_update(queue: str) -> list[dict[str, Any]]:
     """Return the update that revokes a claimed task, and names the claim whose run must end."""
     return [*revoke_update(queue), {"$set": {"terminated_claim": "$claim_id"}}]
+
+
+def reclaim_update(values: TransitionValues, spared_ids: Sequence[Any]) -> list[dict[str, Any]]:
+    """Return the update of RECLAIM. The effects in `spared_ids` count it in `spared` instead of `attempts`."""
+    fields = edge_update(RECLAIM, values)[0]["$set"]
+    if spared_ids:
+        spared = {"$in": ["$_id", {"$literal": list(spared_ids)}]}
+        fields["attempts"] = {"$cond": [spared, "$attempts", fields["attempts"]]}
+        fields["spared"] = {"$cond": [spared, _plus_one("spared"), "$spared"]}
+    return [{"$set": fields}]
 
 
 def edge_filter(
@@ -111,7 +121,7 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
     fields |= _given(values)
     if edge.attempts is Attempts.RESET:
         fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
-        fields["terminated_claim"] = "$$REMOVE"
+        fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE"}
     if edge.remembered:
         fields["history"] = _history(edge, values)
     return [{"$set": fields}]

@@ -40,7 +40,7 @@ from outbox_core.stores.codec.effects import (
     task_document,
 )
 from outbox_core.stores.codec.steps import untaken_signals
-from outbox_core.stores.codec.transitions import edge_filter, edge_update, revoke_update
+from outbox_core.stores.codec.transitions import edge_filter, edge_update, reclaim_update, revoke_update
 from outbox_core.stores.effects import CLAIM_ORDER, BaseEffectStore, ids_of
 from outbox_core.stores.memory.audit import MemoryAuditLog
 from outbox_core.stores.memory.database import inside, storable_document
@@ -202,9 +202,11 @@ class MemoryEffectStore(BaseEffectStore):
 
     def reclaim(self, *, except_worker: str = "", only: Collection[str] | None = None) -> int:
         with self._database.lock:
-            expired = ids_of(self._expired(except_worker, only))
-            unlocked = [effect_id for effect_id in expired if not self._database.is_locked(EFFECTS, effect_id)]
-            return self._move(states.RECLAIM, unlocked, TransitionValues(stopped_workers=self._stopped_workers()))
+            expired = self._expired(except_worker, only)
+            values = TransitionValues(stopped_workers=self._stopped_workers())
+            update = reclaim_update(values, self._spared(expired, values.stopped_workers))
+            unlocked = [key for key in ids_of(expired) if not self._database.is_locked(EFFECTS, key)]
+            return sum(self._update(edge_filter(states.RECLAIM, self._tenant, [key]), update) for key in unlocked)
 
     def mark_shutdown(self, worker: str) -> None:
         with self._database.lock:

@@ -6,14 +6,15 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.leases import MAX_OVERDUE
 from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.codec.leases import decode_leases, overdue_filter
-from outbox_core.stores.memory.expressions import select
+from outbox_core.stores.codec.leases import decode_leases, ends_update, overdue_filter
+from outbox_core.stores.codec.workers import WORKERS
+from outbox_core.stores.memory.expressions import select, updated
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from datetime import timedelta
 
-    from outbox_core.effects.leases import Lease
+    from outbox_core.effects.leases import Ends, Lease
     from outbox_core.stores.memory.database import MemoryDatabase
 
 
@@ -31,3 +32,9 @@ class MemoryLeases:
 
     def check_writes(self) -> None:
         """Do nothing: writes to memory cannot stall."""
+
+    def record_ends(self, worker: str, ends: Ends) -> None:
+        database = self._database
+        with database.lock:
+            stored = database.get(WORKERS, worker) or {"_id": worker}
+            database.put(WORKERS, updated(stored, ends_update(ends), database.clock.now()))

@@ -8,8 +8,9 @@ from bson import ObjectId
 
 from outbox_core.effects.leases import MAX_OVERDUE
 from outbox_core.stores.codec.effects import EFFECTS
-from outbox_core.stores.codec.leases import LEASE_FIELDS, decode_leases, overdue_filter
+from outbox_core.stores.codec.leases import LEASE_FIELDS, decode_leases, ends_update, overdue_filter
 from outbox_core.stores.codec.transitions import NOW
+from outbox_core.stores.codec.workers import WORKERS
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
 from outbox_core.stores.mongo.errors import translated
 
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
     from pymongo.database import Database
 
-    from outbox_core.effects.leases import Lease
+    from outbox_core.effects.leases import Ends, Lease
 
 
 class MongoLeases:
@@ -38,3 +39,7 @@ class MongoLeases:
     def check_writes(self) -> None:
         with translated():
             self._database["ticks"].update_one({"_id": "write_check"}, {"$set": {"write": ObjectId()}}, upsert=True)
+
+    def record_ends(self, worker: str, ends: Ends) -> None:
+        with translated():
+            self._database[WORKERS].update_one({"_id": worker}, ends_update(ends), upsert=True)

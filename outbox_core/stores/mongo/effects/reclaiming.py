@@ -16,7 +16,7 @@ from outbox_core.effects import states
 from outbox_core.effects.leases import Renewal
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.errors import AccessDeniedError, ContentionError, TransientError, UnstorableRowError
-from outbox_core.stores.codec.transitions import edge_filter, edge_update
+from outbox_core.stores.codec.transitions import edge_filter, edge_update, reclaim_update
 from outbox_core.stores.effects import BY_ID, ids_of
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.effects.base import EffectCollections
@@ -72,17 +72,18 @@ class Reclaiming(EffectCollections):
         return {"$in": [owner for owner in owners if owner == self._tenant or owner in self._others]}
 
     def reclaim(self, *, except_worker: str = "", only: Collection[str] | None = None) -> int:
-        ids = ids_of(self._expired(except_worker, only))
-        if not ids:
+        expired = self._expired(except_worker, only)
+        if not expired:
             return 0
-        update = edge_update(states.RECLAIM, TransitionValues(stopped_workers=self._stopped_workers()))
+        values = TransitionValues(stopped_workers=self._stopped_workers())
+        update = reclaim_update(values, self._spared(expired, values.stopped_workers))
 
         def write(effect_ids: Collection[Any]) -> int:
             query = edge_filter(states.RECLAIM, self._tenants, effect_ids)
             with translated():
                 return self._effects.update_many(query, update, hint=BY_ID).matched_count
 
-        return self._write_unlocked(ids, write, update, _RECLAIM_WAIT_S)[1]
+        return self._write_unlocked(ids_of(expired), write, update, _RECLAIM_WAIT_S)[1]
 
     def _write_unlocked(
         self, effect_ids: Sequence[Any], write: Callable[[Collection[Any]], int], update: _Update, wait_s: float

@@ -1,0 +1,92 @@
+"""END_UNRENEWED_RUNS on both stores: which runs are ended, when, and what their reclaim costs."""
+
+from dataclasses import replace
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+
+from outbox_core.errors import ConfigurationError
+from outbox_core.settings import parse_settings
+from outbox_core.worker.cutoff import Cutoff
+from tests.worker.test_lease_recovery import LEASE, Worker
+
+pytestmark = [pytest.mark.long_on_mongo, pytest.mark.promise("F01", "F03")]
+
+
+def start(worker, **fields):
+    job = worker.start()
+    job.effect = replace(job.effect, **fields)
+    worker.harness.change("trigger_effects", job.effect.effect_id, **fields)
+    return job
+
+
+def cutoff_of(worker, ended, **limits):
+    runtime = replace(worker.runtime, limits=replace(worker.runtime.limits, **limits))
+    cutoff = Cutoff(worker.harness.store.maintenance.leases, runtime, worker.held, SimpleNamespace(cancel=ended.append))
+    cutoff.record()
+    return cutoff
+
+
+@pytest.mark.parametrize(("tenant_slots", "count"), [(0, 2), (5, 3)])
+def test_limited_and_ordered_runs_end_once_before_their_leases_and_use_no_attempt(harness, tenant_slots, count):
+    worker, ended = Worker(harness, "me"), []
+    cutoff = cutoff_of(worker, ended, tenant_slots=tenant_slots)
+    jobs = [start(worker, queue="#limit:bot"), start(worker, ordering_key="bot|key"), worker.start()]
+    harness.advance(timedelta(seconds=24))
+    cutoff.step()
+    assert ended == []
+    harness.advance(timedelta(seconds=2))
+    worker.store.calls.clear()
+    cutoff.step()
+    cutoff.step()
+    assert (ended, worker.store.calls) == (jobs[:count], [])
+    harness.advance(LEASE)
+    assert harness.acme.effects.reclaim() == 3
+    assert [harness.row(job.effect.effect_id)["attempts"] for job in jobs] == [0] * count + [1] * (3 - count)
+
+
+def test_a_renewed_run_and_a_transaction_within_its_limit_are_not_ended(harness):
+    worker, ended = Worker(harness, "me"), []
+    cutoff = cutoff_of(worker, ended, tenant_slots=5)
+    transactional = worker.accept(worker.claim())
+    transactional.transaction_limit = timedelta(seconds=45)
+    assert worker.held.start(transactional)
+    worker.start()
+    for _ in range(4):
+        harness.advance(timedelta(seconds=12))
+        worker.held.renew()
+        cutoff.step()
+    assert ended == []
+    harness.advance(timedelta(seconds=8))
+    cutoff.step()
+    assert ended == [transactional]
+
+
+@pytest.mark.promise("E28")
+def test_an_effect_that_kills_its_workers_uses_attempts_in_the_end(harness):
+    worker = Worker(harness, "me")
+    cutoff_of(worker, [], tenant_slots=5)
+    effect_id = worker.start().effect.effect_id
+    attempts = []
+    for _ in range(7):
+        harness.advance(2 * LEASE)
+        harness.acme.effects.reclaim()
+        attempts.append(harness.row(effect_id)["attempts"])
+        harness.acme.effects.claim_due(1, worker="me", lease=LEASE)
+    assert attempts == [0, 0, 0, 0, 0, 1, 2]
+
+
+def test_another_workers_setting_spares_nothing(harness):
+    cutoff_of(Worker(harness, "me"), [])
+    job = start(Worker(harness, "other"), queue="#limit:bot")
+    harness.advance(2 * LEASE)
+    harness.acme.effects.reclaim()
+    assert harness.row(job.effect.effect_id)["attempts"] == 1
+
+
+def test_the_setting_is_a_switch_that_is_off_by_default():
+    assert parse_settings({}).limits.end_unrenewed_runs is False
+    assert parse_settings({"OUTBOX_END_UNRENEWED_RUNS": "on"}).limits.end_unrenewed_runs is True
+    with pytest.raises(ConfigurationError, match="OUTBOX_END_UNRENEWED_RUNS: 'soon' is neither on nor off"):
+        parse_settings({"OUTBOX_END_UNRENEWED_RUNS": "soon"})
