@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.effects.ending import calls_after_outcome
-from outbox_core.effects.flow import DEFAULT_RETRIES
+from outbox_core.effects.flow import DEFAULT_RETRIES, limited_bot
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.leases import Held
-from outbox_core.effects.outcomes import PassedOver, settlement
+from outbox_core.effects.outcomes import Dropped, DropReason, PassedOver, settlement
 from outbox_core.effects.running import report_unknown
 from outbox_core.effects.settling import Finished, OutcomeWriter, by_claim
 from outbox_core.telemetry.meters import Count
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
     from datetime import timedelta
 
+    from outbox_core.common.limits import Limits
     from outbox_core.effects.job import Job, Result, Stores
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.store import EffectWriter
@@ -32,6 +33,8 @@ _log = logging.getLogger("outbox.slice")
 
 _KILLED = ("WorkerLostError", "TimeLimitExceeded")
 """The error classes of a run whose process ended before it could report its time."""
+
+_DROPPED_BEFORE_THE_RUN = (DropReason.EXPIRED, DropReason.LABEL_SPENT, DropReason.CARD_GONE)
 
 _MAX_WITHOUT_OUTCOME = 1_000
 
@@ -49,7 +52,7 @@ class HeldJobs:
     """Each job is waiting, running, finished or being released. Thread-safe.
 
     `add`, `start`, `finish` and `give_up` never use the store, so a worker's event loop can call them. The methods that
-    do raise TransientError, and can be called again.
+    do raise TransientError, and can be called again. They pass `on_unused` each limited job that never began, once.
     """
 
     def __init__(
@@ -68,6 +71,8 @@ class HeldJobs:
         self._abandoned: dict[Held, float] = {}
         self._renew_at: dict[Job, float] = {}
         self._marked: set[str] = set()
+        self._unused: dict[Job, None] = {}
+        self.on_unused: Callable[[Sequence[Job]], None] = lambda _: None
         self.released = 0
 
     @property
@@ -157,6 +162,18 @@ class HeldJobs:
             self._renew_at[job] = renew_at
             return True
 
+    def skip(self, job: Job, result: Result) -> None:
+        """Finish a waiting job that must not run."""
+        if self.start(job):
+            self.note_unused(job)
+            self.finish(job, result)
+
+    def note_unused(self, job: Job) -> None:
+        """Note that a job's task or bot was not called, and will not be under this claim."""
+        if limited_bot(job.effect.queue):
+            with self._lock:
+                self._unused[job] = None
+
     def finish(self, job: Job, result: Result) -> Settlement | None:
         """Keep a running job's outcome for `write_outcomes`, and return how it will be settled."""
         finished = self.take_result(job, result)
@@ -173,6 +190,8 @@ class HeldJobs:
             if not self._forget(job):
                 return None
             self._ended[job] = None
+            if limited_bot(job.effect.queue) and _never_began(job, result, runtime.limits):
+                self.note_unused(job)
         if result.ran is not None:
             name, seconds = result.ran
             runtime.meters.count(Count.RUNS, 1, name)
@@ -206,7 +225,10 @@ class HeldJobs:
         """Queue jobs for `release`, which uses no attempt. They must not be running any more."""
         with self._lock:
             for job in jobs:
-                if self._waiting.pop(job, None) is not None or self._forget(job):
+                if self._waiting.pop(job, None) is not None:
+                    self.note_unused(job)
+                    self._releasing[job] = None
+                elif self._forget(job):
                     self._releasing[job] = None
 
     def give_up_if_waiting(self, job: Job) -> bool:
@@ -227,6 +249,7 @@ class HeldJobs:
 
     def release(self) -> None:
         """Make the jobs that were given up pending again."""
+        self._report_unused()
         with self._lock:
             jobs = list(self._releasing)
         for claim, group in by_claim(jobs):
@@ -277,6 +300,7 @@ class HeldJobs:
 
     def write_outcomes(self) -> None:
         """Store the outcomes of the finished jobs. Those that could not be stored are kept for the next call."""
+        self._report_unused()
         with self._lock:
             finished, self._finished = self._finished, []
         try:
@@ -287,6 +311,23 @@ class HeldJobs:
                 for one in finished:
                     if one.written:
                         self._ended.pop(one.job, None)
+
+    def _report_unused(self) -> None:
+        with self._lock:
+            jobs = [job for job in self._unused if job not in self._running]  # Its result may note it again.
+            for job in jobs:
+                del self._unused[job]
+        if jobs:
+            self.on_unused(jobs)
+
+
+def _never_began(job: Job, result: Result, limits: Limits) -> bool:
+    """Return whether a result shows that the task or bot was not called."""
+    effect = job.effect
+    if effect.call is not None and (effect.call.revoked or effect.attempts >= limits.max_effect_attempts):
+        return True
+    dropped = isinstance(result.outcome, Dropped) and result.outcome.reason in _DROPPED_BEFORE_THE_RUN
+    return dropped and result.ran is None
 
 
 def _held(job: Job) -> Held:

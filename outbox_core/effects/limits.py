@@ -1,7 +1,8 @@
 """Concurrency and rate limits. Workers share one `Limiter` per limit, and take permits from it before each claim.
 
 A permit is taken before its effect is claimed and needs no release: it counts while that claim can still
-be written, and then while it holds the effect. The rate uses the generic cell rate algorithm.
+be written, and then while it holds the effect. The rate uses the generic cell rate algorithm, and a permit
+whose effect never begins is refunded.
 
 Permits are granted by one atomic update. A killed worker's transaction would lock the limit for a minute.
 """
@@ -19,6 +20,7 @@ from outbox_core.effects.flow import Flow, limited_bot
 from outbox_core.effects.model import Reservation, expired_twice
 from outbox_core.effects.pauses import PauseKind
 from outbox_core.effects.states import State
+from outbox_core.errors import TransientError
 from outbox_core.telemetry.metrics import is_number
 
 if TYPE_CHECKING:
@@ -136,6 +138,14 @@ class Limiter:
         elapsed = max(0.0, (self.now - self.granted_at).total_seconds())
         return max(0.0, min(self.owed, 1 + self.rate * BURST_S) - elapsed * self.rate)
 
+    def refunded(self, count: int, since: datetime) -> float:
+        """Return `owed` without `count` unused starts that were granted at or after `since`.
+
+        What the rate had covered of them by the last grant is not returned, because that grant may have relied on it.
+        """
+        covered = max(0.0, (self.granted_at - since).total_seconds()) * self.rate
+        return max(0.0, self.owed - max(0.0, count - covered))
+
     @property
     def _saved(self) -> float:
         return self.rate * BURST_S - self.owed_now
@@ -160,6 +170,12 @@ class LimiterStore(Protocol):
 
     def grant(self, key: str, request: PermitRequest) -> Limiter:
         """Atomically grant as much of a request as `Limiter.available` allows, and return the new state."""
+
+    def refund(self, key: str, count: int, since: datetime) -> None:
+        """Atomically set `owed` to `Limiter.refunded`. It must not be repeated after an error."""
+
+    def exempt(self, queue: str, tenant_id: str, effect_ids: Collection[str]) -> None:
+        """Move those of the effects that are pending in a limit's stored queue to its broker queue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,10 +211,12 @@ class Admission:
         """Whether `claim` chooses the tenant."""
         return self._flow.limited and not self._flow.per_tenant
 
-    def claim(self, tenant_id: str, wanted: int, *, suspects: bool = True) -> Claim | None:
+    def claim(
+        self, tenant_id: str, wanted: int, *, suspects: bool = True, paused: Collection[str] | None = None
+    ) -> Claim | None:
         """Claim up to `wanted` effects, or return None. A full limit costs no write.
 
-        `Claim.more` is true if the limits allow another start.
+        `Claim.more` is true if the limits allow another start. Passing the `paused` tenants saves their reads.
         """
         limits = [self._own_limit(tenant_id) if self._flow.limited else self._tenant_limit(tenant_id)]
         first = limits[0].limiter
@@ -206,7 +224,7 @@ class Admission:
         count = first.available(limits[0].flow, min(wanted, _MAX_STARTS))
         if not count:
             return None
-        skipped = self._paused_tenants() if self.across_tenants else []
+        skipped = self._paused_tenants(paused) if self.across_tenants else []
         while True:
             documents = self._waiting(first, tenant_id, count, skipped)
             if not documents:
@@ -238,6 +256,7 @@ class Admission:
         tenant_id = documents[0]["tenant_id"]
         now = limits[0].limiter.now
         more = True
+        granted = 0
         for limit in limits:
             offers = [Permit(document["_id"], claim_id, now + RESERVED_FOR) for document in documents]
             request = PermitRequest(
@@ -248,7 +267,9 @@ class Admission:
             more = more and bool(after.available(limit.flow, 1))
             permitted = {permit.effect_id for permit in after.permits if permit.claim_id == claim_id}
             documents = [document for document in documents if document["_id"] in permitted]
+            granted = granted or len(documents)  # The first limit is the one that can have a rate.
             if not documents:
+                self.refund(tenant_id, granted, now)
                 return None
         claim = self.store.tenant(tenant_id).effects.claim_due(
             len(documents),
@@ -257,11 +278,28 @@ class Admission:
             queue=self._queue,
             reserved=Reservation(claim_id, documents, now),
         )
-        return replace(claim, more=more)
+        refunded = self.refund(tenant_id, granted - len(claim.effects), now)
+        return replace(claim, more=more or refunded)
+
+    def refund(self, tenant_id: str, count: int, since: datetime) -> bool:
+        """Return the rate of permits, granted at or after `since`, whose effects will not begin under them.
+
+        Returns False if there was nothing to return, or the write failed.
+        """
+        if not (count and self._flow.rate):
+            return False
+        try:
+            self.store.limiters.refund(self.key(tenant_id), count, since)
+        except TransientError:
+            return False
+        return True
+
+    def key(self, tenant_id: str) -> str:
+        """Return the key of the limiter of the queue's bot or task."""
+        return join_key(tenant_id, self._bot_id) if self._flow.per_tenant else self._bot_id
 
     def _own_limit(self, tenant_id: str) -> _Limit:
-        key = join_key(tenant_id, self._bot_id) if self._flow.per_tenant else self._bot_id
-        return self._read(key, self._flow)
+        return self._read(self.key(tenant_id), self._flow)
 
     def _tenant_limit(self, tenant_id: str) -> _Limit:
         flow = Flow(concurrency=min(self._runtime.limits.tenant_slots, _MAX_TENANT_SLOTS), per_tenant=True)
@@ -273,5 +311,7 @@ class Admission:
         ended = [permit for permit in limiter.permits if permit.has_ended(documents.get(permit.effect_id), limiter.now)]
         return _Limit(key, flow, limiter.current(flow, ended), ended)
 
-    def _paused_tenants(self) -> list[str]:
+    def _paused_tenants(self, known: Collection[str] | None) -> list[str]:
+        if known is not None:
+            return list(known)
         return [pause.scope.tenant_id for pause in self.store.pauses.all() if pause.scope.kind is PauseKind.TENANT]

@@ -75,7 +75,8 @@ def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome 
         return _unknown(effect.bot_id)
     if effect.attempts > runtime.limits.max_effect_attempts:  # Even its failure handlers ended their process.
         return Hung()
-    if handler.flow.limited and not limited_bot(effect.queue):  # The sender did not know the limit.
+    if handler.flow.limited and not limited_bot(effect.queue) and not drop_reason(effect, job.now()):
+        # The sender did not know the limit. An expired call needs no permit.
         return Rerouted(Placement(limited_queue(effect.queue, effect.bot_id), effect.rank))
     return None
 
@@ -113,6 +114,15 @@ def drop_reason(effect: Effect, now: datetime) -> DropReason | None:
 def has_expired(call: StoredCall, expires: datetime | None, now: datetime) -> bool:
     """Return whether a call is too late to start. One with steps has started, and must be able to finish."""
     return expires is not None and expires <= now and not (call.workflow and call.workflow.steps)
+
+
+def is_stored_call_expired(document: Mapping[str, Any], now: datetime) -> bool:
+    """Return `has_expired` for a stored effect, which may be damaged or not be a task."""
+    try:
+        expires = expiry(document["created_at"], read_message(document.get("message")).get("expires"))
+        return expires is not None and expires <= now and not document.get("steps")
+    except (KeyError, TypeError, ValueError, OverflowError):
+        return False
 
 
 def _unknown(name: str) -> PassedOver:

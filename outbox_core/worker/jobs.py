@@ -77,8 +77,8 @@ def accept_claim(
         outcome = check_effect(runtime, job, pauses[job.effect.tenant_id])
         if outcome is None:
             runnable.append(job)
-        elif held.start(job):
-            held.finish(job, Result(outcome))
+        else:
+            held.skip(job, Result(outcome))
     return runnable
 
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.worker.cutoff import Cutoff
 from outbox_core.worker.loop import Loop
 from outbox_core.worker.recovery import Recovery
+from outbox_core.worker.refunds import refund
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,6 +40,7 @@ class Leases:
     ) -> None:
         self._held = held
         self._pool = pool
+        held.on_unused = partial(refund, store, runtime)
         self.recovery = Recovery(store, runtime, held, on_reclaimed)
         self.loops = [Loop("renewing leases", self._renew), Loop("releasing effects", self._release)]
         self.loops.append(self.recovery.loop)

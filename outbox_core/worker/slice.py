@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from outbox_core.common.system import MAX_WAIT_S, Heartbeat, retry_transient
@@ -12,6 +13,7 @@ from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import holds_tenant
 from outbox_core.telemetry.context import bound
 from outbox_core.worker.jobs import accept_claim, run_effect
+from outbox_core.worker.refunds import refund
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -49,6 +51,8 @@ def run_slice(
         return None
     stores: Stores = admission.store.tenant if admission else lambda _: store
     held = HeldJobs(stores, runtime)
+    if admission is not None:
+        held.on_unused = partial(refund, admission.store, runtime)
     report = SliceReport(more=True)
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     crowded = False

@@ -45,6 +45,10 @@ def started(shop, results, times=1, timeout=60):
     wait_until(lambda: all(len(pids(shop, result)) >= times for result in results), timeout)
 
 
+def run_in_project(shop, code):
+    subprocess.run([sys.executable, "-c", f"import tasks; {code}"], cwd=shop.folder, env=shop.environment, check=True)
+
+
 def assert_undisturbed(shop, results):
     rows = [shop.row(result) for result in results]
     assert {(row["state"], row["claims"], row["attempts"]) for row in rows} == {("claimed", 1, 0)}
@@ -131,8 +135,7 @@ def test_a_worker_that_is_cut_off_ends_its_limited_and_ordered_runs_before_they_
     # The proxies tell this worker's connections by the compressor that it asks for.
     url = f"{replica_set.url}&compressors=zlib"
     shop.worker("-nfirst", "-c3", f"-P{pool}", OUTBOX_MONGO_URL=url, OUTBOX_END_UNRENEWED_RUNS="on")
-    send = "import tasks; tasks.limited.delay(); tasks.ordered.delay(); tasks.plain.delay()"
-    subprocess.run([sys.executable, "-c", send], cwd=shop.folder, env=shop.environment, check=True)
+    run_in_project(shop, "tasks.limited.delay(); tasks.ordered.delay(); tasks.plain.delay()")
 
     def beats(name):
         return (shop.folder / name).read_text().split() if (shop.folder / name).exists() else []
@@ -146,6 +149,20 @@ def test_a_worker_that_is_cut_off_ends_its_limited_and_ordered_runs_before_they_
     assert overlaps == {"limited": False, "ordered": False, "plain": True}
     attempts = {row["bot_id"]: row["attempts"] for row in shop.database["trigger_effects"].find()}
     assert attempts == {"limited": 0, "ordered": 0, "plain": 1}
+
+
+@pytest.mark.promise("F02")
+def test_a_backlog_of_expired_calls_uses_no_rate(shop):
+    with (shop.folder / "tasks.py").open("a") as module:
+        module.write("hourly = app.task(shop.note, bind=True, name='hourly', rate_limit='1/h')\n")
+    send = "[tasks.hourly.apply_async(['stale'], expires=0.01) for _ in range(300)]; tasks.hourly.delay('fresh')"
+    run_in_project(shop, f"{send}; tasks.hourly.delay('later')")
+    shop.worker("-nfirst")
+    shop.worker("-nsecond")
+    wait_until(lambda: shop.database["trigger_effects"].count_documents({"state": "done"}) >= 301, 60)
+    time.sleep(2)
+    assert shop.database["trigger_effects"].count_documents({"outcome": "expired"}) == 300
+    assert [note for note in shop.notes() if note in {"stale", "fresh", "later"}] == ["fresh"]
 
 
 @pytest.mark.promise("T09")

@@ -187,7 +187,7 @@ class MemoryEffectStore(BaseEffectStore):
             claim_id=claim_id,
             worker=worker,
             effects=in_run_order(effects),
-            claimed_at=now,
+            claimed_at=reserved.at if reserved else now,
             lease_ends=lease_ends,
             more=len(chosen) < len(candidates),
             dead_lettered=dead_lettered,

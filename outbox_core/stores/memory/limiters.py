@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.limits import Limiter
 from outbox_core.effects.states import State
 from outbox_core.stores.effects import CLAIM_ORDER
@@ -11,6 +12,7 @@ from outbox_core.stores.memory.expressions import select
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
+    from datetime import datetime
 
     from outbox_core.effects.limits import PermitRequest
     from outbox_core.stores.memory.database import MemoryDatabase
@@ -53,3 +55,14 @@ class MemoryLimiters:
             state = {"owed": limiter.owed_now + granted, "granted_at": limiter.now}
             self._database.put("limiters", {"_id": key, "permits": permits, **state, **request.fields()})
             return self.read(key)
+
+    def refund(self, key: str, count: int, since: datetime) -> None:
+        with self._database.lock:
+            if stored := self._database.get("limiters", key):
+                self._database.put("limiters", {**stored, "owed": self.read(key).refunded(count, since)})
+
+    def exempt(self, queue: str, tenant_id: str, effect_ids: Collection[str]) -> None:
+        query = {"_id": {"$in": list(effect_ids)}, "tenant_id": tenant_id, "state": State.PENDING.value, "queue": queue}
+        with self._database.lock:
+            for effect in select(self._database.documents("trigger_effects"), query, self._database.clock.now()):
+                self._database.put("trigger_effects", {**effect, "queue": broker_queue(queue) or None})

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 from pymongo import ReturnDocument
 
 from outbox_core.common.ids import ID_PATTERN, split_key
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.limits import BURST_S, ROW_FIELDS, Limiter, Permit
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
@@ -18,6 +19,7 @@ from outbox_core.stores.mongo.locks import claimable
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
+    from datetime import datetime
 
     from pymongo.database import Database
 
@@ -72,6 +74,18 @@ class MongoLimiters:
             )
         stored = cast("dict[str, Any]", found)  # An upsert always returns one.
         return Limiter.of(stored, stored["granted_at"])
+
+    def refund(self, key: str, count: int, since: datetime) -> None:
+        covered = {"$multiply": [{"$max": [0, {"$subtract": ["$granted_at", since]}]}, "$rate", 0.001]}
+        owed = {"$max": [0, {"$subtract": ["$owed", {"$max": [0, {"$subtract": [count, covered]}]}]}]}
+        intact = {"_id": key, "granted_at": {"$type": "date"}, "owed": {"$gt": 0}, "rate": {"$gt": 0}}
+        with translated():
+            self._limiters.update_one(intact, [{"$set": {"owed": owed}}])
+
+    def exempt(self, queue: str, tenant_id: str, effect_ids: Collection[str]) -> None:
+        query = {"_id": {"$in": list(effect_ids)}, "tenant_id": tenant_id, "state": State.PENDING.value, "queue": queue}
+        with translated():
+            self._effects.update_many(query, {"$set": {"queue": broker_queue(queue) or None}}, hint=BY_ID)
 
 
 def _granting(request: PermitRequest) -> list[dict[str, Any]]:

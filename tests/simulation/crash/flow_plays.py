@@ -2,8 +2,13 @@
 
 from datetime import UTC, datetime
 
+from celery import Celery
+
+from outbox_core import DurableTask, Outbox
 from outbox_core.effects.flow import Flow
 from outbox_core.events.schedules import Schedule, fire_schedules
+from outbox_core.tasks.calls import build_call
+from outbox_core.tasks.handler import AppTasks
 from tests.effects.world import first_letter, run_queues
 from tests.simulation.crash.plays import THING, Play, logged, nothing, rules, says
 from tests.simulation.play import run_turn
@@ -50,7 +55,36 @@ def _play(name, promise, **options):
     return Play(name=name, promises=(promise,), bots=bots, **fixed)
 
 
+_app = Celery("crash-flow", broker="memory://", task_cls=DurableTask, set_as_current=False)
+_app.outbox = Outbox.local(bots={})
+
+
+@_app.task(name="limited", shared=False, rate_limit="1/h")
+def _limited():
+    raise AssertionError("an expired call ran")
+
+
+def _store_expired(scene):
+    options = [{"task_id": task_id, "expires": datetime(2000, 1, 1, tzinfo=UTC)} for task_id in "abc"]
+    scene.store.effects.enqueue([build_call(_limited, scene.tenant, (), None, one) for one in options])
+
+
+def _all_expired(scene):
+    if (outcomes := [row.get("outcome") for row in scene.raw("trigger_effects")]) != ["expired"] * 3:
+        yield f"the calls ended as {outcomes}"
+
+
 OF_FLOW = (
+    Play(
+        name="expired calls under a rate",
+        promises=("F02",),
+        prepare=_store_expired,
+        act=_run,
+        rules=lambda _: (),
+        tasks=lambda _: AppTasks(_app),
+        check=_all_expired,
+        recover=_recover,
+    ),
     _play("ordering key", "F03"),
     _play("ordering key with a limit", "F01", concurrency=1, per_tenant=True),
     Play(

@@ -1,0 +1,53 @@
+"""Return the rate that jobs did not use, and clear the expired calls that wait behind them."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.limits import Admission
+from outbox_core.effects.outcomes import DropReason
+from outbox_core.effects.settling import by_claim
+from outbox_core.errors import TransientError
+from outbox_core.tasks.running import drop_reason, is_stored_call_expired
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.effects.job import Job
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+
+_PAGES = (20, 200, 200, 200, 200, 200)
+"""The waiting calls that are read after one expired call, for as long as most of each page has expired too."""
+
+
+def refund(store: Store, runtime: Runtime, jobs: Sequence[Job]) -> None:
+    """Refund the permits of jobs that never began. A failure only delays other calls, and is not retried."""
+    for claim, group in by_claim(jobs):
+        effect = group[0].effect
+        admission = Admission(store, runtime, effect.queue)
+        if admission.refund(effect.tenant_id, len(group), claim.claimed_at) and any(map(_has_expired, group)):
+            with suppress(TransientError):
+                _exempt_expired(admission, runtime, effect.queue, effect.tenant_id)
+
+
+def _has_expired(job: Job) -> bool:
+    return job.effect.call is not None and drop_reason(job.effect, job.now()) is DropReason.EXPIRED
+
+
+def _exempt_expired(admission: Admission, runtime: Runtime, queue: str, tenant_id: str) -> None:
+    """Move expired calls out of the limit's queue, as a revocation does. Ordinary claims then drop them in batches."""
+    limiters = admission.store.limiters
+    effects = admission.store.tenant(tenant_id).effects
+    limiter = limiters.read(admission.key(tenant_id))
+    for size in _PAGES:
+        waiting = effects.rows(row["_id"] for row in limiters.waiting(limiter, queue, size, tenant_id, ()))
+        expired = [effect_id for effect_id, row in waiting.items() if is_stored_call_expired(row, limiter.now)]
+        if expired:
+            limiters.exempt(queue, tenant_id, expired)
+            hint_queue(runtime, tenant_id, broker_queue(queue))
+        if 2 * len(expired) <= size:
+            return
