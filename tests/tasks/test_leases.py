@@ -98,7 +98,7 @@ def test_running_tasks_survive_a_time_in_which_only_reads_succeed(replica_set, s
 
 @pytest.mark.promise("E32")
 def test_many_claims_keep_their_leases_while_mongodb_is_slow_and_one_is_locked(replica_set, shop):
-    shop.worker("-nfirst", "-Pgevent", "-c60")
+    shop.worker("-nfirst", "-P", "gevent", "-c60")
     shop.worker("-nsecond", "-Qother")
     results = []
     for _ in range(60):
@@ -132,9 +132,8 @@ def test_a_claim_that_could_not_be_read_back_is_released_by_its_own_worker(repli
 def test_a_worker_that_is_cut_off_ends_its_limited_and_ordered_runs_before_they_are_repeated(replica_set, shop, pool):
     with (shop.folder / "tasks.py").open("a") as module:
         module.write(HEARTBEATS)
-    # The proxies tell this worker's connections by the compressor that it asks for.
-    url = f"{replica_set.url}&compressors=zlib"
-    shop.worker("-nfirst", "-c3", f"-P{pool}", OUTBOX_MONGO_URL=url, OUTBOX_END_UNRENEWED_RUNS="on")
+    region = {"VERCEL": "1", "VERCEL_REGION": "cut-off"}  # The proxies see it in the driver's handshake.
+    shop.worker("-nfirst", "-c3", "-P", pool, OUTBOX_END_UNRENEWED_RUNS="on", **region)
     run_in_project(shop, "tasks.limited.delay(); tasks.ordered.delay(); tasks.plain.delay()")
 
     def beats(name):
@@ -142,7 +141,7 @@ def test_a_worker_that_is_cut_off_ends_its_limited_and_ordered_runs_before_they_
 
     wait_until(lambda: all(map(beats, HEARTBEAT_TASKS)), 60)
     shop.worker("-nsecond", "-c3")
-    with at_every_member(replica_set, "hanging", b"zlib"):
+    with at_every_member(replica_set, "hanging", b"cut-off"):
         wait_until(lambda: all(len(set(beats(name))) == 2 for name in HEARTBEAT_TASKS), 90)
         time.sleep(2)
         overlaps = {name: len(list(groupby(beats(name)))) > 2 for name in HEARTBEAT_TASKS}
