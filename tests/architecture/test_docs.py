@@ -55,7 +55,8 @@ def test_every_setting_is_documented_with_its_default() -> None:
     shown = dict(rows)
     for limit in dataclasses.fields(Limits):
         text = shown[f"OUTBOX_{limit.name.upper()}"]
-        assert limit.default == (parse_duration if isinstance(limit.default, timedelta) else parse_count)(text)
+        parse = {timedelta: parse_duration, int: parse_count, bool: {"on": True, "off": False}.get}
+        assert limit.default == parse[type(limit.default)](text)
     settings = Settings.model_construct()
     assert shown["OUTBOX_MONGO_URL"] == settings.mongo_url.get_secret_value()
     assert shown["OUTBOX_BROKER_URL"] == settings.broker_url.get_secret_value()

@@ -50,7 +50,6 @@ NOT_STRUCK = {
     "consumers.dead_counts": FOR_PEOPLE,
     "maintenance.dead_tenants": "names the tenants of a filter that names none: each is settled by itself",
     "subscriptions.all": FOR_PEOPLE,
-    "pauses.all": FOR_PEOPLE,
     "subscriptions.versions": FOR_PEOPLE,
     "progress.entries": FOR_PEOPLE,
     "maintenance.tenants": FOR_PEOPLE,
