@@ -5,6 +5,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 import pytest
+from pymongo.client_session import ClientSession
 
 from outbox_core.effects.held import HeldJobs
 from outbox_core.effects.job import Result
@@ -113,6 +114,21 @@ def test_a_locked_effect_stops_no_other_renewal(harness):
         assert all(job.lease_ends > ends for job in others)
     assert worker.held.renew() == []
     assert locked.lease_ends > ends
+
+
+@pytest.mark.promise("E32")
+@pytest.mark.long
+def test_the_search_for_locked_effects_locks_nothing_if_its_abort_is_lost(mongo_harness, monkeypatch):
+    worker = Worker(mongo_harness, "me")
+    locked, other = worker.start(), worker.start()
+    mongo_harness.advance(LEASE / 2)
+    ends = other.lease_ends
+    with mongo_harness.acme.transactions.begin() as transaction, monkeypatch.context() as patch:
+        mongo_harness.acme.effects.mark_consumed(transaction, locked.claim, locked.effect.effect_id)
+        # A session that is not ended sends no abort, and is not reused, which would also abort its transaction.
+        patch.setattr(ClientSession, "__exit__", lambda *_: None)
+        worker.held.renew()
+    assert other.lease_ends > ends
 
 
 @pytest.mark.promise("E41")

@@ -15,7 +15,7 @@ from outbox_core.common.limits import MAX_STOPPED_WORKERS
 from outbox_core.effects import states
 from outbox_core.effects.leases import Renewal
 from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.errors import AccessDeniedError, ContentionError, TransientError, UnstorableRowError
+from outbox_core.errors import AccessDeniedError, ContentionError, TransientError
 from outbox_core.stores.codec.transitions import edge_filter, edge_update, reclaim_update
 from outbox_core.stores.effects import BY_ID, ids_of
 from outbox_core.stores.mongo.client import TOLERANT
@@ -117,13 +117,18 @@ class Reclaiming(EffectCollections):
         return writable
 
     def _can_update(self, effect_ids: Sequence[Any], update: _Update) -> bool:
-        """Try the update in a transaction, where a conflict is reported at once. Ending the session aborts it."""
+        """Try the update in a transaction, where a conflict is reported at once.
+
+        A second, invalid statement makes the server abort the transaction. If that needed another command, a worker
+        that is cut off in between would leave all these effects locked.
+        """
         query = {"_id": {"$in": effect_ids}, "tenant_id": self._tenants, "state": states.State.CLAIMED.value}
-        with suppress(ContentionError, UnstorableRowError), translated():
-            with self._database.client.start_session() as session:
-                session.start_transaction(write_concern=WriteConcern(w=1))  # The abort must not wait for a majority.
-                self._effects.update_many(query, update, hint=BY_ID, session=session)
-            return True
+        trial = {"q": query, "u": update, "multi": True, "hint": dict(BY_ID)}
+        statements = [trial, {**trial, "q": {**query, "$abort": True}}]
+        with suppress(ContentionError), translated(), self._database.client.start_session() as session:
+            session.start_transaction(write_concern=WriteConcern(w=1))  # Ending it must not wait for a majority.
+            reply = self._database.command("update", self._effects.name, updates=statements, session=session)
+            return [error["index"] for error in reply.get("writeErrors", ())] == [1]
         return False
 
     def _stopped_workers(self) -> tuple[str, ...]:
