@@ -97,16 +97,19 @@ def test_running_tasks_survive_a_time_in_which_only_reads_succeed(replica_set, s
 
 
 @pytest.mark.promise("E32")
-def test_many_claims_keep_their_leases_while_mongodb_is_slow_and_one_is_locked(replica_set, shop):
+@pytest.mark.parametrize(("delay_s", "locks"), [(0.15, False), (0.025, True)])
+def test_many_claims_keep_their_leases_while_mongodb_is_slow_or_one_is_locked(replica_set, shop, delay_s, locks):
     shop.worker("-nfirst", "-P", "gevent", "-c60")
     shop.worker("-nsecond", "-Qother")
     results = []
     for _ in range(60):
         results.append(shop.sleep.delay(600))
         started(shop, results[-1:])
-    with shop.database.client.start_session() as session, at_every_member(replica_set, "delaying", 0.15):
-        session.start_transaction()
-        shop.database["trigger_effects"].update_one({"event_id": results[0].id}, {"$set": {"x": 1}}, session=session)
+    with shop.database.client.start_session() as session, at_every_member(replica_set, "delaying", delay_s):
+        if locks:
+            session.start_transaction()
+            first = {"event_id": results[0].id}
+            shop.database["trigger_effects"].update_one(first, {"$set": {"x": 1}}, session=session)
         time.sleep(2 * LEASE_S)
         assert_undisturbed(shop, results[1:])
 

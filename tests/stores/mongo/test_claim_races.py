@@ -57,14 +57,14 @@ def test_a_late_reclaim_leaves_a_row_that_a_rival_has_reclaimed_and_claimed(
     claim(mongo_harness.acme, 1, LEASE, "dead")
     mongo_harness.advance(LEASE + timedelta(seconds=1))
     slow: Any = mongo_harness.acme.effects
-    quick, write, claims = mongo_harness.other_process().tenant("acme"), slow._move, []
+    quick, write, claims = mongo_harness.other_process().tenant("acme"), slow._write_unlocked, []
 
     def stall_and_write(*arguments: Any) -> Any:
         assert quick.effects.reclaim() == 1
         claims.append(claim(quick, 10, LEASE, "rival"))
         return write(*arguments)
 
-    monkeypatch.setattr(slow, "_move", stall_and_write)
+    monkeypatch.setattr(slow, "_write_unlocked", stall_and_write)
     assert slow.reclaim() == 0
     (rivals,) = claims
     assert ids_of(rivals) == [effect_id]

@@ -53,6 +53,7 @@ class Reclaiming(EffectCollections):
                 UpdateMany(edge_filter(states.RENEW, self._owners(ids), ids, claim_id), update, hint=BY_ID)
                 for claim_id, ids in by_claim.items()
             ]
+            random.shuffle(writes)  # Those before a locked effect are applied even if the command times out.
             with translated():
                 return self._effects.bulk_write(writes, ordered=False).matched_count
 
