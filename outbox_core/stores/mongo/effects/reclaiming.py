@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections import defaultdict, deque
+from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import pymongo
-from pymongo import UpdateMany, WriteConcern
+from pymongo import WriteConcern
 
-from outbox_core.common.ids import split_key
 from outbox_core.common.limits import MAX_STOPPED_WORKERS
 from outbox_core.effects import states
 from outbox_core.effects.leases import Renewal
@@ -44,18 +43,11 @@ class Reclaiming(EffectCollections):
         update = edge_update(states.RENEW, TransitionValues(duration=lease))
 
         def write(effect_ids: Collection[str]) -> int:
-            wanted = set(effect_ids)
-            by_claim = defaultdict(list)
-            for effect_id, claim_id in held:
-                if effect_id in wanted:
-                    by_claim[claim_id].append(effect_id)
-            writes = [
-                UpdateMany(edge_filter(states.RENEW, self._owners(ids), ids, claim_id), update, hint=BY_ID)
-                for claim_id, ids in by_claim.items()
-            ]
-            random.shuffle(writes)  # Those before a locked effect are applied even if the command times out.
+            # One statement, because one for each claim costs the server too much when it is already slow.
+            query = {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants, "state": states.State.CLAIMED.value}
+            fence = {"$in": [["$_id", "$claim_id"], {"$literal": [list(one) for one in held]}]}
             with translated():
-                return self._effects.bulk_write(writes, ordered=False).matched_count
+                return self._effects.update_many({**query, "$expr": fence}, update, hint=BY_ID).matched_count
 
         all_ids = [one.effect_id for one in held]
         written, matched = self._write_unlocked(all_ids, write, update, _RENEW_WAIT_S)
@@ -64,13 +56,6 @@ class Reclaiming(EffectCollections):
         lost = frozenset() if matched == len(held) else self._lost(held)
         skipped = set(all_ids).difference(written)
         return Renewal(frozenset(one for one in held if one.effect_id not in skipped) - lost, lost)
-
-    def _owners(self, effect_ids: Sequence[str]) -> str | dict[str, Any]:
-        """Name only these effects' tenants, so that the statements of a bulk write do not each list the whole group."""
-        if not self._others:
-            return self._tenant
-        owners = dict.fromkeys(split_key(effect_id)[0] for effect_id in effect_ids)
-        return {"$in": [owner for owner in owners if owner == self._tenant or owner in self._others]}
 
     def reclaim(self, *, except_worker: str = "", only: Collection[str] | None = None) -> int:
         expired = self._expired(except_worker, only)
