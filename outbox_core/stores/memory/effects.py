@@ -14,6 +14,7 @@ from outbox_core.effects import states
 from outbox_core.effects.chords import without_needless_checks
 from outbox_core.effects.dead_letters import REPAIRED, LetterGroup, kind_of_effect, order_of, repaired_detail
 from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.leases import Renewal
 from outbox_core.effects.model import Claim, Enqueued, Revoked, Unblocked
 from outbox_core.effects.order import batchable_ids, candidate_limit, in_run_order, select_candidates
 from outbox_core.effects.outcomes import DropReason, TransitionValues
@@ -39,7 +40,7 @@ from outbox_core.stores.codec.effects import (
     task_document,
 )
 from outbox_core.stores.codec.steps import untaken_signals
-from outbox_core.stores.codec.transitions import edge_filter, edge_update, revoke_update
+from outbox_core.stores.codec.transitions import edge_filter, edge_update, reclaim_update, revoke_update
 from outbox_core.stores.effects import CLAIM_ORDER, BaseEffectStore, ids_of
 from outbox_core.stores.memory.audit import MemoryAuditLog
 from outbox_core.stores.memory.database import inside, storable_document
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.chords import ChordWrite
     from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
+    from outbox_core.effects.leases import Held
     from outbox_core.effects.limits import Limiter
     from outbox_core.effects.model import NewEffect, NewTask, Reservation
     from outbox_core.effects.outcomes import Settlement
@@ -185,17 +187,26 @@ class MemoryEffectStore(BaseEffectStore):
             claim_id=claim_id,
             worker=worker,
             effects=in_run_order(effects),
-            claimed_at=now,
+            claimed_at=reserved.at if reserved else now,
             lease_ends=lease_ends,
             more=len(chosen) < len(candidates),
             dead_lettered=dead_lettered,
         )
 
-    def reclaim(self, *, except_worker: str = "") -> int:
+    def renew_claims(self, held: Collection[Held], lease: timedelta) -> Renewal:
+        values = TransitionValues(duration=lease)
         with self._database.lock:
-            expired = self._select(self._expired_filter(except_worker), [("not_before", 1)])
+            unlocked = [one for one in held if not self._database.is_locked(EFFECTS, one.effect_id)]
+            renewed = [one for one in unlocked if self._move(states.RENEW, [one.effect_id], values, one.claim_id)]
+            return Renewal(frozenset(renewed), self._lost(held))
+
+    def reclaim(self, *, except_worker: str = "", only: Collection[str] | None = None) -> int:
+        with self._database.lock:
+            expired = self._expired(except_worker, only)
             values = TransitionValues(stopped_workers=self._stopped_workers())
-            return self._move(states.RECLAIM, ids_of(expired[: self._limits.claim_batch]), values)
+            update = reclaim_update(values, self._spared(expired, values.stopped_workers))
+            unlocked = [key for key in ids_of(expired) if not self._database.is_locked(EFFECTS, key)]
+            return sum(self._update(edge_filter(states.RECLAIM, self._tenant, [key]), update) for key in unlocked)
 
     def mark_shutdown(self, worker: str) -> None:
         with self._database.lock:
