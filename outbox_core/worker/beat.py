@@ -132,8 +132,6 @@ class MessageTask(Task):
             if service is None:
                 return
             service.ticker.receive(name)
-            if name == "sweep_tick" and service.dispatcher is not None:
-                service.dispatcher.leases.recovery.loop.wake()
             if tenant_id:
                 service.wake(tenant_id)
 

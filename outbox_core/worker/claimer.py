@@ -225,7 +225,8 @@ class Claimer:
         pauses = self._poller.pauses([tenant_id])
         if not admission.across_tenants and holds_tenant(pauses[tenant_id]):
             return
-        claim = admission.claim(tenant_id, free, suspects=not self._held.has_suspect())
+        paused = () if self._poller.knows_no_paused_tenant() else None
+        claim = admission.claim(tenant_id, free, suspects=not self._held.has_suspect(), paused=paused)
         if claim is not None and claim.more:
             self.due.add(queue, [tenant_id])
         elif admission.wait_s:

@@ -66,7 +66,7 @@ class Dispatcher:
             in_pool=drain_in_pool,
         )
         poller.on_polled += [listener.note_polled, self.unblocker.note_polled, self.drainer.note_polled]
-        self.leases = Leases(store, finder, runtime, self.held, pool, poller.poll_now)
+        self.leases = Leases(store, runtime, self.held, pool, poller.poll_now)
         self._oversight = Oversight(store.workers, finder, runtime, self.held, pool, members)
         self.loops = [
             poller.loop,

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from outbox_core.effects.held import HeldJobs
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store
-    from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.worker.feeder import PoolFeeder
 
 _log = logging.getLogger("outbox.dispatcher")
@@ -30,13 +29,7 @@ class Leases:
     """Each activity has its own thread, so that no other write can delay a renewal."""
 
     def __init__(
-        self,
-        store: Store,
-        finder: WorkFinder,  # noqa: ARG002 - the store has the leases' queries
-        runtime: Runtime,
-        held: HeldJobs,
-        pool: PoolFeeder,
-        on_reclaimed: Callable[[], None],
+        self, store: Store, runtime: Runtime, held: HeldJobs, pool: PoolFeeder, on_reclaimed: Callable[[], None]
     ) -> None:
         self._held = held
         self._pool = pool

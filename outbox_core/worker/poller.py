@@ -6,7 +6,7 @@ import time
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.pauses import PAUSE_COPY_AGE
+from outbox_core.effects.pauses import PAUSE_COPY_AGE, holds_tenant
 from outbox_core.stores.codec.pauses import scopes_for_tenant
 from outbox_core.worker.loop import POLL_S, Loop
 
@@ -84,11 +84,18 @@ class Poller:
 
     def pauses(self, tenant_ids: Sequence[str]) -> Mapping[str, frozenset[Scope]]:
         """Return the tenants' pauses. They are read unless a recent poll found none, so a resume applies at once."""
-        if self._runtime.clock.monotonic() < self._pauses_until:
+        if self._has_pauses():
             known = {tenant_id: scopes_for_tenant(self._pauses, tenant_id) for tenant_id in tenant_ids}
             if not any(known.values()):
                 return known
         return self._store.group(tenant_ids).pauses()
+
+    def knows_no_paused_tenant(self) -> bool:
+        """Return whether a recent poll found that no tenant is paused."""
+        return self._has_pauses() and not holds_tenant(self._pauses)
+
+    def _has_pauses(self) -> bool:
+        return self._runtime.clock.monotonic() < self._pauses_until
 
     def step(self) -> float:
         """Poll if it is time, and return the seconds until the next step."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from outbox_core.effects.leases import LeaseStore
 from outbox_core.effects.pauses import PauseStore
 from outbox_core.store import Maintenance, ResultStore, Search, Store, TenantGroup
 from outbox_core.stores.mongo.announcing import Announcing
@@ -207,9 +208,9 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "terminated_claims",  # Only of the effects that the worker holds.
         "queues",  # Queue names only.
         "now",  # The server's clock belongs to no tenant.
-        "expired_tenants",  # Tenant ids only.
         "scheduled",  # Waiting calls, for operators who run `celery inspect`.
     }
+    assert set(port_methods(LeaseStore)) == {"overdue", "check_writes", "record_ends"}  # Ids and times only.
     # Tenant ids, queue names, delays, pauses, ticks and workers only.
     assert set(port_methods(Polling)) == {"poll", "poll_rest"}
     assert set(port_methods(Announcing)) == {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import is_id, split_key
+from outbox_core.common.ids import split_key
 from outbox_core.effects.model import TASK
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.transitions import LAST_DATE
@@ -41,12 +41,6 @@ class WorkFinder:
     def queues(self) -> Sequence[str]:
         """Return the stored queues that have pending effects, apart from the default one."""
         return distinct_values(self._database, "queue", {"queue": {"$gt": ""}, "state": _PENDING}, "queued")
-
-    def expired_tenants(self) -> Sequence[str]:
-        """Return the tenants that have an expired lease."""
-        expired = {"$lte": estimated_now(self._database)}
-        query = {"tenant_id": {"$gt": ""}, "state": State.CLAIMED.value, "not_before": expired}
-        return list(filter(is_id, distinct_values(self._database, "tenant_id", query, "live")))
 
     def terminated_claims(self, effect_ids: Sequence[str]) -> Mapping[str, str]:
         """Return, for those of these tasks that an operator has terminated, the claim whose run must end."""

@@ -72,6 +72,8 @@ class MongoMaintenance:
         return [tenant for tenant in tenants if is_id(tenant)]
 
     def due_tenants(self) -> Sequence[str]:
+        if not self._has_due_effects():
+            return []
         due: dict[str, float] = {}
         for order, asked in ((1, {"$lte": ["$due", NOW]}), (-1, {"$gt": ["$due", LAST_DATE]})):
             # Scan one state at a time, with the tenant predicate, so that the scan reads one key per tenant: the first
@@ -90,6 +92,14 @@ class MongoMaintenance:
                     if is_id(tenant):
                         due[tenant] = min(place, due.get(tenant, place))
         return sorted(due, key=lambda tenant: (due[tenant], tenant))
+
+    def _has_due_effects(self) -> bool:
+        """Read a few keys for each queue, so that an idle deployment does not read some for each tenant."""
+        live = {"state": {"$in": [state.value for state in LIVE]}}
+        times = ({"$lte": ["$not_before", NOW]}, {"$gt": ["$not_before", LAST_DATE]})
+        query = {"$or": [{**live, "$expr": time} for time in times]}
+        with translated():
+            return self._tolerant("trigger_effects").find_one(query, {"_id": 1}, hint="due") is not None
 
     def tenants_to_unblock(self) -> Sequence[str]:
         query = {"tenant_id": {"$gt": ""}, "key_changed": True}

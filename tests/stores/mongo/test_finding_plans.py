@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import pytest
@@ -86,7 +87,8 @@ def test_a_backlog_hides_no_other_queue(mongo_harness, finder):
     assert found == backlogs | limited | {("#limit:c", "few"), ("zip.*", "few")}
 
 
-def test_delayed_effects_of_many_tenants_and_queues_are_polled_without_reading_them(mongo_harness, finder):
+def test_delayed_effects_of_many_tenants_and_queues_are_polled_and_swept_without_reading_them(mongo_harness):
+    finder = WorkFinder(mongo_harness.database, timedelta(seconds=10))
     queues = [f"later{number}" for number in range(20)]
     due = mongo_harness.now() + HOUR
     rows = [
@@ -95,16 +97,19 @@ def test_delayed_effects_of_many_tenants_and_queues_are_polled_without_reading_t
     mongo_harness.database["trigger_effects"].insert_many(rows)
     polled = cheaply(mongo_harness, lambda: finder.polling.poll(queues, HORIZON, HORIZON))
     assert (polled.waiting, polled.cut_at) == ([], None)
+    assert cheaply(mongo_harness, mongo_harness.store.maintenance.due_tenants) == []
 
 
 def test_queues_are_listed_without_reading_their_effects(mongo_harness, finder):
     assert sorted(cheaply(mongo_harness, finder.queues)) == ["mail", "video"]
 
 
-def test_expired_leases_are_found_without_reading_the_backlog_or_live_leases(mongo_harness, finder):
-    assert cheaply(mongo_harness, finder.expired_tenants) == []
-    insert(mongo_harness, "t1", "mail", "claimed", -HOUR)
-    assert cheaply(mongo_harness, finder.expired_tenants) == ["t1"]
+@pytest.mark.usefixtures("finder")
+def test_expired_leases_are_found_without_reading_the_backlog_or_live_leases(mongo_harness):
+    overdue = partial(mongo_harness.store.maintenance.leases.overdue, HORIZON)
+    assert cheaply(mongo_harness, overdue) == []
+    insert(mongo_harness, "t1", "mail", "claimed", -HOUR, count=1, _id="t1|#task|t")
+    assert [lease.tenant_id for lease in cheaply(mongo_harness, overdue)] == ["t1"]
 
 
 @pytest.mark.parametrize("queue", ["", "mail"])

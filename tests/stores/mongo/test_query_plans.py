@@ -146,8 +146,8 @@ def test_finding_due_tenants_walks_over_tenants_and_not_over_rows(mongo_harness:
     found: list[dict[str, Any]] = []
     with profiled(mongo_harness.database, found):
         assert len(mongo_harness.store.maintenance.due_tenants()) == 51
-    assert [op["op"] for op in found] == ["command"] * 2
-    assert all("DISTINCT_SCAN" in op["planSummary"] for op in found)
+    assert [op["op"] for op in found] == ["query", "command", "command"]
+    assert all("DISTINCT_SCAN" in op["planSummary"] for op in found[1:])
     assert sum(op["keysExamined"] for op in found) <= 4 * 2 * 51
 
 
