@@ -20,6 +20,7 @@ from outbox_core.errors import UnreachableError
 from outbox_core.tasks.selection import durable_names
 from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.loop import POLL_S, Loop
+from outbox_core.worker.prefork import flush_unsent
 from outbox_core.worker.receiving import Receiver
 from outbox_core.worker.request import OutboxRequest
 
@@ -282,14 +283,11 @@ class PoolFeeder:
         self._check_released = False
         lost = {self._lost.popleft() for _ in range(len(self._lost))}
         for request in list(self._requests):
-            if not isinstance(request.work, Job):
-                continue
-            if request.work in lost:
+            if isinstance(request.work, Job) and request.work in lost:
                 _logger.warning("Task %s[%s] lost its claim; cancelling this run", request.name, request.id)
                 request.cancel(self.consumer.pool)
-            elif not request.submitted and not self.dispatcher.held.is_waiting(request.work):
-                request.ended = True
-                self.forget(request)
+            elif request.was_released():
+                request.withdraw()
 
     def _terminate(self, job: Job) -> None:
         for request in [request for request in list(self._requests) if request.work is job]:
@@ -316,6 +314,8 @@ class PoolFeeder:
         self._execute(request)
 
     def _execute(self, request: OutboxRequest) -> None:
+        if request.submitted or request.ended:  # Each lost connection queues a waiting request again.
+            return
         self.consumer.on_task_request(request)
         waiting = getattr(self.consumer.controller.semaphore, "_waiting", None)
         if request.submitted or request.ended or not waiting:
@@ -355,25 +355,24 @@ class PoolFeeder:
 
         Celery calls it when the broker's connection is lost, and at shutdown.
         """
-        unaccepted = [one.pool_result for one in list(self._requests) if one.submitted and not one.time_start]
-        written = [result for result in unaccepted if getattr(result, "_write_to", None) is not None]
-        for result in written:
-            result._accepted = True  # noqa: SLF001 - its process has it, and is about to say so
-        running = [one.pool_result for one in list(self._requests) if one.time_start and self.has_processes]
-        flush()
-        for result in [*running, *written]:
-            if not result.ready():
-                result._cache[result._job] = result  # noqa: SLF001 - Celery 5.5 also forgets the running jobs
-        for result in written:
-            result._accepted = bool(result.worker_pids())  # noqa: SLF001 - as above
+        gone = []
+        if self._is_async_prefork:
+            results = [one.pool_result for one in list(self._requests) if one.pool_result is not None]
+            gone = flush_unsent(self.consumer.pool._pool, flush, results)  # noqa: SLF001 - billiard's pool
+        else:
+            flush()
         for request in list(self._requests):
-            discarded = self.has_processes and not request.time_start and request.pool_result not in written
-            if discarded or not request.submitted:
-                request.submitted = False
-                self._resubmit.append(request)
+            if request.pool_result in gone or not request.submitted:
+                self.submit_again(request)
             state.task_reserved(request)
             if request.ended:  # In another thread, meanwhile.
                 state.task_ready(request)
+
+    def submit_again(self, request: OutboxRequest) -> None:
+        """Queue a request that the pool does not have, and that no process has started."""
+        request.submitted = False
+        request.pool_result = None
+        self._resubmit.append(request)
         self._wake()
 
     @property

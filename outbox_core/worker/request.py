@@ -104,8 +104,10 @@ class OutboxRequest(Request):
 
     def execute_using_pool(self, pool: Any, **_options: Any) -> Any:
         """Give the work to the pool. Raises TaskRevokedError, as Celery expects, if it must no longer start."""
-        if self.ended or not self.may_start():
-            self.feeder.forget(self)
+        if self.submitted or self.ended:
+            raise TaskRevokedError(self.id)
+        if not self.may_start():
+            self.withdraw()
             raise TaskRevokedError(self.id)
         self.submitted = True
         target, args = self.target()
@@ -127,6 +129,15 @@ class OutboxRequest(Request):
     def may_start(self) -> bool:
         """Return whether the work may start now."""
         return not self.feeder.is_stopping()
+
+    def was_released(self) -> bool:
+        """Return whether the dispatcher gave up the work before it started."""
+        return False
+
+    def withdraw(self) -> None:
+        """End a request that the pool does not have. It uses no attempt."""
+        self._already_cancelled = True
+        self.end(None, TaskRevokedError(self.id))
 
     def target(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
         """Return the function that the pool calls, and its arguments after the worker's name."""
@@ -225,6 +236,10 @@ class EffectRequest(OutboxRequest):
         """Return whether the job is still held. It then counts as running."""
         self._started = self._started or (super().may_start() and self.feeder.dispatcher.held.start(self.work))
         return self._started
+
+    def was_released(self) -> bool:
+        """Return whether the job was given up. One that the pool has discarded is not waiting, but is still held."""
+        return not self._started and not self.feeder.dispatcher.held.is_waiting(self.work)
 
     def target(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
         """Return `run_job` and its arguments. The process decodes the call again, because it may not be picklable."""

@@ -23,6 +23,7 @@ from outbox_core.worker.outage import (
     track_unless_exited,
     yield_between_attempts,
 )
+from outbox_core.worker.prefork import keep_partial_reads
 from outbox_core.worker.service import WorkerService
 
 if TYPE_CHECKING:
@@ -64,6 +65,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         pool = getattr(consumer.pool, "_pool", None)
         if track := getattr(pool, "_track_child_process", None):
             vars(pool)["_track_child_process"] = partial(track_unless_exited, track)
+            keep_partial_reads(pool, consumer.hub)
         if consumer.pool.is_green:
             yield_between_attempts()
         on_lost = consumer.on_connection_error_after_connected
