@@ -214,10 +214,12 @@ class Installation:
         outboxes[self.tasks.hostname] = self.outbox
 
     def _on_worker_init(self, worker: Any) -> None:
+        from outbox_core.worker.forking import free_locks_after_fork
         from outbox_core.worker.health import HealthFile
 
         if worker.app is not self.app:
             return
+        free_locks_after_fork()
         os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit])
         self._start()
         if self.settings.health_file:
