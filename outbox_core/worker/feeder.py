@@ -20,9 +20,11 @@ from outbox_core.errors import UnreachableError
 from outbox_core.tasks.selection import durable_names
 from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.loop import POLL_S, Loop
-from outbox_core.worker.prefork import flush_unsent
+from outbox_core.worker.pool_check import PoolCheck
+from outbox_core.worker.prefork import PreforkPool
 from outbox_core.worker.receiving import Receiver
-from outbox_core.worker.request import OutboxRequest
+from outbox_core.worker.request import EffectRequest, OutboxRequest
+from outbox_core.worker.stopping import RunStopper
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -65,6 +67,7 @@ class PoolFeeder:
     """
 
     dispatcher: Dispatcher
+    _check: PoolCheck
 
     def __init__(self, consumer: Any, installation: Installation) -> None:
         self.consumer = consumer
@@ -73,11 +76,10 @@ class PoolFeeder:
         self._lacks_default_queue = installation.lacks_default_queue
         self._receiver = Receiver(self, installation.outbox, installation.tasks)
         self._queued: deque[Job | PoolCall] = deque()
-        self._lost: deque[Job] = deque()
-        self._terminated: deque[Job] = deque()
+        self._terminated: deque[EffectRequest] = deque()
         self._task_names: tuple[int, Sequence[str]] = (0, ())
         self._resubmit: deque[OutboxRequest] = deque()
-        self._check_released = False
+        self._check_unwanted = False
         self._requests: dict[OutboxRequest, None] = {}
         self._ordinary_at = float("-inf")
         self._released_at = float("-inf")
@@ -85,17 +87,34 @@ class PoolFeeder:
         pool = consumer.pool
         self.has_processes = isinstance(pool, prefork.TaskPool)
         self.has_limits = self.has_processes or pool.is_green
-        self._is_solo = isinstance(pool, solo.TaskPool)
+        self.is_solo = isinstance(pool, solo.TaskPool)
         self._prefetches = not consumer.app.conf.get("worker_disable_prefetch")
         self._polls_to_skip = 0
         self._next_poll_at = 0.0
         self._is_async_prefork = self.has_processes and consumer.hub is not None
+        self._prefork: PreforkPool | None = None
+        self._check_due = False
         self._events_flush_at = 0.0
+        self.stopper = RunStopper(pool)
         self.loop = Loop("starting requests", self._step)
         if consumer.hub is not None:
             self._reader, self._writer = socket.socketpair()
             self._reader.setblocking(False)
         consumer.on_task_message.add(self._note_message)
+
+    def start(self, dispatcher: Dispatcher | None) -> None:
+        """Start feeding the pool, which has started. A worker that has only PostgreSQL has no dispatcher."""
+        if dispatcher is not None:
+            self.dispatcher = dispatcher
+        if self._is_async_prefork:
+            pool = self.consumer.pool._pool  # noqa: SLF001 - billiard's pool
+            self._prefork = PreforkPool(pool, self.consumer.hub, self._pool_results)
+        self._check = PoolCheck(self, dispatcher.held if dispatcher else None, self._prefork)
+        self.loop.start()
+        self.stopper.loop.start()
+
+    def _pool_results(self) -> list[Any]:
+        return [request.pool_result for request in list(self._requests) if request.pool_result is not None]
 
     def register(self, hub: Any) -> None:
         """Join the event loop, which forgets its sockets whenever the broker's connection is lost."""
@@ -111,6 +130,7 @@ class PoolFeeder:
     def close(self) -> None:
         """Close the sockets, and let go of the requests that the stopped pool will never finish."""
         self.loop.stop()
+        self.stopper.loop.stop()
         for request in list(self._requests):
             if self.has_limits or not request.time_start:  # Otherwise its thread is still running.
                 request.end(None, SystemExit())
@@ -172,7 +192,7 @@ class PoolFeeder:
         size = self._size()
         ordinary = self._ordinary()
         now = time.monotonic()
-        arriving = ordinary > size or self._is_solo or now - self._ordinary_at < POLL_S
+        arriving = ordinary > size or self.is_solo or now - self._ordinary_at < POLL_S
         if arriving and now - self._released_at > 2 * POLL_S:
             return max(size - ordinary, (size + 1) // 2)
         return max(size - ordinary, 0)
@@ -203,12 +223,16 @@ class PoolFeeder:
     def note_released(self) -> None:
         """Note that jobs waited too long for a process, so that this worker leaves them to others for a while."""
         self._released_at = time.monotonic()
-        self._check_released = True
+        self._check_unwanted = True
         self._wake()
 
     def cancel(self, job: Job) -> None:
-        """End the run of a job whose claim was lost, if the pool can."""
-        self._lost.append(job)
+        """End the run of a job without using an attempt, if the pool can. It is killed after CANCEL_GRACE_S."""
+        self.dispatcher.held.give_up_if_waiting(job)
+        for request in self._requests_of(job):
+            request.cancel(self.consumer.pool)
+            _logger.warning("Task %s[%s] lost its claim; cancelling this run", request.name, request.id)
+        self._check_unwanted = True
         self._wake()
 
     def terminate(self, job: Job) -> None:
@@ -217,8 +241,15 @@ class PoolFeeder:
             effect = job.effect
             _logger.warning("Task %s[%s] will finish: this pool cannot terminate it", effect.bot_id, effect.event_id)
             return
-        self._terminated.append(job)
+        for request in self._requests_of(job):
+            _logger.info("Terminating %s[%s] for an operator", request.name, request.id)
+            request.stop_and_revoke()
+            self._terminated.append(request)
+        self._check_unwanted = True
         self._wake()
+
+    def _requests_of(self, job: Job) -> list[Any]:
+        return [request for request in list(self._requests) if request.work is job]
 
     def unconsumed(self, queues: Sequence[str]) -> Sequence[str]:
         """Return the queues that no worker consumes, or nothing if the workers cannot be asked."""
@@ -235,19 +266,22 @@ class PoolFeeder:
                 self._writer.send(b"\0")
 
     def _step(self) -> float:
-        """Feed a worker without an event loop, and look again while ordinary tasks may be making room."""
-        if not (self._queued or self._lost or self._terminated):
+        """Ask for the pool's check. Feed a worker without an event loop, also while ordinary tasks may make room."""
+        self._check_due = self._check.is_due() and not self.closing and self._has_work()
+        if not (self._queued or self._resubmit or self._terminated or self._check_unwanted or self._check_due):
             return _IDLE_CHECK_S
-        while self.closing and self._terminated:  # The event loop has ended, and the worker waits for its pool.
-            self._terminate(self._terminated.popleft())
         if self.consumer.hub is not None:
             self._wake()
             return _IDLE_CHECK_S
-        if self._is_solo:
+        if self.is_solo:
             self.consumer.call_soon(self._feed)
         else:
             self._feed()
-        return _RECHECK_S
+        return _RECHECK_S if self._queued else _IDLE_CHECK_S
+
+    def _has_work(self) -> bool:
+        holds_jobs = hasattr(self, "dispatcher") and self.dispatcher.held.unfinished
+        return bool(holds_jobs or self._requests or state.reserved_requests)
 
     # Called in the event loop
 
@@ -266,36 +300,38 @@ class PoolFeeder:
         self._feed()
 
     def _feed(self) -> None:
-        if self._lost or self._check_released:
-            self._remove_lost()
+        if self._check_unwanted:
+            self._withdraw_unwanted()
         while self._terminated:
-            self._terminate(self._terminated.popleft())
+            self._announce_termination(self._terminated.popleft())
+        if self._check_due:
+            self._check_due = False
+            self._check.run(list(self._requests))
         while self._resubmit:
             self._execute(self._resubmit.popleft())
         while self._queued and len(self._requests) < self.share():
             self._hand_over(self._queued.popleft())
-            if self._is_solo:  # It has run, and the worker must now look at its broker and timers.
+            if self.is_solo:  # It has run, and the worker must now look at its broker and timers.
                 self._wake()
                 return
 
-    def _remove_lost(self) -> None:
-        """Cancel the runs whose claim was lost, and forget the requests that were released before they started."""
-        self._check_released = False
-        lost = {self._lost.popleft() for _ in range(len(self._lost))}
+    def _withdraw_unwanted(self) -> None:
+        """End the requests that were released, cancelled or terminated before a process got them."""
+        self._check_unwanted = False
         for request in list(self._requests):
-            if isinstance(request.work, Job) and request.work in lost:
-                _logger.warning("Task %s[%s] lost its claim; cancelling this run", request.name, request.id)
-                request.cancel(self.consumer.pool)
-            elif request.was_released():
+            if not request.is_unwanted():
+                continue
+            if not request.submitted:
+                request.withdraw()
+            elif self._prefork is not None and self._prefork.is_queued(request.pool_result):
+                self._prefork.unqueue(request.pool_result)
                 request.withdraw()
 
-    def _terminate(self, job: Job) -> None:
-        for request in [request for request in list(self._requests) if request.work is job]:
-            _logger.info("Terminating %s[%s] for an operator", request.name, request.id)
-            try:
-                request.terminate(self.consumer.pool)
-            except Exception:  # The result backend's error must not end the event loop.
-                _logger.exception("Task %s[%s]: its termination could not be announced", request.name, request.id)
+    def _announce_termination(self, request: EffectRequest) -> None:
+        try:
+            request.terminate(self.consumer.pool)
+        except Exception:  # The result backend's error must not end the event loop.
+            _logger.exception("Task %s[%s]: its termination could not be announced", request.name, request.id)
 
     def _hand_over(self, work: Job | PoolCall) -> None:
         request: OutboxRequest | None
@@ -356,9 +392,8 @@ class PoolFeeder:
         Celery calls it when the broker's connection is lost, and at shutdown.
         """
         gone = []
-        if self._is_async_prefork:
-            results = [one.pool_result for one in list(self._requests) if one.pool_result is not None]
-            gone = flush_unsent(self.consumer.pool._pool, flush, results)  # noqa: SLF001 - billiard's pool
+        if self._prefork is not None:
+            gone = self._prefork.flush(flush)
         else:
             flush()
         for request in list(self._requests):

@@ -32,6 +32,22 @@ def close_lost_connection(consumer: Any, handle: Callable[[Exception], None], er
     consumer.connection = None  # Celery 5.6 keeps the lost one.
 
 
+def stop_consuming(stop: Callable[[Any], None], consumer: Any) -> None:
+    """Call `stop` of a step such as Gossip, which asks the worker's connection for the errors that it may ignore.
+
+    After a loss there is none, so the step is given an unopened one.
+    """
+    if consumer.connection is not None:
+        stop(consumer)
+        return
+    consumer.connection = consumer.conninfo.clone()
+    consumer.connection.channel_errors += (AttributeError,)
+    try:
+        stop(consumer)
+    finally:
+        consumer.connection = None
+
+
 def track_unless_exited(track: Callable[[Any, Any], None], process: Any, hub: Any) -> None:
     """Call the pool's `track`, which fails for a process whose exit the pool has noticed but not yet collected."""
     exited = hasattr(process, "_sentinel_poll") and process._sentinel_poll is None  # noqa: SLF001 - set by the pool

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import billiard
+from billiard.common import TERM_SIGNAL
 
 from outbox_core.effects.running import assigned
 from outbox_core.errors import OutboxError
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 
 _CONFIRM = getattr(signal, "SIGURG", None)
-"""Sent with a SIGTERM that is meant for one run. Processes ignore it by default, so a late one is harmless."""
+"""Follows a SIGTERM that is meant for one run. Processes ignore it by default, so a late one is harmless."""
 
 _logger = logging.getLogger("outbox.dispatcher")
 
@@ -102,7 +103,11 @@ def run_call(hostname: str, name: str, args: tuple[Any, ...]) -> tuple[object]:
 
 
 def confirm_sigterm(pid: int) -> None:
-    """Make a pool process act on the SIGTERM that it is about to receive."""
+    """Make a pool process act on a SIGTERM that is sent just before or after this. Repeat it until the run ends.
+
+    Python handles a signal only in the main thread, between instructions. One that goes to another thread, or arrives
+    just before a system call, waits until another signal interrupts that call.
+    """
     if _CONFIRM is not None:
         with suppress(OSError):
             os.kill(pid, _CONFIRM)
@@ -111,13 +116,15 @@ def confirm_sigterm(pid: int) -> None:
 class _SigtermGuard:
     """Lets a run finish when a supervisor sends SIGTERM to the worker's whole process group.
 
-    Between runs, and once it is confirmed, the signal goes to the pool's own handler.
+    Between runs, and once it is confirmed, the signal goes to the pool's own handler. With REMAP_SIGTERM, the process
+    ignores SIGTERM, and the pool handles the other signal at once.
     """
 
     def __init__(self) -> None:
         self._received: set[int] | None = None
         self._previous: Any = None
         self._installed = False
+        self._terminated = False
 
     def __enter__(self) -> None:
         if _CONFIRM is None or billiard.current_process().name == "MainProcess":
@@ -127,7 +134,8 @@ class _SigtermGuard:
         self._received = set()
         if not self._installed:  # Not earlier, because the pool resets its signals after `worker_process_init`.
             self._installed = True
-            self._previous = signal.signal(signal.SIGTERM, self._handle)
+            if TERM_SIGNAL == signal.SIGTERM:
+                self._previous = signal.signal(signal.SIGTERM, self._handle)
             signal.signal(_CONFIRM, self._handle)
 
     def __exit__(self, *_exc: object) -> None:
@@ -138,8 +146,9 @@ class _SigtermGuard:
             terminate = number == signal.SIGTERM
         else:
             self._received.add(number)
-            terminate = self._received == {signal.SIGTERM, _CONFIRM}
+            terminate = self._received == {signal.SIGTERM, _CONFIRM} and not self._terminated
         if terminate and callable(self._previous):
+            self._terminated = True  # A second call would end the process before the task has cleaned up.
             self._previous(signal.SIGTERM, frame)
 
 

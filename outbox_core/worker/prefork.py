@@ -1,62 +1,168 @@
-"""Keep the jobs and results of Celery's prefork pool when the broker's connection is lost.
+"""What Celery's prefork pool is running, and how its jobs and results outlive the broker's connection.
 
-Celery expects the broker to redeliver whatever the pool drops then. Nothing redelivers the dispatcher's work.
+Celery expects the broker to redeliver whatever the pool drops. Nothing redelivers the dispatcher's work.
 """
 
 # ruff: noqa: SLF001 - the pool has no public interface to its jobs and pipes
 
 from __future__ import annotations
 
+import logging
+import signal
 from functools import partial
 from inspect import isgenerator
 from typing import TYPE_CHECKING, Any
 
+from billiard.pool import ACK, READY
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-
-def flush_unsent(pool: Any, flush: Callable[[], None], results: Sequence[Any]) -> list[Any]:
-    """Call `flush`, which discards every job that no process has accepted. Return those of `results` that are gone.
-
-    A job that was written to a process is kept, because that process runs it.
-    """
-    unaccepted = [result for result in results if not result.worker_pids()]
-    written = {result: result._write_to for result in unaccepted if is_written(pool, result)}
-    for result in written:
-        result._accepted = True
-    flush()
-    gone = []
-    for result in results:
-        result._accepted = bool(result.worker_pids())
-        if result.ready():
-            continue
-        if result._accepted or written.get(result) in pool._pool:
-            pool._cache[result._job] = result  # Celery 5.5 also forgets the running jobs.
-        else:
-            result.discard()
-            gone.append(result)
-    return gone
+_logger = logging.getLogger("outbox.dispatcher")
 
 
-def is_written(pool: Any, result: Any) -> bool:
-    """Return whether a job was sent to a process. One whose process exited before accepting it is queued again."""
-    return result._write_to is not None and result not in pool.outbound_buffer
+class PreforkPool:
+    """Wraps the pool of a worker that has an event loop, and may be used only there.
 
-
-def keep_partial_reads(pool: Any, hub: Any) -> None:
-    """Make the event loop finish reading a result that it had begun to read when the connection was lost.
-
-    It would otherwise take the rest of that result for the start of another.
+    A `result` is the pool's record of one job, and `own_results` returns those of the dispatcher's requests. What a
+    process is running is taken from its own messages, not from those records.
     """
 
-    def call(function: Callable[..., None], *args: Any) -> None:
-        readers = {fd: hub.readers.get(fd) for fd in pool._fileno_to_outq}
+    def __init__(self, pool: Any, hub: Any, own_results: Callable[[], Sequence[Any]]) -> None:
+        self._pool = pool
+        self._hub = hub
+        self._own_results = own_results
+        self._job_by_pid: dict[int, int] = {}
+        self._pid_by_job: dict[int, int] = {}
+        handlers = pool._result_handler.state_handlers
+        handlers[ACK] = partial(self._on_accepted, handlers[ACK])
+        handlers[READY] = partial(self._on_finished, handlers[READY])
+        hub.reset = partial(self._keep_partial_reads, hub.reset)
+        pool.register_with_event_loop = partial(self._keep_partial_reads, pool.register_with_event_loop)
+
+    def _on_accepted(self, handle: Callable[..., None], job: int, part: Any, at: float, pid: int, *rest: Any) -> None:
+        self._job_by_pid[pid] = job
+        self._pid_by_job[job] = pid
+        if job not in self._pool._cache:
+            self._restore_own(job)
+        handle(job, part, at, pid, *rest)
+
+    def _on_finished(self, handle: Callable[..., None], job: int, *rest: Any) -> None:
+        self._job_by_pid.pop(self._pid_by_job.pop(job, 0), None)
+        if job not in self._pool._cache:
+            self._restore_own(job)
+        handle(job, *rest)
+
+    def _restore_own(self, job: int) -> None:
+        """The pool ignores a message about a job that it has forgotten."""
+        for result in self._own_results():
+            if result._job == job:
+                _logger.warning("the worker and its pool disagree: job %d was forgotten by the pool; restoring it", job)
+                self.restore(result)
+
+    def _keep_partial_reads(self, function: Callable[..., None], *args: Any) -> None:
+        """Finish reading a result that is partly read. Its rest would otherwise be taken for the start of another."""
+        readers = {fd: self._hub.readers.get(fd) for fd in self._pool._fileno_to_outq}
         try:
             function(*args)
         finally:
             for fd, reader in readers.items():
                 if reader and isgenerator(reader[0]):
-                    hub.add_reader(fd, reader[0])
+                    self._hub.add_reader(fd, reader[0])
 
-    hub.reset = partial(call, hub.reset)
-    pool.register_with_event_loop = partial(call, pool.register_with_event_loop)
+    def flush(self, flush: Callable[[], None]) -> list[Any]:
+        """Call `flush`, which discards every job that no process has accepted, and return our results that are gone.
+
+        A job that was written to a process is kept, because that process runs it.
+        """
+        recipients = {result: self.recipient(result) for result in self._own_results()}
+        for result, process in recipients.items():
+            result._accepted = result._accepted or process is not None
+        flush()
+        gone = []
+        for result in self._own_results():  # A job that ended during the flush may have made room for another.
+            result._accepted = bool(result.worker_pids())
+            if result._accepted or recipients.get(result) in self._pool._pool:
+                self.restore(result)  # Celery 5.5 also forgets the running jobs.
+            elif not result.ready():
+                result.discard()
+                gone.append(result)
+        return gone
+
+    # Jobs
+
+    def job_count(self) -> int:
+        """Return the number of jobs that are queued or running, including ordinary tasks."""
+        return len(self._pool._cache)
+
+    def knows(self, result: Any) -> bool:
+        """Return whether the pool has the record of a job."""
+        return result._job in self._pool._cache
+
+    def restore(self, result: Any) -> None:
+        """Give the pool the record of an unfinished job again."""
+        if not result.ready():
+            self._pool._cache[result._job] = result
+
+    def is_queued(self, result: Any) -> bool:
+        """Return whether a job waits for a process. It does so again if its process exited before accepting it."""
+        return result in self._pool.outbound_buffer
+
+    def unqueue(self, result: Any) -> None:
+        """Remove a job that waits for a process, and free its slot."""
+        self._pool.outbound_buffer.remove(result)
+        result.discard()
+        self._pool._putlock.release()
+
+    def recipient(self, result: Any) -> Any:
+        """Return the process that a job was written to, unless the pool has replaced it."""
+        if self.is_queued(result) or result._write_to not in self._pool._pool:
+            return None
+        return result._write_to
+
+    def is_running(self, result: Any, process: Any) -> bool:
+        """Return whether a process of the pool has accepted this job last, and has not finished it."""
+        return process in self._pool._pool and self._job_by_pid.get(process.pid) == result._job
+
+    # Processes
+
+    def is_idle(self, process: Any) -> bool:
+        """Return whether a process has finished the last job that it accepted."""
+        return process.pid not in self._job_by_pid
+
+    def kill(self, process: Any) -> None:
+        """Kill a process. The pool replaces it, and queues a job that it had not accepted again."""
+        self._pool.terminate_job(process.pid, signal.SIGKILL)
+
+    def forget_exited(self) -> None:
+        """Drop what is known about jobs that will never finish."""
+        pids = {process.pid for process in self._pool._pool}
+        self._job_by_pid = {pid: job for pid, job in self._job_by_pid.items() if pid in pids}
+        self._pid_by_job = {job: pid for pid, job in self._job_by_pid.items()}
+
+    def unread_processes(self) -> list[Any]:
+        """Return the processes whose messages the event loop does not wait for."""
+        return [process for process in self._pool._pool if process.outqR_fd not in self._hub.readers]
+
+    def read_again(self, process: Any) -> None:
+        """Make the event loop wait for the messages of a process."""
+        self._pool._fileno_to_outq[process.outqR_fd] = process
+        self._hub.add_reader(process.outqR_fd, self._pool.handle_result_event, process.outqR_fd)
+
+    def wrongly_busy_processes(self) -> list[Any]:
+        """Return the processes that are given no job, although they have none."""
+        recipients = {result._write_to for result in self._pool._cache.values()}
+        busy = [process for process in self._pool._pool if process.inqW_fd in self._pool._busy_workers]
+        return [process for process in busy if self.is_idle(process) and process not in recipients]
+
+    def free(self, process: Any) -> None:
+        """Let the pool give a process its next job."""
+        self._pool._busy_workers.discard(process.inqW_fd)
+
+
+def accepting_process(pool: Any, result: Any, pid: int) -> Any:
+    """Return the process that has just accepted a job of Celery's prefork pool, with or without an event loop."""
+    process = getattr(result, "_write_to", None)
+    if process is not None and process.pid == pid:
+        return process
+    return pool._pool._process_by_pid(pid)[0]

@@ -9,11 +9,13 @@ from __future__ import annotations
 import logging
 import pickle
 import signal
+import time
 from contextlib import suppress
 from functools import cache, cached_property
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from billiard.common import TERM_SIGNAL
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.exceptions import Retry, TaskRevokedError, Terminated, TimeLimitExceeded, WorkerLostError
 from celery.platforms import signals as platform_signals
@@ -28,6 +30,8 @@ from outbox_core.effects.outcomes import Crashed, Dropped, DropReason
 from outbox_core.effects.states import DONE, DROP, SUSPEND, State
 from outbox_core.tasks.serialization import EMBEDDED, without_object_ids
 from outbox_core.worker.pool_process import Reply, confirm_sigterm, run_call, run_job
+from outbox_core.worker.prefork import accepting_process
+from outbox_core.worker.stopping import CANCEL_GRACE_S, TERMINATE_GRACE_S, has_crashed
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,16 +45,27 @@ _logger = logging.getLogger("celery.worker.request")
 
 _NOT_HEADERS = frozenset({"args", "kwargs", *EMBEDDED})
 _MAX_REPR_CHARS = 1_024
+_TERM_SIGNALS = frozenset({signal.SIGTERM, TERM_SIGNAL})
+"""A sender names SIGTERM even if the worker has REMAP_SIGTERM."""
 
 
 class OutboxRequest(Request):
-    """A request that came from the dispatcher instead of the broker."""
+    """A request that came from the dispatcher instead of the broker.
+
+    `process` is the prefork process that accepted it. The run was told to end if it is `interrupted`, and was forced
+    to if it is `killed`.
+    """
 
     hard_limit_s: float | None = None
     soft_limit_s: float | None = None
     pool_result: Any = None
+    process: Any = None
     submitted = False
     ended = False
+    interrupted = False
+    killed = False
+    _accepted_at: float | None = None
+    _overdue = False
     _already_cancelled = False
     _already_revoked = False
 
@@ -106,7 +121,7 @@ class OutboxRequest(Request):
         """Give the work to the pool. Raises TaskRevokedError, as Celery expects, if it must no longer start."""
         if self.submitted or self.ended:
             raise TaskRevokedError(self.id)
-        if not self.may_start():
+        if self.is_unwanted() or not self.may_start():
             self.withdraw()
             raise TaskRevokedError(self.id)
         self.submitted = True
@@ -114,7 +129,7 @@ class OutboxRequest(Request):
         self.pool_result = result = pool.apply_async(
             target,
             args=(self.hostname, *args),
-            accept_callback=self.on_accepted,
+            accept_callback=self._accepted,
             timeout_callback=self._timed_out,
             callback=self._returned,
             error_callback=self._raised,
@@ -130,9 +145,9 @@ class OutboxRequest(Request):
         """Return whether the work may start now."""
         return not self.feeder.is_stopping()
 
-    def was_released(self) -> bool:
-        """Return whether the dispatcher gave up the work before it started."""
-        return False
+    def is_unwanted(self) -> bool:
+        """Return whether the work must never start."""
+        return self._already_cancelled
 
     def withdraw(self) -> None:
         """End a request that the pool does not have. It uses no attempt."""
@@ -147,6 +162,12 @@ class OutboxRequest(Request):
         """Take what the pool returned, or the error that ended the run. Called once."""
         raise NotImplementedError
 
+    def _accepted(self, pid: int, time_accepted: float) -> None:
+        self._accepted_at = time.monotonic()
+        if self.feeder.has_processes:
+            self.process = accepting_process(self.feeder.consumer.pool, self.pool_result, pid)
+        self.on_accepted(pid, time_accepted)
+
     def _returned(self, value: Any) -> None:
         if isinstance(value, ExceptionInfo):  # A pool without processes reports a BaseException in this way.
             self._raised(value)
@@ -160,15 +181,31 @@ class OutboxRequest(Request):
 
     def _timed_out(self, soft: bool, timeout: float) -> None:  # noqa: FBT001 - the pool's signature
         if not soft:
-            self._confirm_sigterm()
+            if self.process is not None:  # The pool sends SIGTERM next, and then SIGKILL.
+                confirm_sigterm(self.process.pid)
             self.end(None, TimeLimitExceeded(timeout))
         self.on_timeout(soft, timeout)
 
+    def is_overdue(self) -> bool:
+        """Return whether the run has passed its hard time limit, and nothing is ending it."""
+        if not self.hard_limit_s or self._accepted_at is None or self._overdue:
+            return False
+        return time.monotonic() - self._accepted_at > self.hard_limit_s
+
+    def time_out(self) -> None:
+        """End a run whose time limit the pool has lost, or whose greenlet has caught the pool's exception."""
+        self._overdue = True
+        self.feeder.stopper.stop(self, 0.0)
+        self.on_timeout(False, self.hard_limit_s or 0.0)
+
     def end(self, value: Any, error: BaseException | None, *, feed: bool = False) -> None:
         """End the request, unless it has ended already. With `feed`, its process is free for the next one."""
-        if self.ended:
-            return
-        self.ended = True
+        with self.feeder.stopper.lock:
+            if self.ended:
+                return
+            self.ended = True
+        if self._overdue and error is not None:
+            error = TimeLimitExceeded(self.hard_limit_s)
         try:
             self.conclude(value, error)
         except Exception:
@@ -182,22 +219,10 @@ class OutboxRequest(Request):
         _logger.log(level, "%s time limit (%ss) exceeded for %s[%s]", kind, timeout, self.name, self.id)
 
     def cancel(self, pool: Any, signal: Any = None, emit_retry: bool = True) -> None:  # noqa: ARG002, FBT001, FBT002 - Celery's signature
-        """End the run without revoking it. Does nothing in a pool that cannot end a task."""
-        if self.time_start and not self.ended and not self._already_cancelled:
-            with suppress(NotImplementedError):
-                self._send_signal(pool, signal)
-                self._already_cancelled = True
-
-    def _send_signal(self, pool: Any, name: Any) -> int:
-        number: int = platform_signals.signum(name or signal.SIGTERM)
-        if number == signal.SIGTERM:
-            self._confirm_sigterm()
-        pool.terminate_job(self.worker_pid, number)
-        return number
-
-    def _confirm_sigterm(self) -> None:
-        if self.feeder.has_processes and self.worker_pid:
-            confirm_sigterm(self.worker_pid)
+        """End the run without revoking it. A pool that cannot end a task lets it finish. Any thread may call this."""
+        self._already_cancelled = True
+        if self.feeder.has_limits:
+            self.feeder.stopper.stop(self, CANCEL_GRACE_S)
 
     def send_event(self, type: str, **fields: Any) -> None:  # noqa: A002 - Celery's signature
         """Send a task event through the worker's current connection, if it has one."""
@@ -231,15 +256,18 @@ class EffectRequest(OutboxRequest):
     on_time_limit: Callable[[TimeLimitExceeded], Outcome]
     _settlement: Settlement | None = None
     _started = False
+    _revoking = False
+    _signum = TERM_SIGNAL
 
     def may_start(self) -> bool:
         """Return whether the job is still held. It then counts as running."""
         self._started = self._started or (super().may_start() and self.feeder.dispatcher.held.start(self.work))
         return self._started
 
-    def was_released(self) -> bool:
-        """Return whether the job was given up. One that the pool has discarded is not waiting, but is still held."""
-        return not self._started and not self.feeder.dispatcher.held.is_waiting(self.work)
+    def is_unwanted(self) -> bool:
+        """Include a job that was released. One that the pool has discarded is not waiting, but is still held."""
+        released = not self._started and not self.feeder.dispatcher.held.is_waiting(self.work)
+        return released or self._revoking or super().is_unwanted()
 
     def target(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
         """Return `run_job` and its arguments. The process decodes the call again, because it may not be picklable."""
@@ -253,20 +281,35 @@ class EffectRequest(OutboxRequest):
         if value is not None:
             self._settlement = dispatcher.finish(job, value.result)
             self._report(value)
-        elif self._already_revoked:
+        elif self._revoking and self._started:
             dispatcher.finish(job, Result(Dropped(DropReason.REVOKED)))
+            self._announce_termination()
             self.on_failure(_exception_info(error or Terminated()))
         elif isinstance(error, TimeLimitExceeded):
-            outcome = self.on_time_limit(error)
-            self._settlement = dispatcher.finish(job, Result(outcome, job.result.follow_ons))
-            self.on_failure(_exception_info(error))
-        elif self._already_cancelled or self.feeder.is_stopping():
+            self._fail_at_time_limit(error)
+        elif self._was_stopped(error):
             dispatcher.held.give_up([job])
         else:
             attempt = job.effect.attempts + 1
             _logger.error("Task %s[%s] lost its process in attempt %d: %r", self.name, self.id, attempt, error)
             self._settlement = dispatcher.finish(job, Result(Crashed(f"{type(error).__name__}: {error}")))
             self.on_retry(_exception_info(error or WorkerLostError()))
+
+    def _fail_at_time_limit(self, error: TimeLimitExceeded) -> None:
+        """If a hook raises, the run still uses an attempt."""
+        outcome: Outcome = Crashed(f"{type(error).__name__}: {error}")
+        try:
+            outcome = self.on_time_limit(error)
+        finally:
+            self._settlement = self.feeder.dispatcher.finish(self.work, Result(outcome, self.work.result.follow_ons))
+        self.on_failure(_exception_info(error))
+
+    def _was_stopped(self, error: BaseException | None) -> bool:
+        """Return whether a cancellation or a shutdown ended the run, and not a crash at about the same time."""
+        if has_crashed(self):
+            return False
+        is_exit = isinstance(error, SystemExit | WorkerLostError | Terminated)
+        return self._already_cancelled or (is_exit and self.feeder.is_stopping())
 
     def _report(self, reply: Reply) -> None:
         """Report the end of a run. It is not `on_success`, because Celery's worker never calls an override of that."""
@@ -321,14 +364,30 @@ class EffectRequest(OutboxRequest):
         self.send_event(kind, exception=exception, traceback=settlement.traceback)
 
     def terminate(self, pool: Any, signal: Any = None) -> None:
-        """End the run and revoke it, as `revoke(terminate=True)` asks."""
+        """End the run and revoke it, as `revoke(terminate=True)` asks. Any signal but SIGTERM is only sent once."""
         if not self.time_start:
             self._terminate_on_ack = (pool, signal)
             return
-        if not self.ended and not self._already_revoked:
-            number = self._send_signal(pool, signal)
+        if self.ended:
+            return
+        number = platform_signals.signum(signal or TERM_SIGNAL)
+        if number in _TERM_SIGNALS and self.feeder.has_limits:
+            self.stop_and_revoke()
+        else:
+            pool.terminate_job(self.worker_pid, number)
+            self._revoking = True
+            self._signum = number
+        self._announce_termination()
+
+    def stop_and_revoke(self) -> None:
+        """End the run, and revoke the task once it has ended. Any thread may call this."""
+        self._revoking = True
+        self.feeder.stopper.stop(self, TERMINATE_GRACE_S)
+
+    def _announce_termination(self) -> None:
+        if not self._already_revoked:
             self._already_revoked = True
-            self._announce_revoked("terminated", terminated=True, signum=number, expired=False)
+            self._announce_revoked("terminated", terminated=True, signum=self._signum, expired=False)
 
     @cached_property
     def argsrepr(self) -> str:

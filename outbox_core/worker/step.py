@@ -20,10 +20,10 @@ from outbox_core.worker.loop import Loop
 from outbox_core.worker.outage import (
     close_lost_connection,
     connect_while_serving,
+    stop_consuming,
     track_unless_exited,
     yield_between_attempts,
 )
-from outbox_core.worker.prefork import keep_partial_reads
 from outbox_core.worker.service import WorkerService
 
 if TYPE_CHECKING:
@@ -56,8 +56,7 @@ class DispatcherStep(bootsteps.StartStopStep):
         flows += [task.outbox_flow for task in consumer.app.tasks.values() if is_durable(task)]
         service = WorkerService(self._create_outbox, feeder, drain_in_pool=any(flow.ordering_key for flow in flows))
         self._service = consumer.outbox_service = service
-        if service.dispatcher is not None:
-            feeder.dispatcher = service.dispatcher
+        feeder.start(service.dispatcher)
         if consumer.pool.flush is not None:
             consumer.pool.flush = partial(feeder.flush_pool, consumer.pool.flush)
         if consumer.hub is not None:
@@ -65,13 +64,16 @@ class DispatcherStep(bootsteps.StartStopStep):
         pool = getattr(consumer.pool, "_pool", None)
         if track := getattr(pool, "_track_child_process", None):
             vars(pool)["_track_child_process"] = partial(track_unless_exited, track)
-            keep_partial_reads(pool, consumer.hub)
         if consumer.pool.is_green:
             yield_between_attempts()
         on_lost = consumer.on_connection_error_after_connected
         consumer.on_connection_error_after_connected = partial(close_lost_connection, consumer, on_lost)
+        for step in consumer.steps:
+            if isinstance(step, bootsteps.ConsumerStep):
+                step.stop = partial(stop_consuming, step.stop)
+                step.shutdown = partial(stop_consuming, step.shutdown)
         extend_panel()
-        for starting in (service, feeder.loop, self._trimmer):
+        for starting in (service, self._trimmer):
             starting.start()
 
     def _create_outbox(self, service: WorkerService) -> Outbox:

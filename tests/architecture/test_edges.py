@@ -57,6 +57,7 @@ NAMED_EDGES = {
     "outbox_core/worker/feeder.py": (2, "publishing a task event, and the result backend of a terminated task"),
     "outbox_core/worker/install.py": (1, "each transport has its own errors"),
     "outbox_core/worker/outage.py": (1, "a connection error is passed to the worker's thread"),
+    "outbox_core/worker/pool_check.py": (1, "a failed check must not end the worker's event loop"),
     "outbox_core/worker/pool_process.py": (1, "pickling a task's exception"),
     "outbox_core/worker/receiving.py": (1, "a custom request class"),
     "outbox_core/worker/request.py": (3, "request hooks, and unpickling or wrapping an exception"),
