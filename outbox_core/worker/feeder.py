@@ -308,7 +308,9 @@ class PoolFeeder:
             self._check_due = False
             self._check.run(list(self._requests))
         while self._resubmit:
-            self._execute(self._resubmit.popleft())
+            request = self._resubmit.popleft()
+            if not request.submitted and not request.ended:  # Each lost connection queues a waiting request again.
+                self._execute(request)
         while self._queued and len(self._requests) < self.share():
             self._hand_over(self._queued.popleft())
             if self.is_solo:  # It has run, and the worker must now look at its broker and timers.
@@ -350,8 +352,6 @@ class PoolFeeder:
         self._execute(request)
 
     def _execute(self, request: OutboxRequest) -> None:
-        if request.submitted or request.ended:  # Each lost connection queues a waiting request again.
-            return
         self.consumer.on_task_request(request)
         waiting = getattr(self.consumer.controller.semaphore, "_waiting", None)
         if request.submitted or request.ended or not waiting:
@@ -391,14 +391,14 @@ class PoolFeeder:
 
         Celery calls it when the broker's connection is lost, and at shutdown.
         """
-        gone = []
-        if self._prefork is not None:
-            gone = self._prefork.flush(flush)
-        else:
+        if self._prefork is None:
             flush()
+        else:
+            gone = self._prefork.flush(flush)
+            for request in list(self._requests):
+                if request.pool_result in gone or not request.submitted:
+                    self.submit_again(request)
         for request in list(self._requests):
-            if request.pool_result in gone or not request.submitted:
-                self.submit_again(request)
             state.task_reserved(request)
             if request.ended:  # In another thread, meanwhile.
                 state.task_ready(request)

@@ -46,7 +46,7 @@ def _free_locks() -> None:
 
 def _log_streams() -> list[Any]:
     handlers = [reference() for reference in getattr(logging, "_handlerList", ())]
-    streams = [handler.stream for handler in handlers if isinstance(handler, logging.StreamHandler)]
+    streams = [getattr(handler, "stream", None) for handler in handlers]
     return [sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__, *streams]
 
 

@@ -46,7 +46,7 @@ class PoolCheck:
         self._feeder = feeder
         self._held = held
         self._prefork = prefork
-        self._semaphore = feeder.consumer.controller.semaphore if prefork else None
+        self._semaphore: Any = feeder.consumer.controller.semaphore if prefork else None
         self._found: dict[tuple[object, str], int] = {}
         self._checked_at = 0.0
 
