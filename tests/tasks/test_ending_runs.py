@@ -122,7 +122,7 @@ def test_a_run_that_resists_is_ended_when_its_claim_is_lost(shop):
 
 def test_a_greenlet_that_catches_one_interruption_is_still_ended(shop):
     for name in ("first", "second"):
-        shop.worker(f"-n{name}", "-Pgevent")
+        shop.worker(f"-n{name}", "-P", "gevent")
     terminated, limited = shop.catch_once.delay(), shop.catch_once.apply_async(time_limit=1)
     started(shop, terminated)
     terminate(shop, terminated)
