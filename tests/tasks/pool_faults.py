@@ -1,11 +1,13 @@
 """Tasks that are hard to end, and a remote control command that damages a worker's record of its pool."""
 
 import ctypes
+import errno
 import os
 import signal
 import time
 from contextlib import suppress
 
+from celery.concurrency import asynpool
 from celery.worker.control import control_command
 
 from outbox_core.worker.request import EffectRequest
@@ -167,10 +169,20 @@ def flush_and_release(consumer):
 def disconnect_during_result(consumer):
     """Lose the connection when the event loop has read a part of a result."""
 
-    def check():
-        readers = [consumer.hub.readers.get(fd) for fd in consumer.pool._pool._fileno_to_outq]
-        if any(reader and hasattr(reader[0], "send") for reader in readers):
-            consumer.hub.on_tick.discard(check)
-            raise consumer.connection_errors[0]("lost during a result")
+    receive = asynpool.ResultHandler._recv_message
+    defaults = receive.__defaults__
 
-    consumer.hub.on_tick.add(check)
+    steps = ["read a part", "wait"]
+
+    def read_part(fd, buffer, size):
+        if size < 500 or not steps:
+            return defaults[0](fd, buffer, size)
+        if steps.pop(0) == "read a part":
+            return defaults[0](fd, buffer, 10)
+        consumer.hub.call_soon(disconnect)
+        raise BlockingIOError(errno.EAGAIN, "the rest has not been written")
+
+    def disconnect():
+        raise consumer.connection_errors[0]("lost during a result")
+
+    receive.__defaults__ = (read_part, *defaults[1:])

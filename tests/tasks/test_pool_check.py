@@ -110,7 +110,7 @@ def test_a_job_that_the_pool_discards_is_not_taken_for_a_released_one(shop):
 def test_a_result_that_is_partly_read_outlives_the_connection(shop):
     workers = start_workers(shop, "-c1")
     damage(shop, "disconnect_during_result")
-    result = shop.fail_with.delay(2_000_000)
+    result = shop.fail_with.delay(200_000)
     await_state(shop, [result], "failed")
     assert (len(pids(shop, result)), shop.row(result)["error_class"]) == (1, "ValueError")
     assert "Connection to broker lost" in logged(workers)
