@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from outbox_core.tasks.scan import Stretch, TaskScan
     from outbox_core.telemetry.metrics import MetricsStore
 
+    IdsByTenant = Mapping[str, Collection[str]]
+
 
 MAX_SUBSCRIPTIONS = 50
 """A tenant with more enabled subscriptions would delay the others, so a group does not read it."""
@@ -117,6 +119,13 @@ class Undrained:
     subscriptions: Sequence[Subscription]
 
 
+class LaunchData(NamedTuple):
+    """Some of a tenant's events and subscriptions, by id."""
+
+    events: dict[str, Event | Undecodable]
+    subscriptions: dict[str, Subscription | str]
+
+
 class TenantGroup(Protocol):
     """A handle for the named tenants only. Every call may raise TransientError, even if partly applied."""
 
@@ -137,11 +146,8 @@ class TenantGroup(Protocol):
     def clear_undrained(self, reached: Mapping[str, int]) -> frozenset[str]:
         """Clear the flag of each tenant whose counter equals its number. Return the tenants that have more to drain."""
 
-    def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
-        """Return `EventLog.get` of each tenant's event ids."""
-
-    def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
-        """Return `SubscriptionStore.get` of each tenant's subscription ids."""
+    def launches(self, event_ids: IdsByTenant, sub_ids: IdsByTenant) -> Mapping[str, LaunchData]:
+        """Return `EventLog.get` and `SubscriptionStore.get` for each tenant in `event_ids`, with one read."""
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
         """Return each tenant's active pauses: its own, and those of its subscriptions and bots."""

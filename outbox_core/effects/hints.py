@@ -28,6 +28,7 @@ class Hints(Protocol):
     `token` is always None. These methods are optional, because applications may implement this protocol:
 
     - `tasks(tenant_id, queue, token, seconds)` announces effects that are due in a queue after a delay.
+    - `permit_freed(tenant_id, queue)` announces that the effects of a stored queue may be able to get a permit.
     - `unblock(tenant_id)` announces effects that wait for an ordering key.
     - `when(ready, send)` calls `send` soon after `ready()` becomes true.
     - `prune_more(position)` asks for pruning to be continued.
@@ -80,6 +81,14 @@ def hint_queue(runtime: Runtime, tenant_id: str, queue: str = "", delay_s: float
         return runtime.hints.slice(tenant_id, None)
     send = getattr(runtime.hints, "tasks", None)
     return send is not None and delay_s <= _MAX_HINT_DELAY_S and bool(send(tenant_id, queue, None, delay_s))
+
+
+def hint_permit(runtime: Runtime, tenant_id: str, queue: str) -> None:
+    """Announce that a permit of a stored queue is free again."""
+    if send := getattr(runtime.hints, "permit_freed", None):
+        send(tenant_id, queue)
+    else:
+        hint_queue(runtime, tenant_id, queue)
 
 
 def hint_unblock(runtime: Runtime, tenant_id: str) -> None:

@@ -151,6 +151,29 @@ class Limiter:
         return self.rate * BURST_S - self.owed_now
 
 
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """A limiter, and what `LimiterStore.permitted` returns for it.
+
+    If few effects are due in the queue, `due` may hold them all, in claim order.
+    """
+
+    limiter: Limiter
+    permitted: Sequence[Mapping[str, Any]]
+    due: Sequence[Mapping[str, Any]] | None = None
+
+
+def next_waiting(
+    due: Sequence[Mapping[str, Any]], limiter: Limiter, tenant_id: str | None, paused: Collection[str]
+) -> list[Mapping[str, Any]]:
+    """Select from all of a queue's due effects as `LimiterStore.waiting` does."""
+    permitted = {permit.effect_id for permit in limiter.permits}
+    waiting = [effect for effect in due if effect["_id"] not in permitted]
+    tenants = {effect["tenant_id"] for effect in waiting}.difference(paused)
+    chosen = tenant_id or min(tenants, key=lambda one: (one <= limiter.last_tenant, one), default=None)
+    return [effect for effect in waiting if effect["tenant_id"] == chosen]
+
+
 class LimiterStore(Protocol):
     """Effects are returned with ROW_FIELDS only. Every call may raise TransientError."""
 
@@ -159,6 +182,9 @@ class LimiterStore(Protocol):
 
     def permitted(self, limiter: Limiter) -> Sequence[Mapping[str, Any]]:
         """Return the effects that have the limiter's permits, including writes that are not on a majority yet."""
+
+    def survey(self, key: str, queue: str, tenant_id: str | None) -> Survey:
+        """Read what a claim from a stored queue needs, in one command. `tenant_id` is the limiter's, if any."""
 
     def waiting(
         self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
@@ -184,6 +210,12 @@ class _Limit:
     flow: Flow
     limiter: Limiter
     ended: Sequence[Permit]
+    due: Sequence[Mapping[str, Any]] | None
+
+    @property
+    def was_full(self) -> bool:
+        """Whether the last grant left no permit, so that a claim may have been refused since."""
+        return 0 < (self.flow.concurrency or 0) <= len(self.limiter.permits) + len(self.ended)
 
 
 class Admission:
@@ -212,13 +244,23 @@ class Admission:
         return self._flow.limited and not self._flow.per_tenant
 
     def claim(
-        self, tenant_id: str, wanted: int, *, suspects: bool = True, paused: Collection[str] | None = None
+        self,
+        tenant_id: str,
+        wanted: int,
+        *,
+        suspects: bool = True,
+        paused: Collection[str] | None = None,
+        if_refused: bool = False,
     ) -> Claim | None:
         """Claim up to `wanted` effects, or return None. A full limit costs no write.
 
-        `Claim.more` is true if the limits allow another start. Passing the `paused` tenants saves their reads.
+        `Claim.more` is true if the limits allow another start. Passing the `paused` tenants saves their reads. With
+        `if_refused`, nothing is claimed unless the concurrency may have refused another claim.
         """
         limits = [self._own_limit(tenant_id) if self._flow.limited else self._tenant_limit(tenant_id)]
+        has_two_limits = self._flow.limited and self._runtime.limits.tenant_slots
+        if if_refused and not (limits[0].was_full or has_two_limits):
+            return None
         first = limits[0].limiter
         self.wait_s = first.wait_s
         count = first.available(limits[0].flow, min(wanted, _MAX_STARTS))
@@ -226,10 +268,10 @@ class Admission:
             return None
         skipped = self._paused_tenants(paused) if self.across_tenants else []
         while True:
-            documents = self._waiting(first, tenant_id, count, skipped)
+            documents = self._waiting(limits[0], tenant_id, count, skipped)
             if not documents:
                 return None
-            if not (self._flow.limited and self._runtime.limits.tenant_slots):
+            if not has_two_limits:
                 break
             slots = self._tenant_limit(documents[0]["tenant_id"])
             if free := slots.limiter.available(slots.flow, count):
@@ -244,9 +286,12 @@ class Admission:
             count = 1
         return self._claim_permitted(limits, documents, count) if documents else None
 
-    def _waiting(self, limiter: Limiter, tenant_id: str, count: int, skipped: list[str]) -> Sequence[Mapping[str, Any]]:
+    def _waiting(self, limit: _Limit, tenant_id: str, count: int, skipped: list[str]) -> Sequence[Mapping[str, Any]]:
         tenant = None if self.across_tenants else tenant_id
-        return self.store.limiters.waiting(limiter, self._queue, 2 * count + _SPARE_OFFERS, tenant, skipped)
+        size = 2 * count + _SPARE_OFFERS
+        if limit.due is not None:
+            return next_waiting(limit.due, limit.limiter, tenant, skipped)[:size]
+        return self.store.limiters.waiting(limit.limiter, self._queue, size, tenant, skipped)
 
     def _claim_permitted(
         self, limits: Sequence[_Limit], documents: Sequence[Mapping[str, Any]], count: int
@@ -299,17 +344,18 @@ class Admission:
         return join_key(tenant_id, self._bot_id) if self._flow.per_tenant else self._bot_id
 
     def _own_limit(self, tenant_id: str) -> _Limit:
-        return self._read(self.key(tenant_id), self._flow)
+        return self._read(self.key(tenant_id), self._flow, tenant_id)
 
     def _tenant_limit(self, tenant_id: str) -> _Limit:
         flow = Flow(concurrency=min(self._runtime.limits.tenant_slots, _MAX_TENANT_SLOTS), per_tenant=True)
-        return self._read(join_key(tenant_id, TENANT_LIMIT), flow)
+        return self._read(join_key(tenant_id, TENANT_LIMIT), flow, tenant_id)
 
-    def _read(self, key: str, flow: Flow) -> _Limit:
-        limiter = self.store.limiters.read(key)
-        documents = {document["_id"]: document for document in self.store.limiters.permitted(limiter)}
+    def _read(self, key: str, flow: Flow, tenant_id: str) -> _Limit:
+        survey = self.store.limiters.survey(key, self._queue, tenant_id if flow.per_tenant else None)
+        limiter = survey.limiter
+        documents = {document["_id"]: document for document in survey.permitted}
         ended = [permit for permit in limiter.permits if permit.has_ended(documents.get(permit.effect_id), limiter.now)]
-        return _Limit(key, flow, limiter.current(flow, ended), ended)
+        return _Limit(key, flow, limiter.current(flow, ended), ended, survey.due)
 
     def _paused_tenants(self, known: Collection[str] | None) -> list[str]:
         if known is not None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from outbox_core.effects.flow import limited_bot
-from outbox_core.effects.hints import hint_queue, hint_tasks, hint_unblock, unblock
+from outbox_core.effects.hints import hint_permit, hint_queue, hint_tasks, hint_unblock, unblock
 from outbox_core.effects.outcomes import DropReason, Failed, settlement
 from outbox_core.effects.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
 from outbox_core.errors import ClaimLostError, ContentionError, InvalidInputError, TransientError
@@ -193,7 +193,7 @@ class OutcomeWriter:
             if frees_permit(runtime, one.job):
                 with_permits[effect.tenant_id, effect.queue] = None
         for tenant_id, queue in with_permits:
-            hint_queue(runtime, tenant_id, queue)
+            hint_permit(runtime, tenant_id, queue)
         for tenant_id, effect_ids in with_keys.items():
             self.unblocked_queues |= unblock(self._stores(tenant_id), runtime, effect_ids)
 

@@ -154,18 +154,18 @@ def read_context(
 
 
 def read_shared(group: TenantGroup, effects: Sequence[Effect]) -> dict[str, ExecutionContext]:
-    """Read the events and subscriptions of several tenants in two commands."""
+    """Read the events and subscriptions of several tenants in one command."""
     event_ids: dict[str, set[str]] = defaultdict(set)
     sub_ids: dict[str, set[str]] = defaultdict(set)
     for effect in effects:
         if effect.call is None:
             event_ids[effect.tenant_id].add(effect.event_id)
             sub_ids[effect.tenant_id].add(effect.sub_id)
-    if not event_ids:
-        return {}
-    events = group.events(event_ids)
-    subscriptions = group.subscriptions(sub_ids)
-    return {one: ExecutionContext(events=events[one], subscriptions=subscriptions[one]) for one in events}
+    found = group.launches(event_ids, sub_ids) if event_ids else {}
+    return {
+        tenant_id: ExecutionContext(events=data.events, subscriptions=data.subscriptions)
+        for tenant_id, data in found.items()
+    }
 
 
 def _may_have_run(effect: Effect, event: Event | Undecodable | None) -> bool:

@@ -99,7 +99,7 @@ class Claimer:
             self.expect(queue, tenant_id, delay_s)
         elif effect_id not in self._claimed:
             if effect_id:
-                self.due.add_effect(queue, tenant_id, effect_id)
+                self.due.add_effects(queue, tenant_id, [effect_id])
             else:
                 self.due.add(queue, [tenant_id])
             self._overflow.note(queue)
@@ -110,6 +110,11 @@ class Claimer:
         if delay_s <= HORIZON.total_seconds():
             self._timers.add(queue, tenant_id, delay_s, due)
             self.loop.wake()
+
+    def note_permit_freed(self, queue: str, tenant_id: str) -> None:
+        """Give the tenant a turn without effects, in which only those that were refused a permit are claimed."""
+        self.due.add_effects(queue, tenant_id, ())
+        self.loop.wake()
 
     def note_polled(self, queue: str, tenant_ids: Sequence[str]) -> None:
         """Note that a poll has found due effects, which the other workers' polls find too."""
@@ -166,7 +171,7 @@ class Claimer:
         if admission is None:
             self._claim_for_group(turn, wanted)
         elif (free := self.capacity.free()) > 0:
-            self._claim_admitted(admission, turn.queue, turn.tenant_ids[0], free)
+            self._claim_admitted(admission, turn, free)
         else:  # A permit is taken only for a free process.
             self.due.add(turn.queue, turn.tenant_ids, this_round=True)
             self._overflow.announce(self.capacity.job_s)
@@ -177,7 +182,7 @@ class Claimer:
         active = [tenant_id for tenant_id in turn.tenant_ids if not holds_tenant(pauses[tenant_id])]
         if not active:
             return
-        if turn.effect_ids is not None and len(turn.effect_ids) <= wanted:
+        if turn.effect_ids and len(turn.effect_ids) <= wanted:
             claim = self._claim_by_id(turn.queue, active, turn.effect_ids)
         else:
             claim = self._claim_in_order(turn.queue, active, wanted)
@@ -221,17 +226,26 @@ class Claimer:
         self._found_by_poll = False
         return claim
 
-    def _claim_admitted(self, admission: Admission, queue: str, tenant_id: str, free: int) -> None:
+    def _claim_admitted(self, admission: Admission, turn: Turn, free: int) -> None:
+        """Claim in order. Beside other listeners, take only as many effects as were announced to this one."""
+        queue = turn.queue
+        tenant_id = turn.tenant_ids[0]
         pauses = self._poller.pauses([tenant_id])
         if not admission.across_tenants and holds_tenant(pauses[tenant_id]):
             return
-        paused = () if self._poller.knows_no_paused_tenant() else None
-        claim = admission.claim(tenant_id, free, suspects=not self._held.has_suspect(), paused=paused)
-        if claim is not None and claim.more:
+        others = len(self._members.others(queue_topic(broker_queue(queue))))
+        own = len(turn.effect_ids) if others and turn.effect_ids else sys.maxsize
+        claim = admission.claim(
+            tenant_id,
+            min(free, own),
+            suspects=not self._held.has_suspect(),
+            paused=() if self._poller.knows_no_paused_tenant() else None,
+            if_refused=turn.effect_ids == [],
+        )
+        if claim is not None and claim.more and len(claim.effects) < own:
             self.due.add(queue, [tenant_id])
         elif admission.wait_s:
-            others = 0 if claim else len(self._members.others(queue_topic(broker_queue(queue))))
-            self.expect(queue, tenant_id, admission.wait_s + others * _REFUSED_GAP_S, due="permit")
+            self.expect(queue, tenant_id, admission.wait_s + (0 if claim else others * _REFUSED_GAP_S), due="permit")
         if claim is not None:
             self.accept(claim, pauses)
 

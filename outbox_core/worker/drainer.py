@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 _YIELD_S = 0.5
 """How long a tenant is left to the worker that moved its cursor first."""
 
-_FREQUENT_PER_SECOND = 40
-"""Drains are spaced sooner than claims, because each also causes a claim."""
+_FREQUENT_PER_SECOND = 80
+"""Drains are spaced sooner than claims, because each takes more commands."""
 
 
 class Drainer:

@@ -60,8 +60,8 @@ class DueWork:
                 else:
                     rounds.next_round[tenant_id] = None
 
-    def add_effect(self, queue: str, tenant_id: str, effect_id: str) -> None:
-        """Add one new effect. Its id is of no use if the tenant has a backlog, which it must not overtake."""
+    def add_effects(self, queue: str, tenant_id: str, effect_ids: Iterable[str]) -> None:
+        """Add new effects. Their ids are of no use if the tenant has a backlog, which they must not overtake."""
         with self._lock:
             rounds = self._rounds(queue)
             tenants = rounds.this_round if tenant_id in rounds.this_round else rounds.next_round
@@ -69,7 +69,7 @@ class DueWork:
             if known is None or len(known) >= MAX_CLAIM_BATCH:
                 tenants[tenant_id] = None
             else:
-                known.add(effect_id)
+                known.update(effect_ids)
 
     def _rounds(self, queue: str) -> _Rounds:
         return self._queues.get(queue) or self._queues.setdefault(queue, _Rounds())

@@ -18,7 +18,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
 MAX_LISTENERS = 8
-"""Each open change stream costs the server a little for every write."""
+"""Each open change stream costs the server a little for every write, to any collection."""
+
+MAX_EVENT_LISTENERS = 4
 
 EVENTS = "events"
 RELAY = "relay"
@@ -94,10 +96,10 @@ class Members:
     def share(self, topic: str, *, needs_process: bool = True, copies: int = 1) -> Share | None:
         """Return the part of a topic for which this worker listens, if any. Each part has `copies` listeners."""
         able = self.listeners(topic)
-        first = able[:MAX_LISTENERS]
+        first = able[: MAX_EVENT_LISTENERS if topic == EVENTS else MAX_LISTENERS]
         count = len(first)
         # Workers without a part of their own are the first to take those of full workers.
-        free = cycle([member for member in (*able[MAX_LISTENERS:], *first) if not member.full])
+        free = cycle([member for member in (*able[count:], *first) if not member.full])
         parts = []
         for part in range(count):
             owners = [first[(part + copy) % count] for copy in range(copies)]

@@ -62,6 +62,7 @@ class Receiver:
             return request
         dispatcher = self._feeder.dispatcher
         if dispatcher.held.start(job):
+            dispatcher.held.note_unused(job)
             dispatcher.finish(job, Result(request))
         return None
 

@@ -156,6 +156,11 @@ class WorkerService:
             self.dispatcher.claimer.announce(queue, tenant_id, seconds)
         return self.dispatcher is not None
 
+    def permit_freed(self, tenant_id: str, queue: str) -> None:
+        """Let the claimer look for effects that were refused a permit."""
+        if self.dispatcher is not None:
+            self.dispatcher.claimer.note_permit_freed(queue, tenant_id)
+
     def unblock(self, tenant_id: str) -> None:
         """Pass on a tenant's free ordering keys."""
         if self.dispatcher is not None:

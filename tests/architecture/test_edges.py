@@ -160,7 +160,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "group",
     ]
     # Only the tenants that are named.
-    assert port_methods(TenantGroup) == ("read", "commit", "clear_undrained", "events", "subscriptions", "pauses")
+    assert port_methods(TenantGroup) == ("read", "commit", "clear_undrained", "launches", "pauses")
     assert set(port_methods(MetricsStore)) == {
         "add",  # The counters belong to no tenant.
         "add_activity",  # As above.

@@ -61,9 +61,14 @@ def test_a_permit_counts_until_its_claim_can_no_longer_be_written(world):
 def test_a_late_claim_is_not_written(world):
     world.define(concurrency=1)
     world.append("a")
-    read = world.store.limiters.read
+    survey = world.store.limiters.survey
     world.harness.advance(HOUR)
-    world.store.limiters.read = lambda key: replace(read(key), now=world.harness.now() - timedelta(seconds=6))
+
+    def late(*args):
+        found = survey(*args)
+        return replace(found, limiter=replace(found.limiter, now=world.harness.now() - timedelta(seconds=6)))
+
+    world.store.limiters.survey = late
     assert world.claim().effects == ()
 
 

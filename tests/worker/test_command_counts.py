@@ -86,5 +86,5 @@ def test_the_commands_that_a_worker_sends_for_a_group_of_tenants(counting_harnes
         append(store, runtime, "second")
     drained, claimed, settled = work_as_a_worker(counting_harness, runtime, tenants)
     assert (drained, settled) == (4, 2)
-    assert claimed == (5 if count == 1 else 6)
+    assert claimed == (4 if count == 1 else 5)
     assert len(counting_harness.raw("trigger_effects", state="done")) == 2 * count

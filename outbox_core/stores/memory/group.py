@@ -9,7 +9,7 @@ from outbox_core.common.ids import split_key
 from outbox_core.effects.leases import Renewal
 from outbox_core.effects.model import Enqueued
 from outbox_core.effects.store import Settled
-from outbox_core.store import MAX_SUBSCRIPTIONS, Undrained
+from outbox_core.store import MAX_SUBSCRIPTIONS, LaunchData, Undrained
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -21,10 +21,8 @@ if TYPE_CHECKING:
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.pauses import Scope
     from outbox_core.effects.store import EffectStore
-    from outbox_core.events.model import Event, Undecodable
     from outbox_core.events.store import Cursor, JournalEntry
-    from outbox_core.events.subscriptions import Subscription
-    from outbox_core.store import TenantStore
+    from outbox_core.store import IdsByTenant, TenantStore
     from outbox_core.stores.memory.database import MemoryDatabase
 
 
@@ -69,12 +67,14 @@ class MemoryGroup:
     def materialize(self, effects: Sequence[NewEffect], now: datetime) -> frozenset[str]:
         return frozenset(key for one in effects for key in self._store_of(one.effect_id).materialize([one], now))
 
-    def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
-        return {tenant: store.log.get(wanted[tenant]) for tenant, store in self._stores.items() if tenant in wanted}
-
-    def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
-        own = [tenant for tenant in self._stores if tenant in wanted]
-        return {tenant: self._stores[tenant].subscriptions.get(wanted[tenant]) for tenant in own}
+    def launches(self, event_ids: IdsByTenant, sub_ids: IdsByTenant) -> Mapping[str, LaunchData]:
+        return {
+            tenant: LaunchData(
+                dict(store.log.get(event_ids[tenant])), dict(store.subscriptions.get(sub_ids.get(tenant, ())))
+            )
+            for tenant, store in self._stores.items()
+            if event_ids.get(tenant)
+        }
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
         return {tenant: store.subscriptions.pauses() for tenant, store in self._stores.items()}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.limits import Limiter
+from outbox_core.effects.limits import Limiter, Survey, next_waiting
 from outbox_core.effects.states import State
 from outbox_core.stores.effects import CLAIM_ORDER
 from outbox_core.stores.memory.expressions import select
@@ -33,17 +33,18 @@ class MemoryLimiters:
             found = [self._database.get("trigger_effects", permit.effect_id) for permit in limiter.permits]
         return [effect for effect in found if effect]
 
+    def survey(self, key: str, queue: str, tenant_id: str | None) -> Survey:  # noqa: ARG002 - `waiting` reads the queue
+        with self._database.lock:
+            limiter = self.read(key)
+            return Survey(limiter, self.permitted(limiter))
+
     def waiting(
         self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]
     ) -> Sequence[Mapping[str, Any]]:
-        permitted = {permit.effect_id for permit in limiter.permits}
         query = {"queue": queue or None, "state": State.PENDING.value, "not_before": {"$lte": limiter.now}}
         with self._database.lock:
             found = select(self._database.documents("trigger_effects"), query, limiter.now, CLAIM_ORDER)
-        due = [effect for effect in found if effect["_id"] not in permitted]
-        tenants = {effect["tenant_id"] for effect in due}.difference(paused)
-        chosen = tenant_id or min(tenants, key=lambda one: (one <= limiter.last_tenant, one), default=None)
-        return [effect for effect in due if effect["tenant_id"] == chosen][:limit]
+        return next_waiting(found, limiter, tenant_id, paused)[:limit]
 
     def grant(self, key: str, request: PermitRequest) -> Limiter:
         with self._database.lock:

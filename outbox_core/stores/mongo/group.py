@@ -13,7 +13,7 @@ from pymongo.errors import BulkWriteError
 from outbox_core.errors import InvariantError
 from outbox_core.events.model import Event, Undecodable
 from outbox_core.events.subscriptions import Subscription
-from outbox_core.store import MAX_SUBSCRIPTIONS, Undrained
+from outbox_core.store import MAX_SUBSCRIPTIONS, LaunchData, Undrained
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.effects.store import MongoEffectStore
 from outbox_core.stores.mongo.errors import translated
@@ -21,7 +21,7 @@ from outbox_core.stores.mongo.events import CURSOR_FIELDS, MongoDrainProgress, d
 from outbox_core.stores.mongo.subscriptions import decode_subscription
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from pymongo.database import Database
 
@@ -29,7 +29,10 @@ if TYPE_CHECKING:
     from outbox_core.common.system import Clock, Entropy
     from outbox_core.effects.pauses import Scope
     from outbox_core.events.store import Cursor, JournalEntry
+    from outbox_core.store import IdsByTenant
     from outbox_core.stores.mongo.pauses import MongoPauses
+
+_SUBSCRIPTION = "subscription"
 
 
 class MongoGroup:
@@ -55,34 +58,34 @@ class MongoGroup:
     def _progress(self) -> dict[str, MongoDrainProgress]:
         return {one: MongoDrainProgress(self._database, one) for one in self._tenants}
 
-    def events(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Event | Undecodable]]:
-        found: dict[str, dict[str, Event | Undecodable]] = {tenant: {} for tenant in self._tenants if tenant in wanted}
-        for tenant, event_id, document in self._find("board_events", "event_id", wanted, "by_event_id"):
-            entry = decode_entry(document)
-            if isinstance(entry, Event | Undecodable):
-                found[tenant][event_id] = entry
-        return found
-
-    def subscriptions(self, wanted: Mapping[str, Collection[str]]) -> Mapping[str, Mapping[str, Subscription | str]]:
-        found: dict[str, dict[str, Subscription | str]] = {tenant: {} for tenant in self._tenants if tenant in wanted}
-        for tenant, sub_id, document in self._find("trigger_subscriptions", "sub_id", wanted):
-            found[tenant][sub_id] = decode_subscription(_detached(document))
-        return found
-
-    def _find(
-        self, collection: str, field: str, wanted: Mapping[str, Collection[str]], index: str | None = None
-    ) -> Iterator[tuple[str, str, RawBSONDocument]]:
-        """Yield the tenant, the id and the document for each wanted id, with one command."""
-        branches = [{"tenant_id": one, field: {"$in": list(wanted[one])}} for one in self._tenants if wanted.get(one)]
-        if not branches:
-            return
-        size = sum(map(len, wanted.values())) + 1
+    def launches(self, event_ids: IdsByTenant, sub_ids: IdsByTenant) -> Mapping[str, LaunchData]:
+        found = {tenant: LaunchData({}, {}) for tenant in self._tenants if event_ids.get(tenant)}
+        if not found:
+            return found
+        events = [{"tenant_id": one, "event_id": {"$in": list(event_ids[one])}} for one in found]
+        subscriptions = [{"tenant_id": one, "sub_id": {"$in": list(sub_ids.get(one, ()))}} for one in found]
+        read_subscriptions = [{"$match": {"$or": subscriptions}}, {"$replaceWith": {_SUBSCRIPTION: "$$ROOT"}}]
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {"$or": events}},
+            {"$unionWith": {"coll": "trigger_subscriptions", "pipeline": read_subscriptions}},
+        ]
+        size = sum(map(len, (*event_ids.values(), *sub_ids.values()))) + 1
         with translated():
-            documents = list(raw(self._database[collection]).find({"$or": branches}, hint=index).batch_size(size))
+            documents = list(
+                raw(self._database["board_events"]).aggregate(pipeline, hint="by_event_id", batchSize=size)
+            )
         for document in documents:
             fields = decode_leniently(document)
-            if isinstance(fields.get("tenant_id"), str):
-                yield fields["tenant_id"], str(fields.get(field)), document
+            if "_id" not in fields:
+                stored = fields[_SUBSCRIPTION]
+                if isinstance(stored["tenant_id"], str):
+                    subscription = decode_subscription(_detached(document[_SUBSCRIPTION]))
+                    found[stored["tenant_id"]].subscriptions[str(stored["sub_id"])] = subscription
+            elif isinstance(fields["tenant_id"], str) and isinstance(
+                entry := decode_entry(document), Event | Undecodable
+            ):
+                found[fields["tenant_id"]].events[str(fields["event_id"])] = entry
+        return found
 
     def pauses(self) -> Mapping[str, frozenset[Scope]]:
         return self._pauses.by_tenant(self._tenants)

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Any, cast
 
 from pymongo import ReturnDocument
 
-from outbox_core.common.ids import ID_PATTERN, split_key
+from outbox_core.common.ids import ID_PATTERN, is_id, split_key
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.limits import BURST_S, ROW_FIELDS, Limiter, Permit
+from outbox_core.effects.limits import BURST_S, ROW_FIELDS, Limiter, Permit, Survey
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
-from outbox_core.stores.codec.transitions import NOW
-from outbox_core.stores.effects import BY_ID
+from outbox_core.stores.codec.transitions import DUE, NOW
+from outbox_core.stores.effects import BY_ID, CLAIM_ORDER
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, server_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.locks import claimable
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.limits import PermitRequest
 
+_FEW_DUE = 32
 _IS_ID = {"$regex": f"^{ID_PATTERN}\\z"}
 
 
@@ -47,6 +48,31 @@ class MongoLimiters:
         query = {"_id": {"$in": ids}, "tenant_id": {"$in": list({split_key(key)[0] for key in ids})}}
         with translated():
             return list(self._effects.find(query, ROW_FIELDS).hint(BY_ID).batch_size(len(ids) + 1)) if ids else []
+
+    def survey(self, key: str, queue: str, tenant_id: str | None) -> Survey:
+        own = {"tenant_id": tenant_id} if tenant_id else {}
+        fields = dict.fromkeys(ROW_FIELDS, 1)
+        join = {"from": self._effects.name, "localField": "permits.effect_id", "foreignField": "_id", "as": "permitted"}
+        read_limiter = [
+            {"$match": {"_id": key}},
+            {"$lookup": {**join, "pipeline": [{"$match": own}, {"$project": fields}]}},
+            {"$set": {"now": NOW}},
+        ]
+        pipeline: list[dict[str, Any]] = [
+            {"$match": {"queue": queue or None, "state": State.PENDING.value, **own, **DUE}},
+            {"$limit": _FEW_DUE + 1},
+            {"$sort": dict(CLAIM_ORDER)},
+            {"$project": {**fields, "unique_key": 1}},
+            {"$unionWith": {"coll": self._limiters.name, "pipeline": read_limiter}},
+        ]
+        with translated():
+            found = list(self._effects.aggregate(pipeline, hint="queued" if tenant_id else "due"))
+        due = [document for document in found if "permitted" not in document]
+        stored: dict[str, Any] = next((document for document in found if "permitted" in document), {})
+        limiter = Limiter.of(stored, stored["now"] if stored else server_now(self._database))
+        # `waiting` checks whether unique tasks are locked, and skips damaged effects.
+        plain = all(is_id(effect.get("tenant_id")) and not effect.get("unique_key") for effect in due)
+        return Survey(limiter, stored.get("permitted", ()), due if plain and len(due) <= _FEW_DUE else None)
 
     def waiting(
         self, limiter: Limiter, queue: str, limit: int, tenant_id: str | None, paused: Collection[str]

@@ -42,6 +42,7 @@ READS = frozenset(
         "maintenance.tenants_to_unblock",
         "limiters.read",
         "limiters.permitted",
+        "limiters.survey",
         "limiters.waiting",
         "schedules.find",
         "schedules.due",

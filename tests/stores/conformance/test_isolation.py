@@ -547,8 +547,10 @@ def test_a_group_reads_only_its_own_tenants_events_and_subscriptions(harness):
         add_subscription(store, subscription("s", tenant=tenant))
         append(store, "first", "second")
     group = harness.store.group(["a", "b"])
-    events = group.events({"a": ["first"], "b": ["second", "missing"], "unnamed": ["first"]})
+    event_ids = {"a": ["first"], "b": ["second", "missing"], "unnamed": ["first"]}
+    read = group.launches(event_ids, {"a": ["s"], "b": ["missing"], "unnamed": ["s"]})
+    events = {tenant: data.events for tenant, data in read.items()}
     found = {tenant: [(event.tenant_id, event.event_id) for event in own.values()] for tenant, own in events.items()}
     assert found == {"a": [("a", "first")], "b": [("b", "second")]}
-    subscriptions = group.subscriptions({"a": ["s"], "b": ["missing"], "unnamed": ["s"]})
+    subscriptions = {tenant: data.subscriptions for tenant, data in read.items()}
     assert subscriptions == {"a": harness.store.tenant("a").subscriptions.get(["s"]), "b": {}}

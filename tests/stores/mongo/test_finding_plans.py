@@ -130,6 +130,6 @@ def test_a_groups_events_are_read_by_id(mongo_harness):
     for tenant in tenants:
         append(mongo_harness.store.tenant(tenant), mongo_harness.runtime(), *(f"e{n}" for n in range(200)))
     with profiled(mongo_harness.database, found):
-        events = mongo_harness.store.group(tenants).events({tenant: ["e7", "e99"] for tenant in tenants})
-    assert [len(events[tenant]) for tenant in tenants] == [2, 2, 2]
+        read = mongo_harness.store.group(tenants).launches({tenant: ["e7", "e99"] for tenant in tenants}, {})
+    assert [len(read[tenant].events) for tenant in tenants] == [2, 2, 2]
     assert 0 < max(one.get("keysExamined", 0) for one in found) < 20
