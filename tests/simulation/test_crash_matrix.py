@@ -36,6 +36,7 @@ NOT_STRUCK = {
     "effects.next_due": FOR_PEOPLE,
     "effects.key_holder": FOR_PEOPLE,
     "effects.limiter": FOR_PEOPLE,
+    "limiters.permitted": FOR_PEOPLE,
     "effects.next_in_queue": FOR_PEOPLE,
     "effects.get": FOR_PEOPLE,
     "effects.list": FOR_PEOPLE,

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.limits import PermitRequest
 
-_FEW_DUE = 32
+_FEW_DUE = 16
 _IS_ID = {"$regex": f"^{ID_PATTERN}\\z"}
 
 

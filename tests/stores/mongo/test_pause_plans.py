@@ -160,11 +160,11 @@ def test_a_sweep_costs_one_read_for_pauses_and_none_more_while_they_stand(counti
         return spent(harness, lambda: dispatch_slices(harness.store, runtime))
 
     sweep()
-    # The tick's read and its write, four looks for due tenants, and what was lifted.
-    assert sweep() == 7
+    # The tick's read and its write, three looks for due work, and what was lifted.
+    assert sweep() == 6
     for scope in (TENANT, BOT, Scope(PauseKind.SUBSCRIPTION, ACME, "s")):
         harness.store.pauses.pause(scope, said())
-    assert sweep() == 7
+    assert sweep() == 6
 
 
 @pytest.mark.parametrize("events", [1, 300])
@@ -185,8 +185,8 @@ def test_what_waits_of_a_paused_tenant_costs_a_fixed_number_of_commands(
     harness.advance(runtime.limits.sweep_tick)
     # The tick's read and write, the undrained tenants and that there are no more.
     assert spent(harness, lambda: dispatch_drains(harness.store, runtime)) == 4
-    # The tick (2), due tenants (4), named queues (1) and lifted pauses (1).
-    assert spent(harness, lambda: dispatch_slices(harness.store, runtime)) == 8
+    # The tick (2), due tenants (5), named queues (1) and lifted pauses (1).
+    assert spent(harness, lambda: dispatch_slices(harness.store, runtime)) == 9
     assert harness.acme.effects.counts() == {"pending": events}
 
 
