@@ -31,7 +31,7 @@ from outbox_core.worker.overflow import Overflow
 from outbox_core.worker.poller import HORIZON
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+    from collections.abc import Hashable, Iterator, Mapping, Sequence
 
     from outbox_core.effects.held import HeldJobs
     from outbox_core.effects.model import Claim
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from outbox_core.worker.feeder import PoolFeeder
     from outbox_core.worker.members import Members
     from outbox_core.worker.poller import Poller
+    from outbox_core.worker.settler import Settler
 
 
 _BUSY_CHECK_S = 0.05
@@ -72,7 +73,7 @@ class Claimer:
         pool: PoolFeeder,
         members: Members,
         poller: Poller,
-        on_outcomes: Callable[[], None],
+        settler: Settler,
     ) -> None:
         self._store = store
         self._finder = finder
@@ -81,7 +82,7 @@ class Claimer:
         self._pool = pool
         self._members = members
         self._poller = poller
-        self._on_outcomes = on_outcomes
+        self._settler = settler
         self.due = DueWork()
         self.capacity = Capacity(runtime.limits, held, pool)
         self.spacing = Spacing()
@@ -143,6 +144,7 @@ class Claimer:
         if not self.capacity.wanted():
             return min(_BUSY_CHECK_S, self._overflow.announce(self.capacity.job_s))
         self.spacing.wait()
+        self._settler.await_crashes()
         with self._claiming:
             wanted = self.capacity.wanted()
             if wanted and (turn := self.due.take(self._pool.duties(), self._group_size)):
@@ -267,4 +269,4 @@ class Claimer:
         self._pool.submit(jobs)
         if len(jobs) < len(claim.effects):
             self.capacity.note_skipped(len(claim.effects) - len(jobs), len(claim.effects))
-            self._on_outcomes()
+            self._settler.write_soon()

@@ -50,7 +50,7 @@ class Dispatcher:
         self.poller = poller = Poller(store, finder.polling, runtime, pool, members)
         self._settler = Settler(self.held, runtime, pool)
         self.unblocker = Unblocker(store, runtime, pool, members)
-        self.claimer = Claimer(store, finder, runtime, self.held, pool, members, poller, self._settler.write_soon)
+        self.claimer = Claimer(store, finder, runtime, self.held, pool, members, poller, self._settler)
         listener = QueueListener(finder.announcing, pool, members, poller, self.claimer, self.unblocker, watch=watch)
         self.inserting_runtime = replace(runtime, hints=InsertHints(runtime.hints, listener.note_stored))
         self.direct = DirectClaims(self.claimer, self.held, runtime, pool)

@@ -134,6 +134,7 @@ class _SigtermGuard:
         self._received = set()
         if not self._installed:  # Not earlier, because the pool resets its signals after `worker_process_init`.
             self._installed = True
+            os.register_at_fork(after_in_child=self.__exit__)  # A process that the task forks is not part of the run.
             if TERM_SIGNAL == signal.SIGTERM:
                 self._previous = signal.signal(signal.SIGTERM, self._handle)
             signal.signal(_CONFIRM, self._handle)

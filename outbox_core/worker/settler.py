@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 _IDLE_S = 60.0
 _RELAXED_INTERVALS = 4
+_CRASH_WAIT_S = 0.5
 
 
 class Settler:
@@ -35,6 +36,7 @@ class Settler:
         self._written_at = -math.inf
         self._gap_s: float | None = None
         self._separate_writes: list[threading.Thread] = []
+        self._crashed_at = -math.inf
         self.loop = Loop("storing outcomes", self.step)
 
     def finish(self, job: Job, result: Result) -> Settlement | None:
@@ -86,12 +88,17 @@ class Settler:
         if finished is None:
             return None
         thread = threading.Thread(target=self._write_one, args=(finished,), name="outbox: storing a crash", daemon=True)
-        self._separate_writes = [*(one for one in self._separate_writes if one.is_alive()), thread]
         thread.start()
+        self._separate_writes = [*(one for one in self._separate_writes if one.is_alive()), thread]
+        self._crashed_at = self._runtime.clock.monotonic()
         return finished.settlement
 
     def _write_one(self, finished: Finished) -> None:
         retry_transient(self._runtime.clock, math.inf, lambda: self._held.writer.write([finished]), retry_denied=True)
+
+    def await_crashes(self) -> None:
+        """Wait briefly for a crash to be stored, so that newer work does not take the process of the crashed task."""
+        self.join_separate_writes(self._crashed_at + _CRASH_WAIT_S)
 
     def join_separate_writes(self, deadline: float) -> None:
         """Wait until the crashes are stored, or the monotonic clock reaches the deadline."""

@@ -299,19 +299,16 @@ def slow_database(world: World, fault: Fault) -> str:
 def stall_writes(world: World, fault: Fault) -> str:
     """Let MongoDB answer reads but finish no majority write, if possible during a run that outlasts the stall.
 
-    With locked secondaries the primary applies writes and cannot acknowledge them. A locked primary applies none.
+    The secondaries stop replicating. `fsync` with a lock is not used, because taking that lock can take a minute.
     """
     running = _begin_outlasting_run(world, fault)
-    role = "secondaries" if fault.draw < 2 / 3 else "primary"
-    members = world.mongo.secondaries() if role == "secondaries" else [world.mongo.primary()]
-    with ExitStack() as locks:
-        for member in members:
-            member.client.admin.command("fsync", lock=True)
-            locks.callback(member.client.admin.command, "fsyncUnlock")
+    with ExitStack() as stopped:
+        for member in world.mongo.secondaries():
+            stopped.enter_context(failpoints.fail_point(member.client, "stopReplProducer"))
         time.sleep(fault.lasts.total_seconds())
     world.mongo.await_all_healthy()
     during = "during a long run" if running else "without a long run"
-    return f"the {role} locked for {fault.lasts.total_seconds():.1f} s, {during}"
+    return f"replication stopped for {fault.lasts.total_seconds():.1f} s, {during}"
 
 
 def _fail(world: World, fault: Fault, commands: Sequence[str], data: dict[str, object], said: str) -> str:

@@ -10,6 +10,7 @@ from pymongo.errors import OperationFailure
 
 from outbox_core.dev import EmbeddedMongo
 from outbox_core.dev.programs import find_mongod
+from outbox_core.effects.workers import Share
 from outbox_core.stores.mongo.admin import SHARD_KEYS
 from tests.deploy.site import HOSTED
 from tests.stores.mongo.test_query_plans import profiled
@@ -118,7 +119,7 @@ def test_work_survives_a_chunk_move_and_a_tenant_uses_one_shard(site, shards):
     def touched(commands):
         """Return the commands on sharded collections, except the polls and change streams for work of any tenant."""
         ours = [one for one in commands if one.get("appName") == "outbox" and one["ns"].partition(".")[2] in SHARD_KEYS]
-        any_tenant = re.compile(r"'(tenant_id|queue)': {'\$gt'|\$changeStream")
+        any_tenant = re.compile(r"'(tenant_id|queue)': {'\$gt'|\$changeStream|'hint': 'due'")
         return [one for one in ours if not any_tenant.search(str(one.get("originatingCommand", one["command"])))]
 
     assert len(touched(own)) > 8
@@ -143,3 +144,26 @@ def test_unique_calls_merge_on_another_shard_and_an_open_one_holds_back_only_its
         claim = site.outbox.store.group(["a", "z"]).effects.claim_due(5, worker="w", lease=timedelta(seconds=30))
     assert [effect.event_id for effect in claim.effects] == [free.id]
     assert shards[1].trigger_effects.distinct("merged_calls") == [2]
+
+
+def test_each_new_task_is_announced_to_one_share_through_mongos(site, shards):
+    site.run("outbox", "schema", "--shard")
+    site.database.client.admin.command("split", "outbox.trigger_effects", middle={"tenant_id": "m"})
+    site.database.client.admin.command("moveChunk", "outbox.trigger_effects", find={"tenant_id": "z"}, to="two")
+    announcing = site.outbox.finder.announcing
+    streams = {announcing.watch_effects({Share(2, (part,)): [""]}): [] for part in range(2)}
+
+    def read():
+        for stream, seen in streams.items():
+            seen.extend(one.effect_id for one in next(stream))
+        return sum(map(len, streams.values()))
+
+    read()
+    for number in range(20):
+        site.tally.apply_async(task_id=f"t{number}", tenant="az"[number % 2])
+    wait_until(lambda: read() >= 20, 90, "the change streams")
+    for stream in streams:
+        stream.close()
+    stored = [effect_id for shard in shards for effect_id in shard.trigger_effects.distinct("_id")]
+    assert all(streams.values())
+    assert sorted(effect_id for seen in streams.values() for effect_id in seen) == sorted(stored)

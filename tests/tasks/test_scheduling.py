@@ -18,6 +18,7 @@ from outbox_core.worker.feeder import Duties
 from outbox_core.worker.jobs import run_effect
 from outbox_core.worker.members import Members
 from outbox_core.worker.poller import Poller
+from outbox_core.worker.settler import Settler
 from tests.stores.mongo.test_query_plans import profiled
 
 LEASE = timedelta(minutes=1)
@@ -45,7 +46,8 @@ class Worker:
         finder = SimpleNamespace(announcing=None, now=harness.now)
         members = Members(self.runtime.worker)
         poller = Poller(self.store, None, self.runtime, pool, members)
-        self.claimer = Claimer(self.store, finder, self.runtime, self.held, pool, members, poller, lambda: None)
+        settler = Settler(self.held, self.runtime, pool)
+        self.claimer = Claimer(self.store, finder, self.runtime, self.held, pool, members, poller, settler)
 
     def work(self):
         """Run everything that was announced, and return the effects in the order of their starts."""
