@@ -7,12 +7,16 @@ SLICE_TIME if it has a backlog. It releases what has not started after SLICE_TIM
 
 from __future__ import annotations
 
+import math
 import time
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.flow import broker_queue
 from outbox_core.worker.loop import POLL_S, Rate
 
 if TYPE_CHECKING:
+    from collections.abc import Container
+
     from outbox_core.common.limits import Limits
     from outbox_core.effects.held import HeldJobs
     from outbox_core.worker.feeder import PoolFeeder
@@ -27,7 +31,7 @@ _WEIGHT = 0.2
 class Capacity:
     """`job_s` is the average duration of recent jobs. There is a `backlog` if the last claim left due effects.
 
-    While `others_are_free`, the worker claims nothing that would wait behind its ordinary tasks.
+    While other workers are free, the worker claims nothing that would wait behind its ordinary tasks.
     """
 
     def __init__(self, limits: Limits, held: HeldJobs, pool: PoolFeeder) -> None:
@@ -39,7 +43,7 @@ class Capacity:
         self._full = False
         self.job_s = POLL_S
         self.backlog = False
-        self.others_are_free = False
+        self._others_are_free = False
 
     def note_finished(self, seconds: float) -> None:
         """Note that a job has left its process after this long."""
@@ -54,8 +58,22 @@ class Capacity:
         self.job_s *= (claimed - skipped) / claimed
         self._finished.note(skipped)
 
+    def note_others(self, free_queues: Container[str], *, needed: bool) -> None:
+        """Note the queues that have another free worker, and whether due effects need this one nevertheless.
+
+        If none do, the jobs of those queues that wait behind ordinary tasks are released.
+        """
+        self._others_are_free = not needed
+        if needed or self._pool.spare():
+            return
+        held = self._held
+        jobs = [job for job in held.unfinished_since(math.inf) if broker_queue(job.effect.queue) in free_queues]
+        released = [job for job in jobs if held.give_up_if_waiting(job)]
+        if released:
+            self._pool.note_released()
+
     def _processes(self) -> int:
-        return self._pool.spare() if self.others_are_free else self._pool.share()
+        return self._pool.spare() if self._others_are_free else self._pool.share()
 
     def free(self) -> int:
         """Return how many more jobs could start now."""

@@ -127,8 +127,11 @@ class QueueListener:
 
     def note_polled(self, polled: Polled) -> None:
         """Decide whether work can be left to other workers. It cannot if they do not take it."""
+        free_queues = set(filter(self._has_free_listener, self._queues()))
         overdue = any(one.delay_s < -POLL_S and not limited_bot(one.queue) for one in polled.waiting)
-        self._claimer.capacity.others_are_free = not overdue and all(map(self._has_free_listener, self._queues()))
+        unserved = any(broker_queue(one.queue) not in free_queues for one in polled.waiting)
+        needed = overdue or unserved or polled.cut_at is not None or not free_queues
+        self._claimer.capacity.note_others(free_queues, needed=needed)
 
     def _is_own(self, waiting: Waiting) -> bool:
         """Effects that come due are divided by their time, which the poll reads from the index."""

@@ -78,6 +78,7 @@ def test_the_share_of_a_killed_worker_waits_for_one_poll(deploy):
         assert waited_s(row) < 1.5
 
 
+@pytest.mark.alone
 def test_a_worker_that_is_full_of_ordinary_tasks_leaves_durable_ones_to_a_free_worker(deploy):
     shop = deploy()
     start(shop, 2, processes=2)
@@ -88,7 +89,8 @@ def test_a_worker_that_is_full_of_ordinary_tasks_leaves_durable_ones_to_a_free_w
     (free,) = [one.worker_id for one in shop.app.outbox.workers() if not one.full]
     for _ in range(10):
         (row,) = claimed(shop, [shop.add.delay(1, 1)])
-        assert (row["claimed_by"], row["claims"]) == (free, 1)
+        assert row["claimed_by"] == free
+        assert waited_s(row) < 3  # The full worker may not have learned yet that the other is free.
 
 
 @pytest.mark.promise("E30", "E42", "O08", "O09")

@@ -5,7 +5,7 @@ MongoDB runs them as they are, and the in-memory store evaluates them with `memo
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
@@ -15,6 +15,7 @@ from outbox_core.effects.states import (
     RECLAIM,
     RENEW,
     REPLAY,
+    RETRY,
     UNBLOCK,
     Attempts,
     Edge,
@@ -216,6 +217,9 @@ def _not_before(edge: Edge, values: TransitionValues) -> Any:  # noqa: ANN401, P
         case NotBefore.DUE_AT:
             # An effect claimed by an older version may lack due_at. It then waits for its lease to expire.
             return {"$ifNull": ["$due_at", "$not_before"]}
+        case NotBefore.DELAY if edge is RETRY and values.duration < timedelta(0):
+            # A crash keeps the effect's place in its queue, however long this write takes to arrive.
+            return {"$cond": ["$revoked", NOW, {"$ifNull": ["$due_at", deadline]}]}
         case NotBefore.DELAY:
             return {"$cond": ["$revoked", NOW, deadline]}
         case NotBefore.WAIT:
