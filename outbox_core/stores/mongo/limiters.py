@@ -50,7 +50,7 @@ class MongoLimiters:
             return list(self._effects.find(query, ROW_FIELDS).hint(BY_ID).batch_size(len(ids) + 1)) if ids else []
 
     def survey(self, key: str, queue: str, tenant_id: str | None) -> Survey:
-        own = {"tenant_id": tenant_id} if tenant_id else {}
+        own = {"tenant_id": tenant_id or {"$gt": ""}}
         fields = dict.fromkeys(ROW_FIELDS, 1)
         join = {"from": self._effects.name, "localField": "permits.effect_id", "foreignField": "_id", "as": "permitted"}
         read_limiter = [
