@@ -50,7 +50,7 @@ def pause_work(store: Store, runtime: Runtime, scope: Scope, request: OperatorRe
     changed = _with_retries(runtime, runtime.limits.gap_grace, lambda: _set_paused(store, scope, request, paused=True))
     if changed:
         _log.warning("%s is paused by %s: %s", scope, request.by, request.why)
-    if changed and scope.kind is not PauseKind.CONSUMER and _may_have_workers(store):
+    if scope.kind is not PauseKind.CONSUMER and _may_have_workers(store):
         runtime.clock.sleep(PAUSE_COPY_AGE.total_seconds())
     return changed
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
+from zlib import crc32
 
 from outbox_core.effects.flow import broker_queue, limited_bot
-from outbox_core.effects.order import in_ms
 from outbox_core.stores.mongo.announcing import Watched
 from outbox_core.worker.beat import TICKS_SUFFIX
 from outbox_core.worker.loop import POLL_S, Spacing
@@ -134,9 +134,9 @@ class QueueListener:
         self._claimer.capacity.note_others(free_queues, needed=needed)
 
     def _is_own(self, waiting: Waiting) -> bool:
-        """Effects that come due are divided by their time, which the poll reads from the index."""
+        """Effects that come due are divided by their tenant and time, which the poll reads from the index."""
         share = self._members.share(queue_topic(broker_queue(waiting.queue)))
-        return share is not None and share.covers(in_ms(waiting.not_before))
+        return share is not None and share.covers(crc32(f"{waiting.tenant_id}{waiting.not_before}".encode()))
 
     def _has_free_listener(self, queue: str) -> bool:
         return not all(member.full for member in self._members.others(queue_topic(queue)))

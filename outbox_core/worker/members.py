@@ -9,6 +9,7 @@ All of this is only a hint. A worker that has died or is not known yet causes a 
 
 from __future__ import annotations
 
+import threading
 from itertools import cycle
 from typing import TYPE_CHECKING
 
@@ -40,6 +41,7 @@ class Members:
         self._sources: list[Callable[[], Iterable[str]]] = []
         self._own = Member(worker_id, frozenset(), full=False)
         self._by_topic: dict[str, Sequence[Member]] = {}
+        self._lock = threading.Lock()
         self.on_change: list[Callable[[], object]] = []
 
     @property
@@ -60,13 +62,15 @@ class Members:
         """Take the result of a poll."""
         others = [member for member in members if member.worker_id != self._worker_id]
         topics = frozenset(topic for source in self._sources for topic in source())
-        self._change(Member(self._worker_id, topics, self._own.full), others)
+        with self._lock:
+            self._change(Member(self._worker_id, topics, self._own.full), others)
 
     def set_full(self, *, full: bool) -> None:
         """Note whether this worker is full. One that is alone has nobody to tell."""
         full = full and not self.is_alone
         if full != self._own.full:
-            self._change(Member(self._worker_id, self._own.topics, full), self._others)
+            with self._lock:
+                self._change(Member(self._worker_id, self._own.topics, full), self._others)
 
     def _change(self, own: Member, others: Sequence[Member]) -> None:
         if own == self._own and set(others) == set(self._others):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from collections import deque
@@ -35,6 +34,9 @@ if TYPE_CHECKING:
 
 _OVERDUE_SHARE = 0.4
 """A tick is overdue this fraction of its interval after it is due. Until then it is left to beat."""
+
+_FALLBACK_INTERVALS = 10
+"""Polls show when a tick with a stored name is overdue. In case they fail, it is also tried after this many."""
 
 _MAX_CHECK_S = 60.0
 
@@ -256,8 +258,8 @@ class Ticker:
         received, tick.received = tick.received, False
         if not received and now < tick.check_at:
             return False
-        # Polls show when a tick with a stored name is overdue.
-        tick.check_at = math.inf if tick.stored_name else now + min(tick.interval.total_seconds(), _MAX_CHECK_S)
+        intervals = _FALLBACK_INTERVALS if tick.stored_name else 1
+        tick.check_at = now + min(intervals * tick.interval.total_seconds(), _MAX_CHECK_S)
         return True
 
 

@@ -148,7 +148,8 @@ class Polling:
                 sample = list(self._effects.aggregate(pipeline, hint="due"))
             waiting = _waiting(sample)
             rest += waiting
-            queue = _cut_at(sample)
+            following = _cut_at(sample)
+            queue = following if following and following > queue else None  # A damaged name does not sort later.
         return rest
 
     def _due_tenants(self, queue: str, now: datetime) -> list[Waiting]:
@@ -227,7 +228,7 @@ def _waiting(sample: Sequence[Mapping[str, Any]]) -> list[Waiting]:
     return [
         Waiting(stored_text(one, "queue"), one["tenant_id"], one["not_before"], _delay_s(one))
         for one in sample
-        if is_id(one.get("tenant_id"))
+        if is_id(one.get("tenant_id")) and isinstance(one.get("not_before"), datetime)  # The sweep finds the others.
     ]
 
 

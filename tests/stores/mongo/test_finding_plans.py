@@ -100,6 +100,14 @@ def test_delayed_effects_of_many_tenants_and_queues_are_polled_and_swept_without
     assert cheaply(mongo_harness, mongo_harness.store.maintenance.due_tenants) == []
 
 
+def test_a_damaged_due_time_does_not_stop_a_poll(mongo_harness):
+    insert(mongo_harness, "intact", "", "pending", -HOUR, count=1)
+    damaged = {"tenant_id": "damaged", "state": "pending", "not_before": [mongo_harness.now() - HOUR]}
+    mongo_harness.database["trigger_effects"].insert_one(damaged)
+    polled = WorkFinder(mongo_harness.database, timedelta(seconds=10)).polling.poll([""], HORIZON, HORIZON)
+    assert [one.tenant_id for one in polled.waiting] == ["intact"]
+
+
 def test_queues_are_listed_without_reading_their_effects(mongo_harness, finder):
     assert sorted(cheaply(mongo_harness, finder.queues)) == ["mail", "video"]
 
