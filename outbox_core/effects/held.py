@@ -94,6 +94,11 @@ class HeldJobs:
         """Return whether the job is still held and has not started."""
         return job in self._waiting
 
+    def waiting(self) -> list[Job]:
+        """Return the jobs that have not started."""
+        with self._lock:
+            return list(self._waiting)
+
     def running(self) -> list[Job]:
         """Return the running jobs."""
         with self._lock:

@@ -79,8 +79,11 @@ class EffectWriter(Protocol):
         transaction, and raise ContentionError if another one uses their key or a worker claims their task.
         """
 
-    def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
-        """Mark unfinished tasks as revoked. Waiting ones become due, so that a worker drops them."""
+    def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
+        """Mark unfinished tasks as revoked. Waiting ones become due, so that a worker drops them.
+
+        With `terminate`, the workers of claimed tasks end their runs.
+        """
 
     def claim_due(
         self,

@@ -33,7 +33,7 @@ from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.chords import CHORDS, chord_key, decode_chord
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_created
 from outbox_core.stores.codec.leases import ENDS, decode_ends
-from outbox_core.stores.codec.transitions import DUE, FIRST_DATE, LAST_DATE, MALFORMED, NOW, terminate_update
+from outbox_core.stores.codec.transitions import DUE, FIRST_DATE, LAST_DATE, MALFORMED, NOW, revoke_update
 from outbox_core.stores.codec.workers import WORKERS
 from outbox_core.stores.steps import StepWrites
 from outbox_core.stores.unique import UniqueWrites
@@ -297,7 +297,7 @@ class BaseEffectStore(StepWrites, UniqueWrites):
         change = AuditedChange(states.TERMINATE, AUDIT_TERMINATED, request, only=only)
         changed = bool(self._audited(transaction, [effect_id], change))
         for task in self._read(query, ["queue"], transaction) if changed else ():
-            self._update(query, terminate_update(stored_text(task, "queue")), transaction)
+            self._update(query, revoke_update(stored_text(task, "queue"), terminate=True), transaction)
         return changed
 
     def _dead_filter(self, filters: DeadFilter) -> dict[str, Any] | None:

@@ -90,8 +90,11 @@ class TaskMethods(OutboxBase):
             return None
         return enqueue_tasks(self.store, self.runtime, tasks, within)
 
-    def revoke(self, *task_ids: Id, tenant: Id | None = None) -> Sequence[Revoked]:
-        """Revoke unfinished tasks of one tenant, or of any, and return them. A claimed task may still run once."""
+    def revoke(self, *task_ids: Id, tenant: Id | None = None, terminate: bool = False) -> Sequence[Revoked]:
+        """Revoke unfinished tasks of one tenant, or of any, and return them.
+
+        A claimed task may still run once. With `terminate`, its worker ends the run within about two seconds.
+        """
         valid = [task_id for task_id in map(as_id, task_ids) if is_event_id(task_id)]
         if not valid or not self._has_store:
             return []
@@ -101,10 +104,10 @@ class TaskMethods(OutboxBase):
         tenants = self.store.maintenance.unfinished_tenants() if tenant is None else [as_id(tenant)]
         size = max(1, _KEYS_PER_REVOKE // len(valid))
         groups = (self.store.group(tenants[start : start + size]) for start in range(0, len(tenants), size))
-        revoked = [task for group in groups for task in group.effects.revoke(valid)]
+        revoked = [task for group in groups for task in group.effects.revoke(valid, terminate=terminate)]
         others = list(set(valid).difference(task.task_id for task in revoked))
         for merged in set(merged_into(self.store.results, others, None if tenant is None else scope).values()):
-            revoked += self.tenant(merged.tenant_id).effects.revoke([merged.task_id])
+            revoked += self.tenant(merged.tenant_id).effects.revoke([merged.task_id], terminate=terminate)
         for task in revoked:
             hint_queue(self.runtime, task.tenant_id, task.queue)
         return revoked

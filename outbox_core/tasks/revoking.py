@@ -18,11 +18,15 @@ class DurableControl(Control):
     """The `app.control` of an app with an outbox."""
 
     def revoke(self, task_id: Any, destination: Any = None, terminate: bool = False, *args: Any, **kwargs: Any) -> Any:  # noqa: FBT001, FBT002 - Celery's signature
-        """Mark durable tasks as revoked, and tell the workers. Only other tasks and terminating need the broker."""
+        """Mark durable tasks as revoked, and tell the workers. Only other tasks and terminating need the broker.
+
+        A termination is stored too, because a worker that is shutting down or reconnecting misses the broadcast.
+        """
+        ends_run = terminate and not destination and _ends_a_run(args[0] if args else kwargs.get("signal"))
         task_ids = list(maybe_list(task_id) or ())
         revoked: list[Revoked] = []
         try:
-            revoked += self.app.outbox.revoke(*task_ids)
+            revoked += self.app.outbox.revoke(*task_ids, terminate=ends_run)
         finally:
             if merged := {task.task_id for task in revoked} - set(map(str, task_ids)):
                 task_id = [*task_ids, *merged]  # Workers know a merged call by the id of its task.
@@ -32,6 +36,11 @@ class DurableControl(Control):
         if revoked and not broadcast:
             announce_revoked(self.app, [task.task_id for task in revoked], destination)
         return replies
+
+
+def _ends_a_run(signal: object) -> bool:
+    """Any other signal, such as that of the soft time limit, may be handled by the task."""
+    return signal is None or str(signal).upper().removeprefix("SIG") in {"TERM", "15", "KILL", "9"}
 
 
 def extend_control(app: Any) -> None:

@@ -7,7 +7,6 @@ SLICE_TIME if it has a backlog. It releases what has not started after SLICE_TIM
 
 from __future__ import annotations
 
-import math
 import time
 from typing import TYPE_CHECKING
 
@@ -67,7 +66,7 @@ class Capacity:
         if needed or self._pool.spare():
             return
         held = self._held
-        jobs = [job for job in held.unfinished_since(math.inf) if broker_queue(job.effect.queue) in free_queues]
+        jobs = [job for job in held.waiting() if broker_queue(job.effect.queue) in free_queues]
         released = [job for job in jobs if held.give_up_if_waiting(job)]
         if released:
             self._pool.note_released()

@@ -298,6 +298,8 @@ class PoolFeeder:
             self._wake()
             return
         self._feed()
+        if self._prefork is not None:
+            self._prefork.write_queued()
 
     def _feed(self) -> None:
         if self._check_unwanted:

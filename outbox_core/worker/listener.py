@@ -130,7 +130,8 @@ class QueueListener:
         free_queues = set(filter(self._has_free_listener, self._queues()))
         overdue = any(one.delay_s < -POLL_S and not limited_bot(one.queue) for one in polled.waiting)
         unserved = any(broker_queue(one.queue) not in free_queues for one in polled.waiting)
-        needed = overdue or unserved or polled.cut_at is not None or not free_queues
+        backlog = polled.cut_at is not None and bool(polled.waiting)
+        needed = overdue or unserved or backlog or not free_queues
         self._claimer.capacity.note_others(free_queues, needed=needed)
 
     def _is_own(self, waiting: Waiting) -> bool:

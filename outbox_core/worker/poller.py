@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.pauses import PAUSE_COPY_AGE, holds_tenant
+from outbox_core.effects.pauses import PAUSE_COPY_AGE, PauseKind, holds_tenant
 from outbox_core.stores.codec.pauses import scopes_for_tenant
 from outbox_core.worker.loop import POLL_S, Loop
 
@@ -122,12 +123,18 @@ class Poller:
         if any(member.worker_id == self._runtime.worker for member in polled.members):
             self._pauses_until = sent_at + PAUSE_COPY_AGE.total_seconds()
         self._members.update(polled.members)
-        self.on_waiting(polled.waiting, thorough)
+        unpaused = replace(polled, waiting=self._unpaused(polled.waiting))
+        self.on_waiting(unpaused.waiting, thorough)
         for callback in self.on_polled:
-            callback(polled)
+            callback(unpaused)
         started = time.monotonic()
         if polled.cut_at is not None and started >= self._search_at:
-            self.on_waiting(self._polling.poll_rest(polled, queues, HORIZON), thorough)
+            self.on_waiting(self._unpaused(self._polling.poll_rest(polled, queues, HORIZON)), thorough)
             used_s = time.monotonic() - started
             # A search that waited for an election or a new connection says nothing about the next one.
             self._search_at = started + min(_BACKLOG_COST * used_s, self._runtime.limits.sweep_tick.total_seconds())
+
+    def _unpaused(self, waiting: Sequence[Waiting]) -> Sequence[Waiting]:
+        """Leave out the effects of paused tenants, which stay due but cannot be claimed."""
+        paused = {scope.tenant_id for scope in self._pauses if scope.kind is PauseKind.TENANT}
+        return [one for one in waiting if one.tenant_id not in paused]

@@ -108,6 +108,13 @@ class PreforkPool:
         """Return whether a job waits for a process. It does so again if its process exited before accepting it."""
         return result in self._pool.outbound_buffer
 
+    def write_queued(self) -> None:
+        """Write the waiting jobs to free processes now. The event loop would first poll the pipe of every process."""
+        pool = self._pool
+        if pool.outbound_buffer and self._hub.consolidate_callback is not None:
+            free = sorted(pool._all_inqueues - pool._busy_workers - pool._active_writes)
+            self._hub.consolidate_callback(free[: len(pool.outbound_buffer)])
+
     def unqueue(self, result: Any) -> None:
         """Remove a job that waits for a process, and free its slot."""
         self._pool.outbound_buffer.remove(result)

@@ -24,6 +24,7 @@ from outbox_core.events.subscribing import add_subscription
 from outbox_core.events.subscriptions import Match, Subscription
 from outbox_core.outbox import Outbox
 from tests.acceptance.nursery import nursery
+from tests.acceptance.shifted_clock import set_shift
 from tests.waiting import patiently, wait_until
 
 if TYPE_CHECKING:
@@ -77,11 +78,17 @@ class Stack:
         """Start a beat, and return when it ticks."""
         return self._start("beat", [], "beat: Starting", variables)
 
-    def celery(self, *words: str, name: str, **variables: str) -> Process:
-        """Start a celery command, and return at once."""
+    def celery(self, *words: str, name: str, shift_s: float = 0, **variables: str) -> Process:
+        """Start a celery command, and return at once. Its clock is `shift_s` seconds ahead."""
         module, *first = self.program
         words = (*first, "-A", self.app, *words)
-        if self.fresh or module != "celery":
+        is_forked = module == "celery" and not self.fresh
+        if shift_s:
+            clock = self.folder / f"clock-{uuid.uuid4().hex}"
+            set_shift(clock, shift_s)
+            words = (str(clock), module, *words)
+            module = "tests.acceptance.shifted_clock"
+        if not is_forked:
             return self.python(module, *words, name=name, **variables)
         log, environment = self._log_of(name), {**os.environ, **variables}
         born = nursery().start(module, words, env=environment, cwd=ROOT, log=log)

@@ -39,7 +39,7 @@ def slow(run: Run, seconds: float) -> None:
     note("end", run)
 
 
-@bot("timed", time_limit=TIMED_LIMIT)
+@bot("timed", time_limit=TIMED_LIMIT, priority=9)
 def timed(run: Run) -> None:
     """Runs for the milliseconds at the end of its event's id. A repeat ends at once, so that it holds no process."""
     note("start", run)

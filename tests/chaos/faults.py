@@ -12,7 +12,6 @@ import redis
 
 from tests.acceptance.stack import children, refusing_port
 from tests.chaos.plan import MOST_SHIFT_S
-from tests.chaos.world import shifted
 from tests.cluster import failpoints
 from tests.cluster.proxy import Side
 from tests.waiting import wait_until
@@ -162,7 +161,7 @@ def shift_clock(world: World, fault: Fault) -> str:
     seconds = (2 * fault.draw - 1) * MOST_SHIFT_S
     with seat.lock:
         world.vacate(seat)
-        seat.variables = shifted(seconds)
+        seat.shift_s = seconds
         world.take(seat)
         time.sleep(fault.lasts.total_seconds())
     return f"{fault.lane} by {seconds:+.0f} s"

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from itertools import count, cycle
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import psutil
@@ -30,6 +29,7 @@ from tests.chaos.plan import BEAT_LANES, VISITOR, WATCHER
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from pathlib import Path
 
     from outbox_core.dev import EmbeddedRedis, Process
     from tests.chaos.load import Producer
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 Line = tuple[str, str, int, int, float]
 """A line of a journal of calls: the phase, the effect or the consumer's event, the attempt, the process, and when."""
 
-CLOCKS = Path(__file__).parent / "clock"
 PRODUCER = "producer"
 POOL = 2
 _LOOK_S = 0.1
@@ -58,10 +57,12 @@ class Seat:
     """A place in the deployment that is to be taken again whenever its process has ended."""
 
     name: str
-    start: Callable[[dict[str, str]], Process]
+    start: Callable[[float], Process]
+    """Takes `shift_s`."""
     ready: str
     """What its log says once it works."""
-    variables: dict[str, str] = field(default_factory=dict)
+    shift_s: float = 0.0
+    """How far the clock of its next process is ahead."""
     process: Process | None = None
     lock: threading.RLock = field(default_factory=threading.RLock)
     """Held while it is struck: an end meanwhile is ours."""
@@ -194,7 +195,7 @@ class World:
         """Start a process for a seat, and wait until it works; one that ends before is noted, and tried again."""
         with seat.lock:
             for _ in range(_STARTS):
-                process = seat.process = seat.start(seat.variables)
+                process = seat.process = seat.start(seat.shift_s)
                 self.logs.append(process.log)
                 self._await_ready(process, seat.ready)
                 if process.poll() is None:
@@ -352,24 +353,24 @@ class World:
         """Ask the broker, without waiting long."""
         return redis.Redis(port=self.broker.port, socket_timeout=2, socket_connect_timeout=2)
 
-    def _worker(self, route: Route, variables: dict[str, str]) -> Process:
+    def _worker(self, route: Route, shift_s: float) -> Process:
         options = ["--concurrency", str(POOL), "--without-gossip", "--without-mingle", "-n", f"w{len(self.logs)}@chaos"]
-        options += ["--include", "tests.chaos.detour"]
+        options += ["--loglevel=INFO", "--include", "tests.chaos.detour"]
         if self.stack.app != "tasks":
             options += ["--queues", "celery,paced"]
-        return self.stack.celery("worker", "--loglevel=INFO", *options, name="worker", **variables, **route.variables)
+        return self.stack.celery("worker", *options, name="worker", shift_s=shift_s, **route.variables)
 
-    def _beat(self, variables: dict[str, str]) -> Process:
+    def _beat(self, shift_s: float) -> Process:
         schedule = str(self.stack.folder / f"schedule-{uuid.uuid4().hex}")
-        return self.stack.celery("beat", "--loglevel=INFO", "--schedule", schedule, name="beat", **variables)
+        return self.stack.celery("beat", "--loglevel=INFO", "--schedule", schedule, name="beat", shift_s=shift_s)
 
-    def _produce(self, variables: dict[str, str]) -> Process:
+    def _produce(self, _shift_s: float) -> Process:
         self._producers += 1
         words = [f"proc{self._producers}", *self._producer]
-        return self.stack.python("tests.chaos.producer", *words, name=PRODUCER, **variables)
+        return self.stack.python("tests.chaos.producer", *words, name=PRODUCER)
 
-    def _observe(self, variables: dict[str, str]) -> Process:
-        return self.stack.python("tests.chaos.watcher", name=WATCHER, **variables)
+    def _observe(self, _shift_s: float) -> Process:
+        return self.stack.python("tests.chaos.watcher", name=WATCHER)
 
     def _keep_watch(self) -> None:
         while not self._stop.wait(_LOOK_S):
@@ -410,12 +411,6 @@ def _is_running(pid: int) -> bool:
         return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
         return False
-
-
-def shifted(seconds: float) -> dict[str, str]:
-    """Return the variables of a process whose clock is so many seconds ahead."""
-    path = os.pathsep.join([str(CLOCKS), *filter(None, [os.environ.get("PYTHONPATH")])])
-    return {"CHAOS_CLOCK_SHIFT_S": f"{seconds:.3f}", "PYTHONPATH": path} if seconds else {}
 
 
 def now() -> float:

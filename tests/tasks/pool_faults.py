@@ -25,7 +25,7 @@ def add_to(shop):
 
 
 def register(app):
-    for function in (deadlock, clean_up, miss_signal, catch_once, fail_with):
+    for function in (deadlock, clean_up, miss_signal, catch_once, fail_with, stop_child):
         app.task(function, name=function.__name__, shared=False, bind=True)
 
 
@@ -63,6 +63,25 @@ def catch_once(self):
         note(self, os.getpid())
         time.sleep(600)
     time.sleep(600)
+
+
+def stop_child(_self):
+    """Fork a process, and return whether SIGTERM ends it."""
+    reader, writer = os.pipe()
+    pid = os.fork()
+    if pid == 0:
+        try:
+            os.write(writer, b"started")
+            for _ in range(100):
+                time.sleep(0.1)
+            os.write(writer, b"ignored")
+        finally:
+            os._exit(0)
+    os.close(writer)
+    os.read(reader, 7)
+    os.kill(pid, signal.SIGTERM)
+    os.waitpid(pid, 0)
+    return os.read(reader, 7).decode() or "ended"
 
 
 def fail_with(self, size):

@@ -98,6 +98,24 @@ def test_terminate_ends_every_run_and_lets_it_clean_up(shop, how, variables):
     assert shop.add.delay(1, 2).get(30) == 3
 
 
+def test_revoke_terminates_a_run_that_delays_a_warm_shutdown(shop):
+    first = shop.worker("-nfirst")
+    result = shop.clean_up.delay()
+    started(shop, result)
+    shop.worker("-nsecond")
+    os.kill(first.pid, signal.SIGTERM)
+    wait_until(lambda: shop.database["tenant_slots"].find_one({"stopped_workers.0": {"$exists": True}}))
+    result.revoke(terminate=True)
+    wait_until(lambda: first.poll() == 0)
+    assert shop.row(result)["outcome"] == "revoked"
+    assert "cleaned up" in shop.notes(result)
+
+
+def test_a_process_that_a_task_forks_obeys_sigterm(shop):
+    shop.worker()
+    assert shop.stop_child.delay().get(30) == "ended"
+
+
 def test_another_signal_is_sent_once_and_kills_nothing(shop):
     workers = [shop.worker(f"-n{name}") for name in ("first", "second")]
     result = shop.sleep.delay(8, "all")

@@ -223,6 +223,18 @@ def test_a_pause_holds_when_it_returns_and_a_resume_applies_at_once(mongo_harnes
 
 
 @pytest.mark.promise("O09")
+def test_the_tasks_of_a_paused_tenant_cost_an_idle_worker_no_claim(mongo_harness):
+    tenant = Scope(PauseKind.TENANT, "acme")
+    pause_work(mongo_harness.store, mongo_harness.runtime({}), tenant, request("pause"))
+    mongo_harness.store.tenant("acme").effects.enqueue([call(f"t{number}") for number in range(150)])
+    worker = Worker(mongo_harness, 2)
+    assert not worker.claimer.due
+    resume_work(mongo_harness.store, worker.runtime, tenant, request("resume"))
+    worker.parts.poller.poll_now()
+    worker.poll()
+    assert len(worker.claimed()) == 2
+
+
 def test_a_worker_that_is_not_listed_keeps_no_copy_of_the_pauses(mongo_harness):
     worker = Worker(mongo_harness, 2)
     mongo_harness.database["workers"].delete_many({})

@@ -48,22 +48,21 @@ MALFORMED = {
     ]
 }
 
-_DUE_UNLESS_CLAIMED = {
-    "$cond": [{"$eq": ["$state", State.CLAIMED.value]}, "$not_before", {"$min": ["$not_before", NOW]}]
-}
+_IS_CLAIMED = {"$eq": ["$state", State.CLAIMED.value]}
+_DUE_UNLESS_CLAIMED = {"$cond": [_IS_CLAIMED, "$not_before", {"$min": ["$not_before", NOW]}]}
 _PENDING_IF_PAUSED = {"$cond": [{"$eq": ["$state", State.PAUSED.value]}, State.PENDING.value, "$state"]}
 
 
-def revoke_update(queue: str) -> list[dict[str, Any]]:
-    """Return the update that revokes a task of a stored queue. It then waits for neither its time nor its limits."""
+def revoke_update(queue: str, *, terminate: bool = False) -> list[dict[str, Any]]:
+    """Return the update that revokes a task of a stored queue. It then waits for neither its time nor its limits.
+
+    With `terminate`, it also names the claim whose run must end, if the task is claimed.
+    """
     unlimited = {"$literal": broker_queue(queue) or None}
     fields = {"revoked": True, "not_before": _DUE_UNLESS_CLAIMED, "state": _PENDING_IF_PAUSED, "queue": unlimited}
+    if terminate:
+        fields["terminated_claim"] = {"$cond": [_IS_CLAIMED, "$claim_id", "$terminated_claim"]}
     return [{"$set": fields}]
-
-
-def terminate_update(queue: str) -> list[dict[str, Any]]:
-    """Return the update that revokes a claimed task, and names the claim whose run must end."""
-    return [*revoke_update(queue), {"$set": {"terminated_claim": "$claim_id"}}]
 
 
 def reclaim_update(values: TransitionValues, spared_ids: Sequence[Any]) -> list[dict[str, Any]]:

@@ -135,14 +135,15 @@ class MemoryEffectStore(BaseEffectStore):
                 stored = self._own(CHORDS, key, opened) or {"_id": key, **own, **change.on_insert}
                 self._database.put(CHORDS, storable_document({**stored, **change.values}), opened)
 
-    def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
+    def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
         revoked = []
         with self._database.lock:
             for task_id in sorted(set(task_ids)):
                 task = self._own(EFFECTS, task_key(self._tenant, task_id))
                 if task is not None and task["state"] in UNFINISHED:
                     queue = broker_queue(stored_text(task, "queue"))
-                    self._database.put(EFFECTS, updated(task, revoke_update(queue), self._database.clock.now()))
+                    update = revoke_update(queue, terminate=terminate)
+                    self._database.put(EFFECTS, updated(task, update, self._database.clock.now()))
                     claimed = task["state"] == State.CLAIMED
                     revoked.append(Revoked(self._tenant, task_id, queue, claimed))
         return revoked

@@ -84,8 +84,9 @@ class MemoryGroup:
         merged = {call_id: task_id for one in stored for call_id, task_id in one.merged.items()}
         return Enqueued(stored[0].at, frozenset().union(*(one.duplicates for one in stored)), merged)
 
-    def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
-        return [task for store in self._stores.values() for task in store.effects.revoke(task_ids)]
+    def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
+        stores = self._stores.values()
+        return [task for store in stores for task in store.effects.revoke(task_ids, terminate=terminate)]
 
     def claim_due(self, limit: int, **options: Any) -> Claim:  # noqa: ANN401 - typed in EffectWriter
         """Claims from the first tenant with due effects."""

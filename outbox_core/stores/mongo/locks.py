@@ -1,12 +1,15 @@
-"""Finding the waiting tasks that the open transactions of unique calls have locked.
+"""Finding the effects that open transactions have locked, such as the waiting tasks that unique calls update.
 
 A write to such a task would wait, for a minute if the sender was killed. Other effects cost no command here.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any
+
+from pymongo import WriteConcern
 
 from outbox_core.effects.states import State
 from outbox_core.errors import ContentionError
@@ -14,12 +17,13 @@ from outbox_core.stores.effects import BY_ID, CLAIM_ORDER
 from outbox_core.stores.mongo.errors import translated
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping
 
     from pymongo.collection import Collection
 
     Effects = Collection[dict[str, Any]]
 
+_WAITING = [State.PENDING.value, State.BLOCKED.value]
 _MAX_LOCKED = 32
 """A search that has met this many locked tasks leaves out all unique ones."""
 
@@ -49,7 +53,8 @@ def locked_ids(effects: Effects, tenants: object, found: Iterable[Mapping[str, A
     groups = [ids] if ids else []
     while groups:
         group = groups.pop()
-        if _can_write(effects, tenants, group):
+        query = {"_id": {"$in": group}, "tenant_id": tenants, "state": {"$in": _WAITING}}
+        if can_update(effects, query, {"$set": {"probed": True}}):
             continue
         if len(group) == 1:
             yield group[0]
@@ -57,14 +62,16 @@ def locked_ids(effects: Effects, tenants: object, found: Iterable[Mapping[str, A
             groups += [group[len(group) // 2 :], group[: len(group) // 2]]
 
 
-def _can_write(effects: Effects, tenants: object, ids: Sequence[Any]) -> bool:
-    """Try a write in a transaction, where a conflict is reported at once. Ending the session aborts it."""
-    waiting = [State.PENDING.value, State.BLOCKED.value]
-    query = {"_id": {"$in": ids}, "tenant_id": tenants, "state": {"$in": waiting}}
-    try:
-        with translated(), effects.database.client.start_session() as session:
-            session.start_transaction()
-            effects.update_many(query, {"$set": {"probed": True}}, hint=BY_ID, session=session)
-    except ContentionError:
-        return False
-    return True
+def can_update(effects: Effects, query: Mapping[str, Any], update: object) -> bool:
+    """Try an update by id in a transaction, where a conflict is reported at once.
+
+    A second, invalid statement makes the server abort the transaction. If that needed another command, a worker that is
+    cut off in between would leave all these effects locked.
+    """
+    trial = {"q": query, "u": update, "multi": True, "hint": dict(BY_ID)}
+    statements = [trial, {**trial, "q": {**query, "$abort": True}}]
+    with suppress(ContentionError), translated(), effects.database.client.start_session() as session:
+        session.start_transaction(write_concern=WriteConcern(w=1))  # Ending it must not wait for a majority.
+        reply = effects.database.command("update", effects.name, updates=statements, session=session)
+        return [error["index"] for error in reply.get("writeErrors", ())] == [1]
+    return False

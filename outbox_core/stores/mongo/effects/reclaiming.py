@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import pymongo
-from pymongo import WriteConcern
 
 from outbox_core.common.limits import MAX_STOPPED_WORKERS
 from outbox_core.effects import states
 from outbox_core.effects.leases import Renewal
 from outbox_core.effects.outcomes import TransitionValues
-from outbox_core.errors import AccessDeniedError, ContentionError, TransientError
+from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.codec.transitions import edge_filter, edge_update, reclaim_update
 from outbox_core.stores.effects import BY_ID, ids_of
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.locks import can_update
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -96,26 +95,12 @@ class Reclaiming(EffectCollections):
             if not groups:
                 break
             group = groups.popleft()
-            if self._can_update(group, update):
+            query = {"_id": {"$in": group}, "tenant_id": self._tenants, "state": states.State.CLAIMED.value}
+            if can_update(self._effects, query, update):
                 writable += group
             elif len(group) > 1:
                 groups += [group[: len(group) // 2], group[len(group) // 2 :]]
         return writable
-
-    def _can_update(self, effect_ids: Sequence[Any], update: _Update) -> bool:
-        """Try the update in a transaction, where a conflict is reported at once.
-
-        A second, invalid statement makes the server abort the transaction. If that needed another command, a worker
-        that is cut off in between would leave all these effects locked.
-        """
-        query = {"_id": {"$in": effect_ids}, "tenant_id": self._tenants, "state": states.State.CLAIMED.value}
-        trial = {"q": query, "u": update, "multi": True, "hint": dict(BY_ID)}
-        statements = [trial, {**trial, "q": {**query, "$abort": True}}]
-        with suppress(ContentionError), translated(), self._database.client.start_session() as session:
-            session.start_transaction(write_concern=WriteConcern(w=1))  # Ending it must not wait for a majority.
-            reply = self._database.command("update", self._effects.name, updates=statements, session=session)
-            return [error["index"] for error in reply.get("writeErrors", ())] == [1]
-        return False
 
     def _stopped_workers(self) -> tuple[str, ...]:
         tenants = self._database.get_collection("tenant_slots", codec_options=TOLERANT)

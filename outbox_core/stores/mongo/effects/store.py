@@ -107,7 +107,7 @@ class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
                 effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)
         return {by_id[old["_id"]]["event_id"] for old in found}
 
-    def revoke(self, task_ids: Sequence[str]) -> Sequence[Revoked]:
+    def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
         keys = [task_key(tenant, task_id) for tenant in (self._tenant, *self._others) for task_id in task_ids]
         unfinished = [state.value for state in UNFINISHED]
         query: dict[str, Any] = {"_id": {"$in": keys}, "tenant_id": self._tenants, "state": {"$in": unfinished}}
@@ -122,7 +122,8 @@ class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
             revoked.append(Revoked(one["tenant_id"], split_key(one["_id"])[-1], queue, one["state"] == State.CLAIMED))
         with translated():
             for queue, ids in by_queue.items():
-                effects.update_many({**query, "_id": {"$in": ids}}, revoke_update(queue), hint=BY_ID)
+                update = revoke_update(queue, terminate=terminate)
+                effects.update_many({**query, "_id": {"$in": ids}}, update, hint=BY_ID)
         return revoked
 
     def check(self, effect: NewEffect) -> None:
