@@ -8,17 +8,20 @@ from typing import TYPE_CHECKING, TypeVar
 from outbox_core.common.ids import Id, as_id
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
     from outbox_core.tasks.sql_rows import SqlCalls
+    from outbox_core.tasks.waiting_rows import WaitingRows
 
 _T = TypeVar("_T")
 
 
 class OutboxBase(ABC):
     """Gives a feature the store and the runtime of this process, without importing any database driver."""
+
+    _waiting_rows: WaitingRows
 
     @property
     @abstractmethod
@@ -37,17 +40,20 @@ class OutboxBase(ABC):
 
     @property
     @abstractmethod
-    def _has_sql_calls(self) -> bool:
-        """Whether PostgreSQL is configured."""
-
-    @property
-    @abstractmethod
     def _sql_calls(self) -> SqlCalls:
         """The table for calls in a SQL transaction. Raises ConfigurationError if there is none."""
 
     @abstractmethod
     def _stored_in_sql(self, within: object, payloads: Callable[[], Iterable[str]]) -> bool:
         """Add rows to the table of calls and return True, unless a write in this transaction belongs in the store."""
+
+    @abstractmethod
+    def _rows_wait(self, texts: Sequence[str]) -> bool | None:
+        """Return whether a row with one of the texts waits for the relay, or None if PostgreSQL cannot be asked."""
+
+    @abstractmethod
+    def _stored_behind_rows(self, texts: Sequence[str], payloads: Callable[[], Iterable[str]]) -> bool:
+        """Add rows to the table of calls and return True, if a row with one of the texts waits for the relay."""
 
     @abstractmethod
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:

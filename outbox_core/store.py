@@ -175,10 +175,13 @@ class Maintenance(LifecycleMaintenance, Protocol):
     def unfinished_tenants(self) -> Sequence[str]:
         """Return tenants with a pending, claimed or paused effect."""
 
+    def estimated_now(self) -> datetime:
+        """Return the server time, up to one round trip early. It usually needs no command."""
+
     def remember_revoked(self, keys: Sequence[str]) -> None:
         """Store revocations for at least RUN_TTL; see `NewTask.revocation_keys`."""
 
-    def revoked(self, keys: Sequence[str]) -> frozenset[str]:
+    def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
         """Return the keys that `remember_revoked` has stored."""
 
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:

@@ -23,6 +23,7 @@ from outbox_core.settings import Settings, secrets_of
 from outbox_core.tasks import framework
 from outbox_core.tasks.sql_rows import is_sql_session
 from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
+from outbox_core.tasks.waiting_rows import WaitingRows
 from outbox_core.telemetry.context import Spans
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.retention import EventRetention
     from outbox_core.stores.postgres.store import PostgresStore
     from outbox_core.tasks.running import Tasks
-    from outbox_core.tasks.sql_rows import SqlCalls
+    from outbox_core.tasks.sql_rows import SqlCalls, TestCalls
     from outbox_core.telemetry.stored_meters import StoredMeters
 
 
@@ -87,11 +88,12 @@ class Wiring(OutboxBase):
             self._listeners = outlets or ProcessListeners(settings.limits.audit_bound)
         self.stores_directly = False
         """Whether calls outside a transaction never pass through PostgreSQL, as in a worker."""
-        self.test_calls: SqlCalls | None = None
+        self.test_calls: TestCalls | None = None
         self._hints = hints
         self._offers = offers
         require_callbacks(stopping=stopping, scope=scope)
         self._stopping = stopping
+        self._waiting_rows = WaitingRows()
         self._scope = scope
         self.tasks: Tasks = tasks or {}
         self._substitute: Wiring | None = None
@@ -198,10 +200,6 @@ class Wiring(OutboxBase):
         return self._process.store is not None
 
     @property
-    def _has_sql_calls(self) -> bool:
-        return self._process.postgres is not None
-
-    @property
     def _sql_calls(self) -> SqlCalls:
         return (self._substitute or self).test_calls or self.postgres.calls
 
@@ -222,6 +220,21 @@ class Wiring(OutboxBase):
         else:
             return False
         return True
+
+    def _rows_wait(self, texts: Sequence[str]) -> bool | None:
+        if (test_calls := (self._substitute or self).test_calls) is not None:
+            test_calls.collect()
+        if self._process.postgres is None:
+            return False
+        return self._waiting_rows.exist(self.postgres.calls, self.runtime, texts)
+
+    def _stored_behind_rows(self, texts: Sequence[str], payloads: Callable[[], Iterable[str]]) -> bool:
+        waits = self._rows_wait(texts)
+        if waits and self._waiting_rows.add(self.postgres.calls, self.runtime, list(payloads())):
+            return True
+        if waits is not False:
+            self._waiting_rows.warn(self.runtime, "a call or signal may overtake one that waits for the relay")
+        return False
 
     async def _in_thread(self, call: Callable[[object], _T], session: object) -> _T:
         from outbox_core.stores.mongo.sessions import in_thread

@@ -109,7 +109,7 @@ def _command(action: TaskAction, *own_options: Decorator) -> click.Command:
                     report = query.change(action, **options, as_of=counts.until, progress=progress, stopping=stopping)
         if task_ids:
             report = replace(report, taken=len(named) - report.settled - report.failed)
-            _explain_unchanged(action, named)
+            _explain_unchanged(action, named if report.taken else ())
         _print_report(action, report, dry_run=dry_run, as_json=as_json)
         ctx.exit(Exit.REFUSED if report.failed or not report.ended or (task_ids and report.taken) else Exit.OK)
 

@@ -11,7 +11,7 @@ from django.apps import AppConfig
 from django.core import checks
 from django.core.signals import setting_changed
 from django.db.backends.signals import connection_created
-from django.db.models.signals import post_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 
 from outbox_core.django.conf import database_alias, is_testing
 from outbox_core.django.transactions import Django, detached
@@ -41,6 +41,7 @@ class OutboxConfig(AppConfig):
         checks.register(check_outbox)
         setting_changed.connect(self._on_setting_changed)
         connection_created.connect(self._on_connection)
+        pre_migrate.connect(self._before_migrate, sender=self)
         post_migrate.connect(self._after_migrate, sender=self)
         if "outbox_core.django" in str(getattr(django_conf.settings, "TASKS", "")):
             signals.worker_init.connect(_register_tasks)
@@ -56,6 +57,12 @@ class OutboxConfig(AppConfig):
         if is_testing() and connection.alias == self._django.alias and name != self._test_database:
             self._test_database = name
             _reload_settings()
+
+    def _before_migrate(self, using: str, plan: Any = (), **_: Any) -> None:
+        """A project's data migration may call a task before this app's own migrations have run."""
+        goes_forwards = any(not backwards for _migration, backwards in plan or ())
+        if goes_forwards and using == self._django.alias and not _settings_error():
+            import_module("outbox_core.django.schema").apply_if_missing(using)
 
     def _after_migrate(self, using: str, **_: Any) -> None:
         if is_testing() and using == self._django.alias and not _settings_error():

@@ -47,6 +47,15 @@ def apply_all(alias: str) -> None:
         _apply(connections[alias], list(MIGRATIONS))
 
 
+def apply_if_missing(alias: str) -> None:
+    """Apply the migrations if the database has no table of calls."""
+    with connections[alias].cursor() as cursor:
+        cursor.execute("SELECT FROM pg_tables WHERE schemaname = %s AND tablename = 'calls'", [_database().schema])
+        is_missing = not cursor.rowcount
+    if is_missing:
+        apply_all(alias)
+
+
 def _database() -> Database:
     settings = load_settings()
     return Database("", settings.postgres_schema, settings.limits)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
-from contextvars import ContextVar
-from functools import wraps
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
@@ -12,13 +11,11 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from outbox_core.django.conf import database_alias, is_testing
 from outbox_core.effects.event_loop import in_event_loop
 from outbox_core.effects.running import assigned
+from outbox_core.tasks import framework
 from outbox_core.tasks.framework import Framework
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
-
-
-_detached: ContextVar[bool] = ContextVar("outbox_detached", default=False)
 
 
 def detached(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -26,7 +23,7 @@ def detached(function: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        with assigned(_detached, True):
+        with assigned(framework.detached, True):
             return function(*args, **kwargs)
 
     return call
@@ -54,11 +51,25 @@ class Django(Framework):
 
     def transaction(self) -> object:  # noqa: D102 - see Framework
         connection = connections[self.alias]
-        if self._in_own_block(connection) and not _detached.get():
+        if self._in_own_block(connection) and not framework.detached.get():
             return connection
         if self._collect is not None:
             self._collect()
         return None
+
+    def has_open_block(self) -> bool:  # noqa: D102 - see Framework
+        return any(map(self._in_own_block, connections.all(initialized_only=True)))
+
+    def transaction_check(self, session: object) -> Callable[[], bool] | None:  # noqa: D102 - see Framework
+        connection = connections[self.alias]
+        if not connection.in_atomic_block or id(session) != id(connection):
+            return None
+        return partial(self._is_open, connection.run_on_commit)
+
+    def _is_open(self, hooks: object) -> bool:
+        """Each transaction has a new list of hooks."""
+        connection = connections[self.alias]
+        return connection.run_on_commit is hooks and self._in_own_block(connection)
 
     def _in_own_block(self, connection: Any) -> bool:
         """The blocks that enclose a test never commit, so they do not count."""

@@ -39,12 +39,13 @@ class Member(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ChordStarted:
-    """A new chord. `body` is its encoded signature."""
+    """A new chord. `body` is its encoded signature, and `outer` are the other chords' members in that."""
 
     chord_id: str
     body: str
     shape: Shape
     place: Place | None = None
+    outer: tuple[Member, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,9 +75,27 @@ class ChordEnded:
     chord_id: str
     succeeded: bool
     keep: timedelta
+    round: str = ""
 
 
-ChordWrite: TypeAlias = ChordStarted | MemberAdded | Part | ChordEnded
+@dataclass(frozen=True, slots=True)
+class ChordReopened:
+    """The chord waits for these members again, and then ends once more. Its documents no longer expire."""
+
+    chord_id: str
+    round: str
+    task_ids: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ChordKept:
+    """The chord's results are still needed, for at least `keep`."""
+
+    chord_id: str
+    keep: timedelta
+
+
+ChordWrite: TypeAlias = ChordStarted | MemberAdded | Part | ChordEnded | ChordReopened | ChordKept
 
 
 class ChordState(StrEnum):
@@ -97,6 +116,16 @@ class Chord:
     parts: Mapping[str, Part]
 
 
+@dataclass(frozen=True, slots=True)
+class ChordHead:
+    """A stored chord without its members. `round` changes when it is reopened, and it has ever `failed` or not."""
+
+    round: str
+    succeeded: bool
+    failed: bool
+    outer: tuple[Member, ...]
+
+
 def task_ids(shape: Shape) -> Iterator[str]:
     """Yield the members of a shape in order."""
     for item in shape:
@@ -106,9 +135,9 @@ def task_ids(shape: Shape) -> Iterator[str]:
             yield from task_ids(item)
 
 
-def end_task_id(chord_id: str, state: ChordState) -> str:
-    """Return the id of a chord's `END` task. It allows one for success, and one for failure."""
-    return f"{sha256(chord_id.encode()).hexdigest()[:32]}:{state}"
+def end_task_id(chord_id: str, state: ChordState, round_id: str = "") -> str:
+    """Return the id of a chord's `END` task. In each round, it allows one for success, and one for failure."""
+    return f"{sha256((chord_id + round_id).encode()).hexdigest()[:32]}:{state}"
 
 
 def check_call(entropy: Entropy, tenant_id: str, queue: str, write: ChordWrite) -> NewTask:
@@ -131,9 +160,15 @@ def without_needless_checks(tasks: Sequence[NewTask]) -> list[NewTask]:
         write = task.chord_write
         if write is None:
             others.append(task)
-        elif isinstance(write, Part) or (isinstance(write, ChordStarted) and not any(task_ids(write.shape))):
+        elif _may_complete(write):
             checks[task.tenant_id, write.chord_id] = task
     return [*others, *checks.values()]
+
+
+def _may_complete(write: ChordWrite) -> bool:
+    if isinstance(write, ChordStarted):
+        return not any(task_ids(write.shape))
+    return isinstance(write, Part) or (isinstance(write, ChordReopened) and not write.task_ids)
 
 
 def failed_parts(entropy: Entropy, tenant_id: str, queue: str, members: Iterable[Member], reason: str) -> list[NewTask]:

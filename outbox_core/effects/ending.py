@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.chords import Part, failed_parts, stored_members
+from outbox_core.effects.chords import ChordStarted, Member, MemberAdded, Part, failed_parts, stored_members
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.outcomes import DropReason
@@ -22,25 +23,52 @@ if TYPE_CHECKING:
 
 REVOKE_CHILDREN = "outbox.revoke"
 STORE_REVOKED = "outbox.store_revoked"
+STORE_RESULT = "outbox.store_result"
+
+_REPORTING = frozenset({REVOKE_CHILDREN, STORE_REVOKED, STORE_RESULT})
+_WITHOUT_PART = frozenset({DropReason.REVOKED, DropReason.EXPIRED, DropReason.IGNORED})
+
+
+class WaitingCall(NamedTuple):
+    """A step that waits for a chord of tasks. Earlier releases did not store the chord's id."""
+
+    chord_id: str
+    children: Sequence[str]
 
 
 def calls_after_outcome(
     entropy: Entropy, effect: Effect, settled: Settlement, follow_ons: Sequence[NewTask]
 ) -> list[NewTask]:
-    """Return the calls for a claimed task that was revoked, expired or could not be run."""
+    """Return the calls for a claimed task that was revoked, expired, raised Ignore or could not be run."""
     call = effect.call
     if call is None or not (call.members or call.workflow):
         return []
-    if settled.edge.target is not State.FAILED and settled.outcome not in {DropReason.REVOKED, DropReason.EXPIRED}:
+    if settled.edge.target is not State.FAILED and settled.outcome not in _WITHOUT_PART:
         return []
     parts = [task.chord_write for task in follow_ons if isinstance(task.chord_write, Part)]
     reported = {(part.chord_id, part.task_id) for part in parts}
     members = [member for member in call.members if member not in reported]
     calls = failed_parts(entropy, effect.tenant_id, effect.queue, members, settled.outcome or settled.error)
     if call.workflow and settled.outcome == DropReason.REVOKED:
-        children = [task_id for step in call.workflow.steps.values() for task_id in step.children]
-        calls += _revoking(entropy, effect.tenant_id, effect.queue, children)
+        children = [
+            task_id for step in call.workflow.steps.values() if not step.has_result for task_id in step.children
+        ]
+        calls += revoking(entropy, effect.tenant_id, effect.queue, children)
     return calls
+
+
+def follow_ons_of_revoked(entropy: Entropy, effect: Effect, follow_ons: Sequence[NewTask]) -> list[NewTask]:
+    """Return what to store for a run that ended by itself after its task was revoked, so that nothing continues it."""
+    members = list(effect.call.members if effect.call else ())
+    calls = []
+    for task in follow_ons:
+        if isinstance(task.chord_write, Part) and task.chord_write.succeeded:
+            members.append(Member(task.chord_write.chord_id, task.chord_write.task_id))
+        elif not isinstance(task.chord_write, MemberAdded):
+            is_own = task.chord_write is not None or task.bot_id in _REPORTING
+            calls.append(task if is_own else replace(task, revoked=True, unique=None))
+    parts = failed_parts(entropy, effect.tenant_id, effect.queue, dict.fromkeys(members), DropReason.REVOKED.value)
+    return [*calls, *parts]
 
 
 def calls_after_operator(entropy: Entropy, effect: Mapping[str, Any], reason: str) -> list[NewTask]:
@@ -48,7 +76,7 @@ def calls_after_operator(entropy: Entropy, effect: Mapping[str, Any], reason: st
     tenant_id = effect["tenant_id"]
     queue = stored_text(effect, "queue")
     parts = failed_parts(entropy, tenant_id, queue, stored_members(effect.get("members")), reason)
-    return [*parts, *_revoking(entropy, tenant_id, queue, _stored_children(effect.get("steps")))]
+    return [*parts, *revoking(entropy, tenant_id, queue, dependent_tasks(effect))]
 
 
 def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequence[Sequence[str]]) -> NewTask:
@@ -57,14 +85,48 @@ def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequenc
     return NewTask(tenant_id=tenant_id, task_id=entropy.token(), bot_id=STORE_REVOKED, message=message, queue=queue)
 
 
-def _stored_children(steps: object) -> list[str]:
-    """Read the ids of the tasks that stored steps wait for, skipping damaged entries."""
-    entries = steps.values() if isinstance(steps, Mapping) else ()
-    lists = [entry.get("children") for entry in entries if isinstance(entry, Mapping)]
-    return [task_id for ids in lists if isinstance(ids, list) for task_id in ids if isinstance(task_id, str)]
+def replacing_ids(task_id: str, follow_ons: Sequence[NewTask]) -> tuple[str, ...]:
+    """Return the ids in the canvas that replaces a task, if a durable task of it will take over the id later."""
+    places = [
+        task.chord_write.place if isinstance(task.chord_write, ChordStarted) else task.place for task in follow_ons
+    ]
+    first = [task.task_id for task in follow_ons if task.chord_write is None]
+    later = [one for place in places if place for one in place.later if one not in place.ordinary and one[0] != "#"]
+    if task_id in first or task_id not in later:
+        return ()
+    return tuple(one for one in dict.fromkeys([*first, *later]) if one != task_id)
 
 
-def _revoking(entropy: Entropy, tenant_id: str, queue: str, children: Sequence[str]) -> list[NewTask]:
+def is_continued(effect: Mapping[str, Any]) -> bool:
+    """Return whether a stored task was replaced by a canvas that has not reached its last task."""
+    is_replaced = effect.get("state") == State.DONE and effect.get("outcome") == DropReason.REPLACED
+    return is_replaced and effect.get("done_at") is None
+
+
+def dependent_tasks(effect: Mapping[str, Any]) -> list[str]:
+    """Return the ids of the tasks that a stored task waits for, or that have replaced it."""
+    return [*(task_id for call in waiting_calls(effect) for task_id in call.children), *replacing_tasks(effect)]
+
+
+def replacing_tasks(effect: Mapping[str, Any]) -> list[str]:
+    """Return the ids in the canvas that has replaced a stored task."""
+    return _stored_ids(effect.get("replaced_by"))
+
+
+def waiting_calls(effect: Mapping[str, Any]) -> list[WaitingCall]:
+    """Read the calls that a stored task waits for, skipping damaged entries."""
+    steps = effect.get("steps")
+    entries = [entry for entry in steps.values() if isinstance(entry, Mapping)] if isinstance(steps, Mapping) else []
+    waiting = [entry for entry in entries if entry.get("children") and not entry.get("error")]
+    return [WaitingCall(stored_text(entry, "chord_id"), _stored_ids(entry["children"])) for entry in waiting]
+
+
+def _stored_ids(value: object) -> list[str]:
+    return [task_id for task_id in value if isinstance(task_id, str)] if isinstance(value, list) else []
+
+
+def revoking(entropy: Entropy, tenant_id: str, queue: str, children: Sequence[str]) -> list[NewTask]:
+    """Return the call that revokes the tasks that depend on one that has ended, if there are any."""
     if not children:
         return []
     message = plain_message(*children)

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
 time_limits: ContextVar[tuple[timedelta | None, SoftLimit | None]] = ContextVar("outbox_limits", default=(None, None))
 """The hard and soft limits that `run_coroutine` enforces."""
 
+current_body: ContextVar[object] = ContextVar("outbox_body", default=None)
+"""The thread or the asyncio task that runs the function of the current task or bot."""
+
 _THREAD = "outbox-asyncio"
 
 
@@ -54,6 +57,7 @@ async def _capture(coroutine: Coroutine[Any, Any, object], ended: Future[object]
     if not ended.set_running_or_notify_cancel():
         coroutine.close()
         return
+    current_body.set(asyncio.current_task())
     try:
         ended.set_result(await coroutine)
     except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.flow import RetryPolicy
     from outbox_core.effects.model import Effect, NewTask
     from outbox_core.effects.outcomes import Outcome
+    from outbox_core.effects.steps import FailedSteps
     from outbox_core.store import TenantStore
 
 Stores: TypeAlias = "Callable[[str], TenantStore]"
@@ -33,8 +34,7 @@ class Result:
 
     Without an `outcome`, nothing is written, because the claim was `lost` or a commit was unclear. The outcome and
     `follow_ons` are already stored if the run's transaction `committed`. `ran` is the handler's name and seconds,
-    and `ran_from` is when it started on the monotonic clock. `failed_steps` are the positions of the steps to remove
-    with the outcome.
+    and `ran_from` is when it started on the monotonic clock. `failed_steps` are removed with the outcome.
     """
 
     outcome: Outcome | None = None
@@ -43,7 +43,8 @@ class Result:
     lost: bool = False
     ran: tuple[str, float] | None = None
     ran_from: float = 0.0
-    failed_steps: tuple[int, ...] = ()
+    failed_steps: FailedSteps | None = None
+    has_steps: bool = False
 
 
 @dataclass(eq=False, kw_only=True)

@@ -60,10 +60,10 @@ TASK = "task"
 DEFAULT_TENANT = "default"
 
 FAIL_CANVAS = "outbox.fail_canvas"
-"""The task that is stored in place of a follow-on call whose id belongs to a dead letter."""
+"""The task that is stored in place of a follow-on call whose id is taken."""
 
 DISCARDED_CALL = "outbox_discarded"
-"""The field that `FAIL_CANVAS` adds to that call's message: its task id, its bot id and the dead letter's error."""
+"""The field that `FAIL_CANVAS` adds to that call's message: its task id, its bot id and why its canvas fails."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -154,6 +154,11 @@ def _is_unicode(text: str) -> bool:
     except UnicodeEncodeError:
         return False
     return True
+
+
+def id_taken(task_id: str) -> str:
+    """Return why a call was discarded in favour of a stored task."""
+    return f"the task id {task_id} was stored already"
 
 
 def expired_twice(document: Mapping[str, Any]) -> bool:
@@ -308,7 +313,8 @@ class Claim:
 class Unique:
     """How a call is merged into a stored task with the same `key`. A zero `debounce_max` sets no limit.
 
-    With `copies_result`, the caller reads a result backend that cannot follow a relayed call to that task.
+    With `copies_result`, the caller reads a result backend that cannot follow a relayed call to that task. `caller` is
+    the running task that made the call, which cannot be its run.
     """
 
     key: str
@@ -316,6 +322,7 @@ class Unique:
     debounce: timedelta | None = None
     debounce_max: timedelta = timedelta(0)
     copies_result: bool = False
+    caller: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -325,7 +332,8 @@ class NewTask:
     `queue` is "" for the default queue. Within a tenant and queue, a lower `rank` runs first. `due` is a time or a
     delay. `may_exist` is false if the id was generated for this call. A task that `follows` another may have been
     revoked before it is stored. It takes over the id of a task that called `replace`, as does one that `replaces`.
-    One that was `relayed` from a SQL transaction may also have been revoked.
+    One that was `relayed` from a SQL transaction may have been revoked since `called_at`. One that is `revoked` follows
+    a task that was.
 
     `members` are the chords' members that cannot succeed unless this call does. See `chords` for `chord_write`.
     `launch_id` is the effect of the subscription that made the call.
@@ -343,6 +351,8 @@ class NewTask:
     follows: bool = False
     replaces: bool = False
     relayed: bool = False
+    called_at: datetime | None = None
+    revoked: bool = False
     members: tuple[Member, ...] = ()
     chord_write: ChordWrite | None = None
     key: OrderingKey | None = None
@@ -373,6 +383,11 @@ class NewTask:
             return []
         return [task_key(scope, self.task_id) for scope in (self.tenant_id, ALL_TENANTS)]
 
+    def is_revoked(self, revocations: Mapping[str, datetime]) -> bool:
+        """Return whether the call is revoked, given the times of the remembered revocations."""
+        times = [revocations[key] for key in self.revocation_keys() if key in revocations]
+        return self.revoked or any(self.called_at is None or at >= self.called_at for at in times)
+
 
 @dataclass(frozen=True)
 class StoredCall:
@@ -386,6 +401,8 @@ class StoredCall:
     place: object = None
     """The stored `place` field, which a replacement inherits."""
 
+    debounce_key: str = ""
+
 
 @dataclass(frozen=True, slots=True)
 class Enqueued:
@@ -398,9 +415,14 @@ class Enqueued:
 
 @dataclass(frozen=True, slots=True)
 class Revoked:
-    """An unfinished task that was marked as revoked. If it was `claimed`, it may be running."""
+    """An unfinished task that was marked as revoked. If it was `claimed`, it may be running.
+
+    `dependents` are the tasks that it waits for, or that have replaced it if it is `replaced`.
+    """
 
     tenant_id: str
     task_id: str
     queue: str
     claimed: bool
+    dependents: tuple[str, ...] = ()
+    replaced: bool = False

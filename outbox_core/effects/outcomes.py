@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.flow import Placement, RetryPolicy
     from outbox_core.effects.model import Effect, NewTask
     from outbox_core.effects.states import Edge
-    from outbox_core.effects.steps import Wait
+    from outbox_core.effects.steps import FailedSteps, Wait
 
 DELIVERED = "delivered"
 PROMOTED = "promoted"
@@ -42,6 +42,9 @@ class DropReason(StrEnum):
     EXPIRED = "expired"
     IGNORED = "ignored"
     REPLACED = "replaced"
+
+
+CANCELLED_OUTCOMES = (CANCELLED, DISCARDED, DropReason.REVOKED.value, DropReason.EXPIRED.value)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,10 +73,11 @@ class Delivered:
 
 @dataclass(frozen=True, slots=True)
 class Dropped:
-    """The effect is no longer required."""
+    """The effect is no longer required. `replaced_by` are the tasks of a canvas, whose last will take over its id."""
 
     reason: DropReason
     result: str = ""
+    replaced_by: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +190,8 @@ class TransitionValues:
     operation: str = ""
     from_start: bool = False
     stopped_workers: tuple[str, ...] = ()
-    failed_steps: tuple[int, ...] = ()
+    failed_steps: FailedSteps | None = None
+    replaced_by: tuple[str, ...] = ()
     wait: Wait | None = None
     retry: NewTask | None = None
     placement: Placement | None = None
@@ -204,7 +209,8 @@ class Settlement:
     result: str = ""
     delay: timedelta = timedelta(0)
     run: RunRecord | None = None
-    failed_steps: tuple[int, ...] = ()
+    failed_steps: FailedSteps | None = None
+    replaced_by: tuple[str, ...] = ()
     wait: Wait | None = None
     retry: NewTask | None = None
     placement: Placement | None = None
@@ -219,6 +225,7 @@ class Settlement:
             traceback=self.traceback,
             result=self.result,
             failed_steps=self.failed_steps,
+            replaced_by=self.replaced_by,
             wait=self.wait,
             retry=self.retry,
             placement=self.placement,
@@ -243,8 +250,8 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
         case Crashed(error):
             earlier = min(effect.due_at - now, timedelta(0))
             return Settlement(edge=states.RETRY, error=bounded(error), error_class="WorkerLostError", delay=earlier)
-        case Dropped(reason, result):
-            return Settlement(edge=states.DROP, outcome=reason.value, result=result)
+        case Dropped(reason, result, replaced_by):
+            return Settlement(edge=states.DROP, outcome=reason.value, result=result, replaced_by=replaced_by)
         case Refused(error):
             return Settlement(edge=states.REFUSE, error=bounded(error), error_class="CrossTenant")
         case Hung():

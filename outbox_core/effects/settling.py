@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.flow import limited_bot
+from outbox_core.effects.ending import follow_ons_of_revoked, storing_revoked
+from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.hints import hint_permit, hint_queue, hint_tasks, hint_unblock, unblock
 from outbox_core.effects.outcomes import DropReason, Failed, settlement
 from outbox_core.effects.states import RETRY, RETRY_LATER, RETRY_TASK, SUSPEND, State
@@ -18,11 +20,13 @@ from outbox_core.telemetry.meters import Count
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from outbox_core.common.transactions import Transaction
     from outbox_core.effects.job import Job, Stores
     from outbox_core.effects.model import Claim, NewTask
     from outbox_core.effects.outcomes import Settlement
     from outbox_core.effects.store import EffectWriter
     from outbox_core.runtime import Runtime
+    from outbox_core.store import TenantStore
     from outbox_core.telemetry.task_runs import Timing
 
 _log = logging.getLogger("outbox.slice")
@@ -84,7 +88,9 @@ class OutcomeWriter:
             self._write_plain(list(plain.values()))
             self._write_with_tasks(with_tasks.values())
         finally:
-            self._pass_on([one for one in unwritten if one.written])
+            written = [one for one in unwritten if one.written]
+            self._pass_on(written)
+            self._report_unread(written)
 
     def _write_plain(self, finished: Sequence[Finished]) -> None:
         if not finished:
@@ -145,10 +151,11 @@ class OutcomeWriter:
     def _commit(self, finished: Sequence[Finished]) -> None:
         store = self._stores(finished[0].job.effect.tenant_id)
         with store.transactions.begin() as transaction:
+            calls: list[NewTask] = []
             for one in finished:
-                store.effects.settle_in(transaction, one.job.claim, one.job.effect.effect_id, one.settlement)
+                calls += settle_with(store, self._runtime, transaction, one.job, one.settlement, one.follow_ons)
             # Second, because a replacement takes over the id of the task that it replaces.
-            store.effects.enqueue([task for one in finished for task in one.follow_ons], transaction)
+            store.effects.enqueue(calls, transaction)
             transaction.commit()
 
     def _note_settled(self, one: Finished) -> None:
@@ -196,6 +203,45 @@ class OutcomeWriter:
             hint_permit(runtime, tenant_id, queue)
         for tenant_id, effect_ids in with_keys.items():
             self.unblocked_queues |= unblock(self._stores(tenant_id), runtime, effect_ids)
+
+    def _report_unread(self, written: Sequence[Finished]) -> None:
+        by_tenant: dict[str, list[str]] = defaultdict(list)
+        for one in written:
+            effect = one.job.effect
+            workflow = effect.call and effect.call.workflow
+            may_have_signals = one.job.result.has_steps or (workflow and workflow.received)
+            if may_have_signals and one.settlement.edge.target is State.DONE:
+                by_tenant[effect.tenant_id].append(effect.event_id)
+        for tenant_id, task_ids in by_tenant.items():
+            report_unread_signals(self._stores(tenant_id), task_ids)
+
+
+def settle_with(
+    store: TenantStore,
+    runtime: Runtime,
+    transaction: Transaction,
+    job: Job,
+    settled: Settlement,
+    follow_ons: Sequence[NewTask],
+) -> Sequence[NewTask]:
+    """Write an outcome in a transaction, and return the calls to store with it. Raises ClaimLostError."""
+    effect = job.effect
+    is_revoked = store.effects.settle_in(transaction, job.claim, effect.effect_id, settled)
+    if not is_revoked or settled.outcome == DropReason.REVOKED:
+        return follow_ons
+    calls = follow_ons_of_revoked(runtime.entropy, effect, follow_ons)
+    if settled.replaced_by:
+        queue = broker_queue(effect.queue)
+        calls.append(storing_revoked(runtime.entropy, effect.tenant_id, queue, [[effect.event_id, effect.bot_id, ""]]))
+    return calls
+
+
+def report_unread_signals(store: TenantStore, task_ids: Sequence[str]) -> None:
+    """Log the signals that these tasks have accepted, and ended without reading."""
+    with suppress(TransientError):
+        for task_id, names in store.effects.unread_signals(task_ids).items():
+            listed = ", ".join(map(repr, dict.fromkeys(names)))
+            _log.warning("task %s has ended without reading %d of its signals: %.500s", task_id, len(names), listed)
 
 
 def frees_permit(runtime: Runtime, job: Job) -> bool:

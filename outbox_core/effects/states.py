@@ -137,9 +137,11 @@ PAUSE = Edge(name="pause", sources=_CLAIMED, target=State.PAUSED, not_before=Not
 PAUSE_DUE = Edge(name="lay_down", sources=_PENDING, target=State.PAUSED, fence=Fence.NONE, promise="O09")
 RESUME = Edge(name="resume", sources=_PAUSED, target=State.PENDING, fence=Fence.NONE, promise="O09")
 REPLAY = Edge(name="replay", sources=_FAILED, target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, runs_alone=Flag.CLEAR, done_at=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="O01")  # noqa: E501
+RERUN = Edge(name="rerun", sources=(State.FAILED, State.DONE), target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, runs_alone=Flag.CLEAR, done_at=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="T12")  # noqa: E501
 REMATCH = Edge(name="rematch", sources=_FAILED, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O01")  # noqa: E501
 DISCARD = Edge(name="discard", sources=_FAILED, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O01")  # noqa: E501
 CANCEL = Edge(name="cancel", sources=_PENDING + _PAUSED + _BLOCKED, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O12")  # noqa: E501
+CANCEL_REPLACED = Edge(name="cancel_replaced", sources=(State.DONE,), target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O12")  # noqa: E501
 RUN_NOW = Edge(name="run_now", sources=_PENDING, target=State.PENDING, fence=Fence.NONE, not_before=NotBefore.NOW, remembered=True, promise="O12")  # noqa: E501
 TERMINATE = Edge(name="terminate", sources=_CLAIMED, target=State.CLAIMED, fence=Fence.NONE, remembered=True, promise="O12")  # noqa: E501
 BORN_BLOCKED = Edge(name="born_blocked", sources=(), target=State.BLOCKED, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, promise="F03")  # noqa: E501

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import datetime  # noqa: TC003 - the store validates these classes at run time
 from enum import StrEnum
 
-from outbox_core.errors import InvalidInputError
+from outbox_core.errors import ClaimLostError, InvalidInputError
 
 MAX_STEPS = 2_000
 MAX_STEP_BYTES = 4 * 1024 * 1024
@@ -40,8 +40,9 @@ class Step:
     """One step. `number` counts the uses of its name in a run, from 1.
 
     It ends with an encoded `value`, the position of the `signal` that it took, or an encoded `error`. An error is kept
-    for later runs once the task has `caught` it. `until` ends a sleep or a wait. An unfinished call has a `call_id`,
-    and the ids of its `children`.
+    for later runs once the task has `caught` it, or if the function `succeeded` and only its result was refused.
+    `until` ends a sleep or a wait. A call without a value has a `call_id`, its chord and the ids of its `children`.
+    `ended_claim` is the run that the call's failure ended, if no step followed it.
     """
 
     name: str
@@ -52,8 +53,11 @@ class Step:
     signal: int | None = None
     error: str = ""
     caught: bool = False
+    succeeded: bool = False
     until: datetime | None = None
     call_id: str = ""
+    chord_id: str = ""
+    ended_claim: str = ""
     children: tuple[str, ...] = ()
 
     @property
@@ -65,6 +69,11 @@ class Step:
     def has_result(self) -> bool:
         """Whether it has ended with a value or an error. A sleep has neither."""
         return bool(self.value or self.error) or self.signal is not None
+
+    @property
+    def is_progress(self) -> bool:
+        """Whether storing it renews the task's retries. A failure does not, because a retry may store it again."""
+        return bool(self.value) or self.signal is not None or self.kind is StepKind.SLEEP
 
     @property
     def size(self) -> int:
@@ -83,31 +92,82 @@ class Signal:
 
 @dataclass(frozen=True)
 class Workflow:
-    """A task's steps and signals, by position. `received` counts its signals and the results of its calls."""
+    """A task's steps and signals, by position. `received` counts its signals and the results of its calls.
+
+    `failed_calls` are the steps whose tasks a later run starts again. `retries_base` is the number of retries at the
+    last finished step. `replacement` differs for each task that has taken over the id.
+    """
 
     steps: dict[int, Step] = field(default_factory=dict)
     signals: dict[int, Signal] = field(default_factory=dict)
     received: int = 0
+    failed_calls: tuple[Step, ...] = ()
+    retries_base: int = 0
+    replacement: str = ""
+
+    def calls_to_restart(self) -> list[Step]:
+        """Return the failed calls that have not been started again."""
+        stored = {(step.name, step.number) for step in self.steps.values()}
+        return [step for step in self.failed_calls if (step.name, step.number) not in stored]
+
+    def unread_signals(self) -> list[Signal]:
+        """Return the signals that no wait has taken, oldest first."""
+        taken = {step.signal for step in self.steps.values()}
+        return [signal for position, signal in sorted(self.signals.items()) if position not in taken]
 
 
 @dataclass(frozen=True, slots=True)
 class Recipient:
-    """A task as the sender of a signal or of a call's result sees it."""
+    """A task as the sender of a signal sees it. It is `open` unless it has ended, and nothing will take over its id.
+
+    `signals` and `size` measure the signals that it holds, and `has_signal` is whether it has had the one in question.
+    """
 
     tenant_id: str
     task_id: str
     state: str
     queue: str
+    open: bool
+    received: int
+    signals: int
+    size: int
+    has_signal: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """A task as the end of its call sees it. `claim_id` is that of its latest run."""
+
+    task_id: str
+    state: str
+    queue: str
+    claim_id: str | None
+    members: object
     workflow: Workflow
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """What a suspended task waits for, and until when. It resumes at once if it has `received` more than it had."""
+    """What a suspended task waits for, and until when. It resumes at once if it has `received` more than it had.
+
+    Without a `target`, it has only left its worker.
+    """
 
     target: str
     until: datetime
     received: int
+
+
+@dataclass(frozen=True)
+class FailedSteps:
+    """The positions of the steps that a run's outcome removes, and the task's `failed_calls` from then on."""
+
+    positions: tuple[int, ...]
+    calls: tuple[Step, ...]
+
+
+class RevokedError(ClaimLostError):
+    """A step was written for a task that has been revoked."""
 
 
 def wait_target(kind: StepKind, name: str) -> str:

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.chords import Chord, ChordState
+    from outbox_core.effects.chords import Chord, ChordHead, ChordState
     from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
     from outbox_core.effects.leases import Held, Renewal
     from outbox_core.effects.limits import Limiter
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
         Unblocked,
     )
     from outbox_core.effects.outcomes import Settlement
-    from outbox_core.effects.steps import Recipient, Signal, Step
+    from outbox_core.effects.steps import Caller, Recipient, Signal, Step
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,9 +80,9 @@ class EffectWriter(Protocol):
         """
 
     def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
-        """Mark unfinished tasks as revoked. Waiting ones become due, so that a worker drops them.
+        """Mark unfinished tasks, and those that a canvas continues, as revoked.
 
-        With `terminate`, the workers of claimed tasks end their runs.
+        Waiting ones become due, so that a worker drops them. With `terminate`, the runs of claimed ones are ended.
         """
 
     def claim_due(
@@ -145,6 +145,9 @@ class EffectStore(EffectWriter, Protocol):
     def chord_state(self, chord_id: str) -> ChordState:
         """Return whether a chord waits, or which ending is due. Reads one index key while it waits."""
 
+    def chord_head(self, chord_id: str) -> ChordHead | None:
+        """Read a chord without its members, or return None if it has expired."""
+
     def chord(self, chord_id: str) -> Chord | None:
         """Read a chord with all its parts from a majority, or return None if it has expired."""
 
@@ -156,19 +159,47 @@ class EffectStore(EffectWriter, Protocol):
         transaction: Transaction | None = None,
         lease_ends: datetime | None = None,
     ) -> None:
-        """Write a step of the claim's only task, and reset its attempts. Raises ClaimLostError."""
+        """Write a step of the claim's only task, and reset its attempts. Raises ClaimLostError.
 
-    def recipient(self, task_id: str, transaction: Transaction | None = None) -> Recipient | None:
-        """Read a task with its steps and signals, or return None."""
-
-    def deliver(self, recipient: Recipient, position: int, item: Step | Signal) -> bool:
-        """Store a signal or an ended call, and make the task due if it waits for that.
-
-        Returns False, with nothing written, if the task is done or has received something since it was read.
+        If the task has been revoked, the step is written too, and the error is a RevokedError.
         """
 
-    def count_unfinished(self, id_prefix: str) -> int:
-        """Count the unfinished tasks whose ids begin with a prefix."""
+    def recipient(
+        self, task_id: str, transaction: Transaction | None = None, *, signal_id: str = ""
+    ) -> Recipient | None:
+        """Read a task without its steps and signals, or return None."""
+
+    def deliver(self, recipient: Recipient, signal: Signal) -> bool:
+        """Store a signal, and make the task due if it waits for that.
+
+        Returns False, with nothing written, if the task has ended or has received something since it was read.
+        """
+
+    def caller(self, task_id: str) -> Caller | None:
+        """Read a task with its steps and signals, or return None."""
+
+    def end_call(
+        self, caller: Caller, position: int, step: Step, transaction: Transaction | None = None, *, idle: bool = False
+    ) -> bool:
+        """Like `deliver`, for a call that has ended. With `idle`, the task must not have run since it was read."""
+
+    def unread_signals(self, task_ids: Sequence[str]) -> Mapping[str, Sequence[str]]:
+        """Return the names of the signals that each of these tasks has ended without reading, if there are any."""
+
+    def relatives(self, task_ids: Sequence[str], transaction: Transaction | None = None) -> Sequence[Mapping[str, Any]]:
+        """Return the stored fields that link tasks to their chords, their calls and their replacements."""
+
+    def rerun(self, transaction: Transaction, effect_ids: Sequence[str], replaced_ids: Sequence[str], why: str) -> None:
+        """Make tasks that have ended due again, and let replaced ones wait for their ids to be taken over again."""
+
+    def merge_at_once(self, call: NewTask) -> Enqueued | None:
+        """Merge a unique call without a transaction, or return None if its key has no task that was never claimed."""
+
+    def newer_call(self, task_id: str, key: str) -> str | None:
+        """Return the message of a debounced key's newest task, unless that is this task or was stopped."""
+
+    def count_in_key(self, key: str) -> int:
+        """Count the effects that hold an ordering key or wait for it, up to about MAX_SIGNALS."""
 
     def check(self, effect: NewEffect) -> None:
         """Raise UnstorableRowError if the effect cannot be encoded or is too large. No I/O."""
@@ -200,8 +231,8 @@ class EffectStore(EffectWriter, Protocol):
         Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
         """
 
-    def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> None:
-        """Write one effect's run record and settlement in a transaction.
+    def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> bool:
+        """Write one effect's run record and settlement in a transaction, and return whether it was revoked.
 
         Raises ClaimLostError if the claim no longer holds the effect. The caller must then abort the transaction.
         """
@@ -296,6 +327,11 @@ class EffectStore(EffectWriter, Protocol):
         self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
     ) -> frozenset[str]:
         """Like `run_now`. Returns the ids that this operation has changed."""
+
+    def cancel_replaced(
+        self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        """Like `cancel_many`, for tasks whose ids the last task of a canvas has yet to take over."""
 
     def run_now(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         """Make a pending effect due, unless it already is. Otherwise like `rematched`."""

@@ -25,15 +25,24 @@ def receipt_key(call_id: str) -> str:
 def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> dict[str, Any]:
     """Return the fields of a waiting task that a further call changes. The count makes it always a write."""
     fields: dict[str, Any] = {"merged_calls": waiting.get("merged_calls", 0) + 1, "updated_at": now}
-    own = expiry(now, json.loads(call.message).get("expires"))
+    own = expires_of(call, now)
     earlier = expiry(waiting["created_at"], json.loads(waiting["message"]).get("expires"))
     expires = max(own, earlier) if own and earlier else None
     if unique.debounce is not None:
         fields["not_before"] = _debounced_start(waiting, call, unique, now)
         fields["message"] = _expiring(call.message, expires) if own else call.message
-    elif expires != earlier:
+        return fields
+    if expires != earlier:
         fields["message"] = _expiring(waiting["message"], expires)
+    requested = now + call.delay(now)
+    if requested < waiting["not_before"]:
+        fields["not_before"] = requested
     return fields
+
+
+def expires_of(call: NewTask, now: datetime) -> datetime | None:
+    """Return when a new call expires."""
+    return expiry(now, json.loads(call.message).get("expires"))
 
 
 def _debounced_start(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now: datetime) -> datetime:

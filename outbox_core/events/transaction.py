@@ -11,6 +11,7 @@ from outbox_core.common.system import retry_transient
 from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
 from outbox_core.effects.outcomes import settlement
 from outbox_core.effects.running import acting_for, assigned, current_transaction
+from outbox_core.effects.settling import settle_with
 from outbox_core.errors import ClaimLostError, ContentionError, EventConflictError, InvalidInputError
 from outbox_core.events.append import (
     Appended,
@@ -253,9 +254,8 @@ def commit_outcome(
     settled = settlement(job.effect, outcome, job.now(), runtime.limits, jitter=1.0)
 
     def write_outcome(opened: Transaction) -> None:
-        store.effects.settle_in(opened, job.claim, job.effect.effect_id, settled)
-        if job.result.follow_ons:  # Second, because a replacement takes over the id of the task that it replaces.
-            store.effects.enqueue(job.result.follow_ons, opened)
+        if calls := settle_with(store, runtime, opened, job, settled, job.result.follow_ons):
+            store.effects.enqueue(calls, opened)  # Second, because a replacement takes over the replaced task's id.
 
     transaction.commit(write_outcome)
     job.result.committed = True

@@ -7,11 +7,14 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from outbox_core.common.ids import TASKS, dead_event_key, join_key
+from outbox_core.common.payload import stored_text
 from outbox_core.common.system import retry_transient
+from outbox_core.effects.chords import stored_members
 from outbox_core.effects.dead_letters import LetterKind, SettleReport, Settling
 from outbox_core.effects.ending import calls_after_operator
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.outcomes import DISCARDED
+from outbox_core.effects.reruns import Rerun
 from outbox_core.effects.states import State
 from outbox_core.errors import DefinitiveError, RowsRefusedError
 from outbox_core.events.matching import match_event, read_match_context
@@ -20,6 +23,7 @@ from outbox_core.events.model import Event, Tombstone, Undecodable
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from outbox_core.common.transactions import Transaction
     from outbox_core.effects.dead_letters import DeadLetter, OperatorRequest
     from outbox_core.lifecycle.store import LifecycleStore
     from outbox_core.runtime import Runtime
@@ -109,23 +113,25 @@ class PageSettler:
         effects = self._store.effects
         upto = max(letter.parked_at for letter in letters)
         settle = effects.replay if self._settling is Settling.REPLAY else effects.discard
-        tasks = self._discarded_tasks(letters)
         with self._store.transactions.begin() as transaction:
             settled = settle(transaction, [letter.key for letter in letters], self._request, upto=upto)
-            parts = []
-            for effect_id in settled & tasks.keys():
-                parts += calls_after_operator(self._runtime.entropy, tasks[effect_id], DISCARDED)
-            if parts:
-                effects.enqueue(parts, transaction)
+            task_ids = [letter.event_id for letter in letters if letter.sub_id == TASKS and letter.letter_id in settled]
+            if task_ids:
+                self._tell_chords(effects.relatives(task_ids, transaction), transaction)
             transaction.commit()
         return settled
 
-    def _discarded_tasks(self, letters: Sequence[DeadLetter]) -> Mapping[str, Mapping[str, Any]]:
-        """Read the tasks whose chords must end. One that the store or a restore dead-lettered has not told them."""
-        keys = [letter.key for letter in letters if letter.sub_id == TASKS and isinstance(letter.key, str)]
-        if self._settling is Settling.REPLAY or not keys:
-            return {}
-        return self._store.effects.rows(keys)
+    def _tell_chords(self, tasks: Sequence[Mapping[str, Any]], transaction: Transaction) -> None:
+        """Reopen the chords of replayed tasks, or end those of discarded ones, which may not have told them."""
+        entropy = self._runtime.entropy
+        if self._settling is Settling.REPLAY:
+            rerun = Rerun(self._store, entropy, transaction)
+            for task in tasks:
+                if task["state"] in (State.PENDING, State.BLOCKED):  # An earlier, unclear commit may have replayed it.
+                    rerun.reopen(stored_members(task.get("members")), stored_text(task, "queue"))
+            rerun.finish()
+        elif calls := [call for task in tasks for call in calls_after_operator(entropy, task, DISCARDED)]:
+            self._store.effects.enqueue(calls, transaction)
 
     def _event(self, letter: DeadLetter) -> SettleReport:
         try:

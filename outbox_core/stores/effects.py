@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import dead_event_key, join_key, task_key
 from outbox_core.common.payload import stored_count, stored_text
 from outbox_core.effects import states
-from outbox_core.effects.chords import ChordState, failed_parts, stored_members
+from outbox_core.effects.chords import END, ChordHead, ChordState, failed_parts, stored_members
 from outbox_core.effects.dead_letters import (
     AUDIT_CANCELLED,
     AUDIT_DISCARDED,
@@ -22,7 +22,7 @@ from outbox_core.effects.dead_letters import (
     settled_detail,
 )
 from outbox_core.effects.leases import Held
-from outbox_core.effects.model import DEAD_EVENT, MALFORMED_ROW, SUSPECT_ATTEMPTS, TASK
+from outbox_core.effects.model import DEAD_EVENT, MALFORMED_ROW, SUSPECT_ATTEMPTS, TASK, id_taken
 from outbox_core.effects.order import EffectPosition, in_ms, parse_position, position_text
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues, bounded
 from outbox_core.effects.states import LIVE, State
@@ -33,9 +33,9 @@ from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.chords import CHORDS, chord_key, decode_chord
 from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_created
 from outbox_core.stores.codec.leases import ENDS, decode_ends
+from outbox_core.stores.codec.steps import CONTINUED
 from outbox_core.stores.codec.transitions import DUE, FIRST_DATE, LAST_DATE, MALFORMED, NOW, revoke_update
 from outbox_core.stores.codec.workers import WORKERS
-from outbox_core.stores.steps import StepWrites
 from outbox_core.stores.unique import UniqueWrites
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class AuditedChange:
         return {**settled_detail(effect), **self.extra_detail, **restart, "operation": self.request.operation}
 
 
-class BaseEffectStore(StepWrites, UniqueWrites):
+class BaseEffectStore(UniqueWrites):
     """The methods of `EffectStore` that need only a read by filter and a transition by id."""
 
     def __init__(
@@ -118,27 +118,6 @@ class BaseEffectStore(StepWrites, UniqueWrites):
         self._limits = limits
         self._clock = clock
         self._entropy = entropy
-
-    @abstractmethod
-    def _find(  # noqa: PLR0913 - the options of MongoDB's find command
-        self,
-        collection: str,
-        query: Mapping[str, Any],
-        fields: Sequence[str] | None = None,
-        *,
-        hint: str | Sequence[tuple[str, int]],
-        sort: Sequence[tuple[str, int]] = (),
-        skip: int = 0,
-        limit: int = 0,
-        batch_size: int = 0,
-        lenient: bool = False,
-        latest: bool = False,
-    ) -> Sequence[dict[str, Any]]:
-        """Return the documents that match a filter. If `lenient`, damaged ones are decoded as far as possible.
-
-        Without `batch_size`, MongoDB needs a second command for more than 101 documents. `latest` includes writes that
-        are not on a majority yet.
-        """
 
     @abstractmethod
     def _move(self, edge: Edge, effect_ids: Iterable[Any], values: TransitionValues, claim_id: str = "") -> int:
@@ -282,6 +261,12 @@ class BaseEffectStore(StepWrites, UniqueWrites):
     ) -> frozenset[str]:
         return self._audited(transaction, effect_ids, AuditedChange(states.CANCEL, AUDIT_CANCELLED, request, CANCELLED))
 
+    def cancel_replaced(
+        self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        change = AuditedChange(states.CANCEL_REPLACED, AUDIT_CANCELLED, request, CANCELLED, only=CONTINUED)
+        return self._audited(transaction, effect_ids, change)
+
     def run_now(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
         return bool(self.run_many_now(transaction, [effect_id], request))
 
@@ -323,19 +308,28 @@ class BaseEffectStore(StepWrites, UniqueWrites):
         if find({**own, "waiting": True}, ["_id"], hint="waiting"):
             return ChordState.WAITING
         key = {"_id": {"$in": [chord_key(self._tenant, chord_id)]}}
-        found = find({**key, **own}, ["succeeded", "failed"], hint=BY_ID)
-        if not found or found[0].get("succeeded"):
+        found = find({**key, **own}, ["succeeded", "failed", "round", "ended_round"], hint=BY_ID)
+        ended = found[0] if found and found[0].get("round") == found[0].get("ended_round") else {}
+        if not found or ended.get("succeeded"):
             return ChordState.ENDED
         if not find({**own, "member": True, "succeeded": {"$ne": True}}, ["_id"], hint="by_chord"):
             return ChordState.SUCCEEDED
-        return ChordState.ENDED if found[0].get("failed") else ChordState.FAILED
+        return ChordState.ENDED if ended.get("failed") else ChordState.FAILED
+
+    def chord_head(self, chord_id: str) -> ChordHead | None:
+        query = {"_id": {"$in": [chord_key(self._tenant, chord_id)]}, "tenant_id": self._tenant, "chord_id": chord_id}
+        for own in self._find(CHORDS, query, ["succeeded", "failed", "round", "outer"], hint=BY_ID, latest=True):
+            outer = stored_members(own.get("outer"))
+            return ChordHead(stored_text(own, "round"), bool(own.get("succeeded")), bool(own.get("failed")), outer)
+        return None
 
     def _parts_of_duplicates(self, tasks: Sequence[NewTask], duplicates: Container[str]) -> list[NewTask]:
         """Return the calls that fail what waits for discarded calls.
 
-        That is each chord to which the stored call does not report and, if it is a dead letter, a follow-on's canvas.
+        That is each chord to which the stored call does not report and the rest of a follow-on's canvas.
         """
-        discarded = [task for task in tasks if (task.members or task.follows) and task.task_id in duplicates]
+        discarded = [task for task in tasks if task.task_id in duplicates and task.bot_id != END]
+        discarded = [task for task in discarded if task.members or task.follows]
         keys = [task_key(task.tenant_id, task.task_id) for task in discarded]
         if not keys:
             return []
@@ -348,10 +342,12 @@ class BaseEffectStore(StepWrites, UniqueWrites):
             if stored is None:
                 continue
             members = [member for member in task.members if member not in stored_members(stored.get("members"))]
-            reason = f"the task id {task.task_id} was stored already"
+            reason = id_taken(task.task_id)
             parts += failed_parts(self._entropy, task.tenant_id, task.queue, members, reason)
             if task.follows and stored.get("state") == State.FAILED:
                 parts.append(task.failing_canvas(self._entropy.token(), stored_text(stored, "last_error")))
+            elif task.follows and not task.revoked and (members or not task.members):
+                parts.append(task.failing_canvas(self._entropy.token(), reason))
         return parts
 
     def chord(self, chord_id: str) -> Chord | None:

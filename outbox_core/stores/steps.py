@@ -3,16 +3,30 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import task_key
+from outbox_core.common.limits import DONE_TTL
 from outbox_core.common.payload import stored_text
 from outbox_core.effects import states
-from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.effects.steps import Recipient, Workflow
+from outbox_core.effects.ending import is_continued
+from outbox_core.effects.states import State
+from outbox_core.effects.steps import MAX_SIGNALS, Caller, Recipient, RevokedError, Workflow
 from outbox_core.errors import ClaimLostError, InvalidInputError
-from outbox_core.stores.codec.base import prefix_range, why_invalid
-from outbox_core.stores.codec.steps import WORKFLOW_FIELDS, decode_workflow, delivery_update, step_update
+from outbox_core.store import StoredValue
+from outbox_core.stores.codec.base import why_invalid
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.results import RESULTS, value_document
+from outbox_core.stores.codec.steps import (
+    CONTINUED,
+    WORKFLOW_FIELDS,
+    continuing_fields,
+    decode_workflow,
+    delivery_update,
+    signal_receipt_key,
+    step_update,
+)
 from outbox_core.stores.codec.transitions import edge_filter
 
 if TYPE_CHECKING:
@@ -23,11 +37,45 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import Claim
     from outbox_core.effects.steps import Signal, Step
 
+INBOX_FIELDS = ("state", "outcome", "done_at", "queue", "received", "replacement")
+
 
 class StepWrites(ABC):
     """The methods of `EffectStore` for steps and signals."""
 
     _tenant: str
+    _tenants: str | dict[str, Any]
+
+    @abstractmethod
+    def _find(  # noqa: PLR0913 - the options of MongoDB's find command
+        self,
+        collection: str,
+        query: Mapping[str, Any],
+        fields: Sequence[str] | None = None,
+        *,
+        hint: str | Sequence[tuple[str, int]],
+        sort: Sequence[tuple[str, int]] = (),
+        skip: int = 0,
+        limit: int = 0,
+        batch_size: int = 0,
+        lenient: bool = False,
+        latest: bool = False,
+    ) -> Sequence[dict[str, Any]]:
+        """Return the documents that match a filter. If `lenient`, damaged ones are decoded as far as possible.
+
+        Without `batch_size`, MongoDB needs a second command for more than 101 documents. `latest` includes writes that
+        are not on a majority yet.
+        """
+
+    @abstractmethod
+    def _set_in(self, transaction: Transaction | None, collection: str, changes: Sequence[Mapping[str, Any]]) -> None:
+        """Set the fields of the documents with these ids and tenants, and create those that are missing."""
+
+    @abstractmethod
+    def _read_inbox(
+        self, query: Mapping[str, Any], signal_id: str, transaction: Transaction | None
+    ) -> Mapping[str, Any] | None:
+        """Return a task's INBOX_FIELDS, with `signal_count`, `signal_bytes` and `has_signal` instead of its signals."""
 
     @abstractmethod
     def _read(
@@ -53,32 +101,95 @@ class StepWrites(ABC):
         lease_ends: datetime | None = None,
     ) -> None:
         effect_id = claim.effects[0].effect_id
+        retries = claim.effects[0].call.retries if claim.effects[0].call else 0
         query = edge_filter(states.RENEW, self._tenant, [effect_id], claim.claim_id)
-        if not self._update(query, step_update(position, step, lease_ends), transaction):
-            raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
+        update = step_update(position, step, retries, lease_ends)
+        if self._update({**query, "revoked": {"$ne": True}}, update, transaction):
+            return
+        if self._update(query, update, transaction):
+            raise RevokedError(f"{effect_id}: the task was revoked")
+        raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
 
-    def recipient(self, task_id: str, transaction: Transaction | None = None) -> Recipient | None:
-        found = self._read(self._task(task_id), ["state", "queue", *WORKFLOW_FIELDS], transaction)
+    def recipient(
+        self, task_id: str, transaction: Transaction | None = None, *, signal_id: str = ""
+    ) -> Recipient | None:
+        task = self._read_inbox(self._task(task_id), signal_id, transaction)
+        if task is None:
+            return None
+        received = task.get("received", 0)
+        if type(received) is not int or ("received" in task and received <= 0):  # Updates compare the stored value.
+            raise InvalidInputError(f"the stored task {task_id} is malformed: received is not a positive number")
+        has_signal = task["has_signal"]
+        if signal_id and task.get("replacement") and not has_signal:
+            query = {"_id": {"$in": [signal_receipt_key(task["_id"], signal_id)]}}
+            has_signal = bool(self._find(RESULTS, query, ["_id"], hint=[("_id", 1)]))
+        return Recipient(
+            tenant_id=self._tenant,
+            task_id=task_id,
+            state=stored_text(task, "state"),
+            queue=stored_text(task, "queue"),
+            open=task.get("state") != State.DONE or is_continued(task),
+            received=received,
+            signals=task["signal_count"],
+            size=task["signal_bytes"],
+            has_signal=has_signal,
+        )
+
+    def deliver(self, recipient: Recipient, signal: Signal) -> bool:
+        query = {**self._task(recipient.task_id), "received": recipient.received or None}
+        query["$or"] = [{"state": {"$ne": State.DONE.value}}, CONTINUED]
+        return self._update(query, delivery_update(recipient.queue, recipient.received, recipient.signals, signal))
+
+    def caller(self, task_id: str) -> Caller | None:
+        found = self._read(self._task(task_id), ["state", "queue", "claim_id", "members", *WORKFLOW_FIELDS])
         if not found:
             return None
+        task = found[0]
         try:
-            workflow = decode_workflow(found[0]) or Workflow()
+            workflow = decode_workflow(task) or Workflow()
         except ValueError as error:
             raise InvalidInputError(f"the stored task {task_id} is malformed: {why_invalid(error)}") from None
-        state = stored_text(found[0], "state")
-        return Recipient(self._tenant, task_id, state, stored_text(found[0], "queue"), workflow)
+        state = stored_text(task, "state")
+        return Caller(task_id, state, stored_text(task, "queue"), task.get("claim_id"), task.get("members"), workflow)
 
-    def deliver(self, recipient: Recipient, position: int, item: Step | Signal) -> bool:
-        unchanged = {"received": recipient.workflow.received or None, "state": {"$ne": State.DONE.value}}
-        return self._update({**self._task(recipient.task_id), **unchanged}, delivery_update(recipient, position, item))
+    def end_call(
+        self, caller: Caller, position: int, step: Step, transaction: Transaction | None = None, *, idle: bool = False
+    ) -> bool:
+        received = caller.workflow.received
+        query = {**self._task(caller.task_id), "received": received or None}
+        query["replacement"] = caller.workflow.replacement or None
+        if idle:
+            query |= {"state": caller.state, "claim_id": caller.claim_id}
+        return self._update(query, delivery_update(caller.queue, received, position, step), transaction)
 
-    def count_unfinished(self, id_prefix: str) -> int:
-        query = {
-            **prefix_range(task_key(self._tenant, id_prefix)),
-            "tenant_id": self._tenant,
-            "state": {"$in": [state.value for state in UNFINISHED]},
-        }
-        return len(self._read(query, ["_id"]))
+    def unread_signals(self, task_ids: Sequence[str]) -> Mapping[str, Sequence[str]]:
+        keys = [task_key(self._tenant, task_id) for task_id in task_ids]
+        query = {"_id": {"$in": keys}, "tenant_id": self._tenant, "received": {"$gt": 0}}
+        unread = {}
+        for task in self._read(query, ["event_id", "state", "outcome", "done_at", *WORKFLOW_FIELDS]):
+            if task.get("state") != State.DONE or is_continued(task):
+                continue
+            with suppress(ValueError):
+                workflow = decode_workflow(task) or Workflow()
+                unread[task["event_id"]] = [signal.name for signal in workflow.unread_signals()]
+        return {task_id: names for task_id, names in unread.items() if names}
+
+    def count_in_key(self, key: str) -> int:
+        own = {"tenant_id": self._tenant, "ordering_key": key}
+        # In the order in which an effect passes through them.
+        blocked = self._find(EFFECTS, {**own, "state": State.BLOCKED.value}, ["_id"], hint="ordered", limit=MAX_SIGNALS)
+        holders = self._find(EFFECTS, {**own, "key_held": True}, ["_id"], hint="key_held", limit=1)
+        return len({effect["_id"] for effect in (*blocked, *holders)})
+
+    def _continued(
+        self, replaced: Mapping[str, Any], successor: Mapping[str, Any], transaction: Transaction | None
+    ) -> dict[str, Any]:
+        """Return the document that takes over a replaced task's id, and remember the signals that the task took."""
+        fields, taken = continuing_fields(replaced)
+        keys = [signal_receipt_key(replaced["_id"], signal_id) for signal_id in taken]
+        receipts = [value_document(key, StoredValue("", ""), successor["created_at"], DONE_TTL) for key in keys]
+        self._set_in(transaction, RESULTS, [{**one, "tenant_id": replaced["tenant_id"]} for one in receipts])
+        return {**successor, **fields}
 
     def _task(self, task_id: str) -> dict[str, Any]:
         return {"_id": {"$in": [task_key(self._tenant, task_id)]}, "tenant_id": self._tenant}

@@ -1,6 +1,6 @@
 """Merging unique and debounced calls into stored tasks, as MongoDB and the in-memory store share it.
 
-Each call writes its key's document in `unique_keys`, so two transactions with one key conflict and never both add a
+A transaction writes its key's document in `unique_keys`, so two with one key conflict and never both add a
 task. No index is unique, and only its state decides whether a task takes further calls: workers free nothing.
 
 The sender of a relayed call knows only the call's own id. If it is merged, a receipt leads from that id to the task.
@@ -8,19 +8,25 @@ The sender of a relayed call knows only the call's own id. If it is merged, a re
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections import defaultdict
 from dataclasses import replace
+from datetime import timedelta
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.limits import RUN_TTL
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.ending import is_continued, replacing_tasks
+from outbox_core.effects.model import Enqueued
+from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
 from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.effects.unique import merged_fields, receipt_key
+from outbox_core.effects.unique import expires_of, merged_fields, receipt_key
 from outbox_core.store import StoredValue
-from outbox_core.stores.codec.effects import EFFECTS, RUNS, task_document
+from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
 from outbox_core.stores.codec.results import RESULTS, value_document
+from outbox_core.stores.relatives import RelativeWrites
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -36,16 +42,19 @@ UNIQUE_KEYS = "unique_keys"
 _RECEIPTS = 100
 """A key remembers this many writes, so that one that is repeated after a lost response changes nothing."""
 
-_STARTED = ("attempts", "retries", "waiting_since", "waits_for", "steps")
+_STARTED = ("attempts", "retries", "waiting_since", "waits_for", "steps", "replacement")
 """A waiting task that has none of these will run from its beginning, for the first time or after a release."""
 
-_FIELDS = ["tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls"]
+_FIELDS = [
+    "tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls", "queue",
+    "revoked", "claims", "outcome", "done_at", "replaced_by", *_STARTED,
+]  # fmt: skip
+_BY_ID = [("_id", 1)]
+_AT_ONCE_TRIES = 3
 
 
-class UniqueWrites(ABC):
+class UniqueWrites(RelativeWrites):
     """The part of `enqueue` that merges calls. On MongoDB it needs a transaction."""
-
-    _tenants: str | dict[str, Any]
 
     @abstractmethod
     def _find_in(
@@ -54,8 +63,8 @@ class UniqueWrites(ABC):
         """Return the documents that match a filter, as a transaction sees them."""
 
     @abstractmethod
-    def _set_in(self, transaction: Transaction | None, collection: str, changes: Sequence[Document]) -> None:
-        """Set the fields of the documents with these ids and tenants, and create those that are missing."""
+    def _now(self) -> datetime:
+        """Estimate the server time."""
 
     @abstractmethod
     def _locked(self, effects: Iterable[Document]) -> Sequence[Any]:
@@ -75,7 +84,7 @@ class UniqueWrites(ABC):
         query = {"_id": {"$in": list(by_key)}, "tenant_id": self._tenants}
         keys = {one["_id"]: one for one in self._find_in(transaction, UNIQUE_KEYS, query, ["receipts"])}
         existing = self._existing(tasks, transaction)
-        unfinished = self._unfinished(by_key, transaction)
+        unfinished = self._unfinished(by_key, keys, transaction)
         merged: dict[str, str] = {}
         inserts: dict[str, NewTask] = {}
         key_changes = []
@@ -91,7 +100,9 @@ class UniqueWrites(ABC):
                 continue
             # The strictest call decides, because all of them go to one task.
             may_have_started = all(_unique(call).until_finished for call in calls)
-            stored = next((one for one in unfinished[key] if may_have_started or _waits(one)), None)
+            callers = {_unique(call).caller for call in calls}
+            others = (one for one in unfinished[key] if one["event_id"] not in callers)
+            stored = next((one for one in others if may_have_started or _waits(one)), None)
             if stored is None:
                 task_id = calls[0].task_id
                 inserts[task_id] = _combined(calls, now)
@@ -114,17 +125,19 @@ class UniqueWrites(ABC):
         relayed = [task for task in tasks if task.unique and task.relayed]
         if not relayed:
             return tasks
-
-        def stored(collection: str, ids: list[str]) -> set[str]:
-            return {one["_id"] for one in self._find_in(transaction, collection, {"_id": {"$in": ids}}, ["_id"])}
-
-        receipts = stored(RESULTS, [receipt_key(task.task_id) for task in relayed])
-        revocations = stored("revocations", [key for task in relayed for key in task.revocation_keys()])
+        query = {"_id": {"$in": [receipt_key(task.task_id) for task in relayed]}}
+        receipts = {one["_id"] for one in self._find_in(transaction, RESULTS, query, ["_id"])}
+        revocations = self._revocations(relayed)
         return [
-            task if revocations.isdisjoint(task.revocation_keys()) else replace(task, unique=None)
+            replace(task, unique=None) if task.is_revoked(revocations) else task
             for task in tasks
             if receipt_key(task.task_id) not in receipts
         ]
+
+    def _revocations(self, tasks: Sequence[NewTask]) -> Mapping[str, datetime]:
+        keys = [key for task in tasks for key in task.revocation_keys()]
+        query = {"_id": {"$in": keys}}
+        return revocation_times(self._find(REVOCATIONS, query, hint=_BY_ID, batch_size=len(keys) + 1) if keys else ())
 
     def _existing(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> set[str]:
         """Return the effect ids of the unique calls that are stored already. No call may be merged into those."""
@@ -133,20 +146,96 @@ class UniqueWrites(ABC):
         return {one["_id"] for one in self._find_in(transaction, EFFECTS, query, ["_id"])} if ids else set()
 
     def _unfinished(
-        self, by_key: Mapping[str, Sequence[NewTask]], transaction: Transaction | None
+        self, by_key: Mapping[str, Sequence[NewTask]], keys: Mapping[str, Document], transaction: Transaction | None
     ) -> dict[str, list[Document]]:
-        """Return each key's unfinished tasks that are not revoked, newest first."""
-        query = {
-            "tenant_id": self._tenants,
-            "unique_key": {"$in": [_unique(calls[0]).key for calls in by_key.values()], "$gt": ""},
-            "state": {"$in": [state.value for state in UNFINISHED]},
-            "revoked": {"$ne": True},
-        }
-        found = self._find_in(transaction, EFFECTS, query, [*_FIELDS, *_STARTED])
-        unfinished = defaultdict(list)
-        for task in sorted(found, key=lambda task: task["created_at"], reverse=True):
-            unfinished[join_key(task["tenant_id"], task["unique_key"])].append(task)
+        """Return the tasks that may take each key's calls, newest first.
+
+        That is the task of the key's last write. The others are searched only if that one has ended and they could
+        take the calls, or if the key has expired, so that a call does not read all the tasks that are retrying.
+        """
+        newest = {key: task_id for key in keys if (task_id := _newest_task(keys[key]))}
+        ids = [task_key(by_key[key][0].tenant_id, task_id) for key, task_id in newest.items()]
+        found = self._find_in(transaction, EFFECTS, self._with_ids(ids), _FIELDS) if ids else ()
+        unfinished = _by_key(task for task in found if self._takes_calls(task, transaction))
+        searched = [
+            _unique(calls[0]).key
+            for key, calls in by_key.items()
+            if key not in newest or (not unfinished[key] and _unique(calls[0]).until_finished)
+        ]
+        if searched:
+            query = {
+                "tenant_id": self._tenants,
+                "unique_key": {"$in": searched, "$gt": ""},
+                "state": {"$in": [state.value for state in UNFINISHED]},
+                "revoked": {"$ne": True},
+            }
+            unfinished |= _by_key(self._find_in(transaction, EFFECTS, query, _FIELDS))
         return unfinished
+
+    def _takes_calls(self, task: Document, transaction: Transaction | None) -> bool:
+        """A task that a canvas has replaced does so for as long as that canvas can still finish."""
+        if not task.get("unique_key") or task.get("revoked"):
+            return False
+        level: Sequence[Document] = [task]
+        seen: set[str] = set()
+        while level and not any(one["state"] in UNFINISHED for one in level):
+            ids = {task_id for one in level if is_continued(one) for task_id in replacing_tasks(one)} - seen
+            seen |= ids
+            level = self.relatives(sorted(ids), transaction) if ids else ()
+        return bool(level)
+
+    def merge_at_once(self, call: NewTask) -> Enqueued | None:
+        """Transactions on one key abort each other. These writes are only made in turn."""
+        unique = _unique(call)
+        for _ in range(_AT_ONCE_TRIES):
+            task = self._newest(unique.key, _FIELDS)
+            if task is None or task.get("claims") or task.get("unique_key") != unique.key or task.get("revoked"):
+                return None
+            if task["state"] not in UNFINISHED or not _waits(task):
+                return None
+            now = self._now()
+            fields = merged_fields(task, call, unique, now)
+            query = {**self._with_ids([task["_id"]]), "state": task["state"], "claims": 0, "revoked": {"$ne": True}}
+            if "message" in fields and expires_of(call, now):  # Its expiry depends on the stored one.
+                query["message"] = task["message"]
+            if self._update(query, _concurrent_update(fields, unique)):
+                return Enqueued(now, merged={call.task_id: task["event_id"]})
+        return None
+
+    def newer_call(self, task_id: str, key: str) -> str | None:
+        task = self._newest(key, ["event_id", "debounce_key", "message", "revoked", "outcome"])
+        if task is None or task["event_id"] == task_id or task.get("debounce_key") != key:
+            return None
+        return (
+            None if task.get("revoked") or task.get("outcome") in CANCELLED_OUTCOMES else stored_text(task, "message")
+        )
+
+    def _newest(self, key: str, fields: Sequence[str]) -> Document | None:
+        query = {"_id": {"$in": [join_key(self._tenant, key)]}, "tenant_id": self._tenant}
+        keys = self._find(UNIQUE_KEYS, query, ["receipts"], hint=_BY_ID)
+        task_id = _newest_task(keys[0]) if keys else ""
+        return next(iter(self._read(self._task(task_id), fields)), None) if task_id else None
+
+
+def _newest_task(key: Document) -> str:
+    receipts = _stored_receipts(key)
+    return receipts[-1][1] if receipts else ""
+
+
+def _by_key(tasks: Iterable[Document]) -> dict[str, list[Document]]:
+    by_key = defaultdict(list)
+    for task in sorted(tasks, key=lambda task: task["created_at"], reverse=True):
+        by_key[join_key(task["tenant_id"], task["unique_key"])].append(task)
+    return by_key
+
+
+def _concurrent_update(fields: Document, unique: Unique) -> list[Document]:
+    """Return an update that sets `merged_fields`, without undoing those of a call that was merged meanwhile."""
+    values: dict[str, Any] = {name: {"$literal": value} for name, value in fields.items()}
+    values["merged_calls"] = {"$add": [{"$ifNull": ["$merged_calls", 0]}, 1]}
+    if "not_before" in fields and unique.debounce != timedelta(0):
+        values["not_before"] = {"$max" if unique.debounce else "$min": ["$not_before", fields["not_before"]]}
+    return [{"$set": values}]
 
 
 def _unique(call: NewTask) -> Unique:
@@ -154,7 +243,7 @@ def _unique(call: NewTask) -> Unique:
 
 
 def _waits(task: Document) -> bool:
-    return task["state"] != State.CLAIMED and not any(task.get(name) for name in _STARTED)
+    return task["state"] not in (State.CLAIMED, State.DONE) and not any(task.get(name) for name in _STARTED)
 
 
 def _changes(task: Document, calls: Sequence[NewTask], now: datetime) -> Document:
@@ -186,7 +275,7 @@ def _receipts(tasks: Sequence[NewTask], merged: Mapping[str, str], now: datetime
 
 def _combined(calls: Sequence[NewTask], now: datetime) -> NewTask:
     """Return the first call, with the others merged into it."""
-    document = task_document(calls[0], now, (), 0)
+    document = task_document(calls[0], now, {}, 0)
     document |= _changes(document, calls[1:], now)
     return replace(calls[0], message=document["message"], due=document["not_before"])
 

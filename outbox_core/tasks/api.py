@@ -7,6 +7,7 @@ from contextlib import (
     AbstractContextManager,
     AsyncExitStack,
     ExitStack,
+    contextmanager,
     nullcontext,
     suppress,
 )
@@ -14,25 +15,27 @@ from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
+from weakref import ref
 
 from outbox_core.base import OutboxBase
-from outbox_core.common.ids import Id, as_id, is_event_id, task_key
+from outbox_core.common.ids import Id, as_id, is_event_id
 from outbox_core.common.limits import MAX_COMMAND_ROWS
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.chords import ChordStarted
-from outbox_core.effects.hints import hint_queue, hint_tasks, hint_when
-from outbox_core.effects.pauses import ALL_TENANTS
+from outbox_core.effects.hints import hint_tasks, hint_when
 from outbox_core.effects.running import assigned, current_transaction
-from outbox_core.errors import InvalidInputError, OutboxError
+from outbox_core.errors import InvalidInputError, OutboxError, TransientError
 from outbox_core.events.transaction import OutboxTransaction, retry_transaction
 from outbox_core.tasks import framework
-from outbox_core.tasks.merged import merged_into
-from outbox_core.tasks.sql_rows import encode_calls, is_sql_session
+from outbox_core.tasks.merged import followed
+from outbox_core.tasks.sql_rows import encode_calls, is_sql_session, texts_about, texts_of_keys
 from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
+from outbox_core.tasks.stopping import revoke_tasks
+from outbox_core.tasks.uncommitted import note_uncommitted
 from outbox_core.tasks.unique import resolve_results
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from outbox_core.effects.model import Enqueued, NewTask, Revoked
     from outbox_core.effects.store import EffectWriter
@@ -43,8 +46,6 @@ if TYPE_CHECKING:
     InThread = Callable[[Callable[[object], None], object], Awaitable[None]]
     Defer = Callable[..., AbstractAsyncContextManager[None]]
 
-
-_KEYS_PER_REVOKE = 10_000
 
 current_batch: ContextVar[TaskBlock | None] = ContextVar("outbox_batch", default=None)
 
@@ -87,8 +88,34 @@ class TaskMethods(OutboxBase):
 
     def _store_tasks(self, tasks: Sequence[NewTask], within: object) -> frozenset[str] | None:
         if self._stored_in_sql(within, partial(encode_calls, tasks)):
+            if within is not None:
+                note_uncommitted(tasks, self._uncommitted_check(within, tasks))
+            return None
+        texts = texts_of_keys(tasks) if within is None else ()
+        if texts and self._stored_behind_rows(texts, partial(encode_calls, tasks)):
             return None
         return enqueue_tasks(self.store, self.runtime, tasks, within)
+
+    def _uncommitted_check(self, session: object, tasks: Sequence[NewTask]) -> Callable[[], bool]:
+        """Other SQL libraries cannot tell one transaction from the next, so a call is looked for instead."""
+        task = next((task for task in tasks if task.chord_write is None), None)
+        if task is None:
+            return lambda: False
+        return framework.current().transaction_check(session) or partial(self._is_missing, task.tenant_id, task.task_id)
+
+    def _is_missing(self, tenant_id: str, task_id: str) -> bool:
+        if not self._has_store or self._rows_wait(texts_about(task_id, tenant_id)) is not False:
+            return False
+        with suppress(TransientError):
+            stored = self.tenant(tenant_id).effects.recipient(task_id)
+            return stored is None and followed(self.store.results, task_id, tenant_id) is None
+        return False
+
+    @contextmanager
+    def outside_transaction(self) -> Iterator[None]:
+        """Return a context manager whose calls and signals are stored at once, whatever transaction is open."""
+        with assigned(current_transaction, None), assigned(framework.detached, True), assigned(current_batch, None):
+            yield
 
     def revoke(self, *task_ids: Id, tenant: Id | None = None, terminate: bool = False) -> Sequence[Revoked]:
         """Revoke unfinished tasks of one tenant, or of any, and return them.
@@ -98,19 +125,8 @@ class TaskMethods(OutboxBase):
         valid = [task_id for task_id in map(as_id, task_ids) if is_event_id(task_id)]
         if not valid or not self._has_store:
             return []
-        # First, for the steps of a chain that are not stored yet.
-        scope = ALL_TENANTS if tenant is None else self.tenant(tenant).tenant_id
-        self.store.maintenance.remember_revoked([task_key(scope, task_id) for task_id in valid])
-        tenants = self.store.maintenance.unfinished_tenants() if tenant is None else [as_id(tenant)]
-        size = max(1, _KEYS_PER_REVOKE // len(valid))
-        groups = (self.store.group(tenants[start : start + size]) for start in range(0, len(tenants), size))
-        revoked = [task for group in groups for task in group.effects.revoke(valid, terminate=terminate)]
-        others = list(set(valid).difference(task.task_id for task in revoked))
-        for merged in set(merged_into(self.store.results, others, None if tenant is None else scope).values()):
-            revoked += self.tenant(merged.tenant_id).effects.revoke([merged.task_id], terminate=terminate)
-        for task in revoked:
-            hint_queue(self.runtime, task.tenant_id, task.queue)
-        return revoked
+        tenant_id = None if tenant is None else self.tenant(tenant).tenant_id
+        return revoke_tasks(self.store, self.runtime, valid, tenant_id, terminate=terminate)
 
 
 def enqueue_tasks(
@@ -129,12 +145,18 @@ def enqueue_tasks(
     if isinstance(within, OutboxTransaction):
         stored = effects.enqueue(tasks, within.transaction)
         within.on_commit(partial(hint_tasks, runtime, tasks, stored.at))
+        note_uncommitted(tasks, partial(_is_current, ref(within)))
     else:
         with tenant.transactions.adopt(within) as transaction:
             stored = effects.enqueue(tasks, transaction)
         hint_when(runtime, transaction.has_ended, partial(hint_tasks, runtime, tasks, stored.at))
+        note_uncommitted(tasks, lambda: not transaction.has_ended())
     resolve_results(tasks, stored.merged)
     return stored.duplicates
+
+
+def _is_current(transaction: Callable[[], object]) -> bool:
+    return transaction() is not None and current_transaction.get() is transaction()
 
 
 def _enqueue_unique(
@@ -149,7 +171,11 @@ def _enqueue_unique(
         calls = tasks if tries == 1 else [replace(task, may_exist=True) for task in tasks]
         return effects.enqueue(calls, opened.transaction)
 
-    stored = retry_transaction(tenant, runtime, write)
+    stored = None
+    if len(tasks) == 1 and not tasks[0].may_exist:
+        with suppress(TransientError):  # If it was applied, the call is merged twice, or runs twice.
+            stored = tenant.effects.merge_at_once(tasks[0])
+    stored = stored or retry_transaction(tenant, runtime, write)
     resolve_results(tasks, stored.merged)
     hint_tasks(runtime, tasks, stored.at)
     return None if tries > 1 and stored.duplicates else stored.duplicates
@@ -224,6 +250,11 @@ class TaskBlock:
         if len(self._tasks) >= MAX_COMMAND_ROWS and not self._awaited:
             self._flush(within)
         return True
+
+    def flush(self) -> None:
+        """Store the buffered calls now, unless that would block an event loop."""
+        if self._open and not self._awaited:
+            self._flush(self._within)
 
     def _flush(self, within: object) -> None:
         while self._tasks:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
+import threading
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
@@ -16,7 +17,11 @@ from celery.app.trace import LOG_IGNORED, TraceInfo
 from celery.canvas import signature
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
 
+from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.user_code import reraise_shutdown
+from outbox_core.effects.chords import ChordKept, check_call
+from outbox_core.effects.ending import replacing_ids
+from outbox_core.effects.event_loop import current_body
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import Delivered, Dropped, DropReason, Failed, Hung, Postponed, Retried, Suspended
 from outbox_core.effects.running import assigned, current_transaction, failure_from_exception
@@ -36,15 +41,16 @@ from outbox_core.tasks.canvas import collected
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.signatures import chord_mark
-from outbox_core.tasks.step_log import OverlappingWaitsError
+from outbox_core.tasks.step_numbers import OverlapError
 from outbox_core.tasks.stored_steps import StoredStepLog
-from outbox_core.tasks.task import around_body, current_attempt, outbox_of
+from outbox_core.tasks.task import around_body, current_attempt, outbox_of, running_attempts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
+    from outbox_core.tasks.handler import AppTasks
     from outbox_core.tasks.running import ClaimedTask
     from outbox_core.tasks.task import DurableTask
 
@@ -60,10 +66,11 @@ class Attempt:
     tracer would turn a store error into a failure of the task.
     """
 
-    def __init__(self, task: DurableTask, run: ClaimedTask, default_limits: tuple[float | None, float | None]) -> None:
+    def __init__(self, task: DurableTask, run: ClaimedTask, worker: AppTasks) -> None:
         self.task = task
         self.run = run
-        self._default_limits = default_limits
+        self._worker = worker
+        self._earlier_retries = 0
         self._retry: NewTask | None = None
         self._result: object = None
         self._outcome: Outcome | None = None
@@ -76,6 +83,7 @@ class Attempt:
         self.stored_result = ""
         self.raised: Exception | None = None
         self._steps: StoredStepLog | None = None
+        self._lock = threading.Lock()
 
     @property
     def is_ending(self) -> bool:
@@ -92,9 +100,24 @@ class Attempt:
         """Return the run's steps. Raises ConfigurationError outside the task's body."""
         if not self._body_started or self._body_ended:
             raise ConfigurationError(f"task {self.task.name}: only its body can have steps, not its handlers")
-        if self._steps is None:
-            self._steps = StoredStepLog(self.task, self.run)
+        with self._lock:
+            if self._steps is None:
+                self._steps = StoredStepLog(self.task, self.run, self._worker.is_leaving, self._transaction)
+                self.run.note_steps()
         return self._steps
+
+    def retry(self, request: Any, call_retry: Callable[[], Any]) -> Any:
+        """Call Celery's `retry`, which sees only the retries since the last finished step."""
+        progress = self._steps or self.run.call.workflow
+        if self._steps is not None:
+            self._steps.refuse_retry()
+        earlier = self._earlier_retries = min(progress.retries_base, request.retries) if progress else 0
+        request.retries -= earlier
+        try:
+            return call_retry()
+        finally:
+            request.retries += earlier
+            self._earlier_retries = 0
 
     def load_results(self, chord_id: str) -> list[Any]:
         """Return the results of the chord whose body this task is, and remember them for a retry."""
@@ -111,6 +134,7 @@ class Attempt:
         if task is not self.task or options.get("task_id") != effect.event_id or self._replacing:
             return args
         options["tenant"] = effect.tenant_id
+        options["retries"] = (options.get("retries") or 0) + self._earlier_retries
         stored = read_message(self.run.call.message)
         for name in stored.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them, which would reveal what they hide.
             options.setdefault(name, stored[name])
@@ -218,7 +242,25 @@ class Attempt:
         ):
             # As in Celery, a retry that was sent runs even if the task then failed, or a handler sent it.
             outcome = Retried(self._retry, outcome if isinstance(outcome, Failed) else Failed(""))
+        if not committed:
+            self._keep_chord_results(outcome)
         return self._with_result(outcome)
+
+    def _keep_chord_results(self, outcome: Outcome) -> None:
+        """Keep the results that this task reads from its chord for as long as it waits."""
+        run = self.run
+        if self._chord_results is None:
+            return
+        if isinstance(outcome, Suspended):
+            waits = outcome.wait.until - run.now()
+        elif isinstance(outcome, Retried):
+            waits = outcome.task.delay(run.now())
+        elif run.call.workflow:
+            waits = timedelta(0)
+        else:
+            return
+        kept = ChordKept(self._chord_results[0].chord_id, waits + RUN_TTL)
+        run.follow_ons.append(check_call(run.entropy, run.effect.tenant_id, run.effect.queue, kept))
 
     def _with_result(self, outcome: Outcome) -> Outcome:
         if not self.stored_result:
@@ -248,8 +290,10 @@ class Attempt:
     def _around_body(self, body: Callable[[], Any]) -> object:
         """Run the body inside the tracer, so that a transaction commits before the result is stored."""
         self._body_started = True
+        running_attempts.add(self)
         try:
-            self._outcome = self._decide(body)
+            with assigned(current_body, threading.current_thread()):
+                self._outcome = self._decide(body)
         except RetryLater as error:
             self.run.follow_ons.clear()
             self._outcome = Postponed(error.delay, str(error))
@@ -261,10 +305,11 @@ class Attempt:
             raise
         finally:
             self._body_ended = True
+            running_attempts.discard(self)
         if isinstance(self._outcome, Postponed):
             raise Ignore(self._outcome.error)
         if isinstance(self._outcome, Suspended):
-            raise Ignore(f"waiting for {self._outcome.wait.target}")
+            raise Ignore(f"waiting for {self._outcome.wait.target or 'a worker'}")
         if self._replacing:
             raise Ignore("Replaced by new task")
         self.task.request.errbacks = None  # The tracer would call them if it could not encode the result.
@@ -274,7 +319,7 @@ class Attempt:
         task = self.task
         if self.run.exhausted:
             raise WorkerLostError(f"its worker was lost {self.run.effect.attempts} times")
-        hard, soft = time_limits(task, task.request.timelimit, self._default_limits)
+        hard, soft = time_limits(task, task.request.timelimit, self._worker.time_limits)
         if self.run.pool_limits:
             return self._call(body, None, None)
         if not task.transactional or hard is None:
@@ -326,7 +371,10 @@ class Attempt:
             self._result = body()
         except BaseException as error:
             reraise_shutdown(error)
-            if self._steps is None or isinstance(error, OverlappingWaitsError):
+            if self._steps is None:
+                raise
+            self._steps.close()
+            if isinstance(error, OverlapError):
                 raise
             if self._steps.stopped is None:
                 self._steps.forget_failures(error)
@@ -335,13 +383,16 @@ class Attempt:
                 _logger.exception("task %s raised while it was being suspended", self.task.name)
         if self._steps is None:
             return None
+        self._steps.close()
         if self._steps.stopped is None:
             self._steps.require_awaited(ended=True)
         self._lost = self._steps.lost
         return self._steps.stopped
 
     def _success(self) -> Outcome:
-        return Dropped(DropReason.REPLACED) if self._replacing else Delivered()
+        if not self._replacing:
+            return Delivered()
+        return Dropped(DropReason.REPLACED, replaced_by=replacing_ids(self.run.effect.event_id, self.run.follow_ons))
 
     def _call_follow_ons(self) -> None:
         """Call the links, the chain's next step and the chord, instead of the tracer, which would after the commit."""

@@ -15,13 +15,15 @@ from outbox_core.common.ids import as_id, require_event_id, require_id
 from outbox_core.effects.chords import ChordStarted, MemberAdded, Part, check_call, task_ids
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.api import current_batch
 from outbox_core.tasks.calls import check_follow_ons
 from outbox_core.tasks.canvas import canvas_of, store_calls
 from outbox_core.tasks.placing import place_of_chord
 from outbox_core.tasks.serialization import encode_message, without_object_ids
 from outbox_core.tasks.signatures import CHORD_MARK, ChordMark, chord_mark, chord_members, serializer_of
-from outbox_core.tasks.step_values import encode_error
+from outbox_core.tasks.step_errors import encode_error
 from outbox_core.tasks.task import calling_task, current_attempt, is_durable
+from outbox_core.tasks.uncommitted import require_committed
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -76,8 +78,14 @@ class DurableBackend(Backend):
 
     def iter_native(self, result: Any, *args: Any, **options: Any) -> Any:
         """Wait for a group's results, which its canvas may not have subscribed to."""
+        _require_stored(result)
         self._subscribe(result.results)
         return super().iter_native(result, *args, **options)
+
+    def wait_for_pending(self, result: Any, *args: Any, **options: Any) -> Any:
+        """Wait for a result, unless its call cannot start while this thread waits."""
+        _require_stored(result)
+        return super().wait_for_pending(result, *args, **options)
 
     def _subscribe(self, results: Iterable[Any]) -> None:
         for result in results:
@@ -101,7 +109,8 @@ class DurableBackend(Backend):
         mark = ChordMark(chord_id, require_id(current_tenant.get(), "tenant"), canvas.queue)
         check_follow_ons(self.app, mark.tenant_id, body)
         encoded = self._encoded(body, body)
-        started = ChordStarted(chord_id, encoded, _shape(results), place_of_chord(self.app, chord_id, body))
+        outer = tuple(dict.fromkeys(member for _mark, member, _body in chord_members(body)))
+        started = ChordStarted(chord_id, encoded, _shape(results), place_of_chord(self.app, chord_id, body), outer)
         body.options[CHORD_MARK] = list(mark)
         return store_calls(self.app, [self._call(mark, started)])
 
@@ -173,7 +182,7 @@ class DurableBackend(Backend):
 
     def _failed_part(self, mark: ChordMark, task_id: str, body: Any, error: BaseException) -> Part:
         try:
-            exact = encode_error(serializer_of(self.app, body), _original(error))
+            exact = encode_error(self.app, serializer_of(self.app, body), _original(error))
             stored = {**self.prepare_exception(error, "json"), EXACT_ERROR: exact}
             return Part(mark.chord_id, task_id, False, self._encoded(stored, body))
         except InvalidInputError:
@@ -185,6 +194,12 @@ class DurableBackend(Backend):
 
     def _call(self, mark: ChordMark, write: ChordWrite) -> NewTask:
         return check_call(self.app.outbox.runtime.entropy, mark.tenant_id, mark.queue, write)
+
+
+def _require_stored(result: Any) -> None:
+    if batch := current_batch.get():
+        batch.flush()
+    require_committed(task_ids(_shape([result])), result.ready)
 
 
 def _original(error: BaseException) -> BaseException:

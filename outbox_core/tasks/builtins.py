@@ -3,7 +3,7 @@
 Operators see them in listings under these names:
 
 - `outbox.chord_check` finds that all members have ended, and `outbox.chord_end` calls the body or its error links.
-- `outbox.fail_canvas` fails the rest of a canvas whose follow-on task has the id of a dead letter.
+- `outbox.fail_canvas` fails the rest of a canvas whose follow-on task has the id of a stored task.
 - `outbox.publish` publishes an ordinary task after a commit, and retries while the broker is down.
 - `outbox.signal` delivers a signal that was sent in a transaction.
 - `outbox.revoke` revokes the tasks that a revoked or cancelled one was waiting for.
@@ -31,9 +31,9 @@ from kombu.exceptions import OperationalError
 
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
 from outbox_core.effects.chords import CHECK, END, ChordEnded, ChordState, check_call, end_task_id, task_ids
-from outbox_core.effects.ending import REVOKE_CHILDREN, STORE_REVOKED
+from outbox_core.effects.ending import REVOKE_CHILDREN, STORE_RESULT, STORE_REVOKED
 from outbox_core.effects.event_loop import run_coroutine
-from outbox_core.effects.model import FAIL_CANVAS
+from outbox_core.effects.model import FAIL_CANVAS, id_taken
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.effects.running import assigned
 from outbox_core.effects.steps import DELIVER, Signal
@@ -43,13 +43,14 @@ from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import PUBLISH
 from outbox_core.tasks.merged import COPY_RESULT
 from outbox_core.tasks.relay import RELAY, row_set_aside, store_set_aside
-from outbox_core.tasks.results import STORE_RESULT, OutboxBackend
+from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running import UNKNOWN
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.signalling import deliver_signal
 from outbox_core.tasks.signatures import chord_mark
 from outbox_core.tasks.step_calls import RESUME, end_call
-from outbox_core.tasks.step_values import decode_error, decode_value
+from outbox_core.tasks.step_errors import decode_error
+from outbox_core.tasks.step_values import decode_value
 from outbox_core.tasks.task import DurableTask, current_attempt
 
 if TYPE_CHECKING:
@@ -109,10 +110,12 @@ def register_builtins(app: Any) -> None:
 
 def _check_chord(self: _OwnTask, chord_id: str) -> None:
     """Enqueue `outbox.chord_end` if every member has ended."""
-    state = self.attempt.run.store.effects.chord_state(chord_id)
-    if state not in {ChordState.SUCCEEDED, ChordState.FAILED}:
+    effects = self.attempt.run.store.effects
+    state = effects.chord_state(chord_id)
+    head = effects.chord_head(chord_id) if state in {ChordState.SUCCEEDED, ChordState.FAILED} else None
+    if head is None:
         return
-    task_id = end_task_id(chord_id, state)
+    task_id = end_task_id(chord_id, state, head.round)
     queue = self.request.delivery_info["routing_key"]
     with self.attempt.following():
         self.app.tasks[END].apply_async((chord_id, state == ChordState.SUCCEEDED), task_id=task_id, queue=queue)
@@ -121,9 +124,12 @@ def _check_chord(self: _OwnTask, chord_id: str) -> None:
 def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa: FBT001 - a task's argument
     """Call the body or its error links, with this task's outcome."""
     run = self.attempt.run
+    head = run.store.effects.chord_head(chord_id)
     chord = run.store.effects.chord(chord_id)
-    if chord is None:
+    if head is None or chord is None:
         return
+    if not succeeded and self.request.id != end_task_id(chord_id, ChordState.FAILED, head.round):
+        return  # It has been reopened meanwhile.
     parts = [chord.parts.get(task_id) for task_id in task_ids(chord.shape)]
     failed = next((part for part in parts if part and not part.succeeded), None)
     if None in parts or (succeeded and failed):
@@ -133,9 +139,11 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
     body = signature(_decoded(self.app, chord.body), app=self.app)
     keep = RUN_TTL
     if body.task == RESUME:
-        keep = DONE_TTL
         outcome = _results(self.app, chord, chord.shape) if failed is None else _cause(self.app, failed)
-        end_call(self.app, run, body, outcome)
+        keep = DONE_TTL if end_call(self.app, run, body, chord_id, outcome) else RUN_TTL
+    elif failed is not None and head.failed:  # Its error links have been called.
+        with self.attempt.following():
+            self.app.backend.fail_members(body, _dependency_error(self.app, failed))
     elif failed is not None:
         _fail_body(self, body, _dependency_error(self.app, failed))
     else:
@@ -143,7 +151,7 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
         keep = RUN_TTL if by_reference else DONE_TTL
         results = ChordResults(chord_id) if by_reference else _results(self.app, chord, chord.shape)
         _call_body(self, body, results, parts[-1] if parts else None)
-    ended = ChordEnded(chord_id, succeeded, keep)
+    ended = ChordEnded(chord_id, succeeded, keep, head.round)
     run.follow_ons.append(check_call(run.entropy, run.effect.tenant_id, run.effect.queue, ended))
 
 
@@ -184,17 +192,20 @@ def _dependency_error(app: Any, part: Part) -> ChordError:
 
 
 def _fail_canvas(self: _OwnTask, task_id: str, bot_id: str, last_error: str) -> None:
-    """Call the error links of a discarded call and fail its later steps, with the failure of its id's dead letter."""
+    """Call the error links of a discarded call and fail its later steps, with its id's dead letter if there is one."""
     handler = self.app.outbox.tasks.get(bot_id)
     task = handler.task if handler else self
     call = decode_message(self.attempt.run.call.message, self.app, task.serializer)
     request = Context(call, id=task_id, task=task.name, delivery_info=self.request.delivery_info)
-    meta = {}
+    meta: dict[str, Any] = {}
+    is_taken = last_error == id_taken(task_id)
+    if is_taken and not (request.chain or request.callbacks):
+        return  # Nothing follows it, so the stored task stands for it.
     with suppress(Exception):  # The backend may be down or disabled.
-        meta = task.backend.get_task_meta(task_id, cache=False)
+        meta = {} if is_taken else task.backend.get_task_meta(task_id, cache=False)
     error = meta["result"] if meta.get("status") == states.FAILURE else DefinitiveError(last_error)
-    # Celery cannot store only the later steps' results, and the dead letter's own must stay as it is.
-    result_id = self.request.id if meta.get("status") in states.READY_STATES else task_id
+    # Celery cannot store only the later steps' results, and the stored task's own must stay as it is.
+    result_id = self.request.id if is_taken or meta.get("status") in states.READY_STATES else task_id
     store = not request.ignore_result or task.store_errors_even_if_ignored
     with self.attempt.following():
         task.backend.mark_as_failure(result_id, error, meta.get("traceback"), request=request, store_result=store)
@@ -209,6 +220,8 @@ def _cause(app: Any, part: Part) -> BaseException:
         cause = app.backend.exception_to_python(stored)
     elif part.reason in _NEVER_RAN:
         cause = TaskRevokedError(part.reason)
+    elif part.reason == DropReason.IGNORED:
+        cause = DefinitiveError(f"task {part.task_id}, or one before it in its chain, raised Ignore")
     else:
         cause = DefinitiveError(part.reason)
     return cause

@@ -18,7 +18,7 @@ from outbox_core.tasks.display import ENCODED
 from outbox_core.tasks.placing import place_of_call
 from outbox_core.tasks.routing import routed
 from outbox_core.tasks.serialization import EMBEDDED, encode_message, require_shallow
-from outbox_core.tasks.signatures import chord_members, walk
+from outbox_core.tasks.signatures import chord_members, held_keys, walk
 from outbox_core.tasks.task import is_durable, outbox_of
 from outbox_core.tasks.unique import UNIQUE_OPTIONS, refuse_unique
 
@@ -89,6 +89,8 @@ def _build(
     if options.get("chord"):
         embedded["chord"] = options["chord"]
     key = _ordering_key(task, args, kwargs, options)
+    if key and key.name in held_keys(options):
+        raise InvalidInputError("a task that waits for this call holds its ordering key, so it could never run")
     merging = task.outbox_unique.for_call(options, chosen_id=chosen_id)
     unique = merging.unique(task.name, args, kwargs, key) if merging else None
     if args and isinstance(args[0], ChordResults):

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+
+
+detached: ContextVar[bool] = ContextVar("outbox_detached", default=False)
+"""Whether calls ignore the framework's transaction."""
 
 
 class Framework:
@@ -29,6 +34,14 @@ class Framework:
 
     def transaction(self) -> object:
         """Return this thread's connection if it is in a transaction that calls join, otherwise None."""
+        return None
+
+    def has_open_block(self) -> bool:
+        """Return whether this thread is in a transaction on any of the framework's databases."""
+        return False
+
+    def transaction_check(self, session: object) -> Callable[[], bool] | None:  # noqa: ARG002 - for subclasses
+        """If the session is this thread's connection, return a check that its present transaction is still open."""
         return None
 
     def joined(self, session: object) -> AbstractContextManager[object]:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import inspect
 import json
 import logging
+import mmap
 import socket
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cached_property
@@ -71,6 +73,20 @@ class AppTasks:
         self.hostname = socket.gethostname()
         self.time_limits: tuple[float | None, float | None] = (None, None)
         self._handlers: dict[str, Handler] = {}
+        self._leaving: mmap.mmap | None = None
+
+    def share_shutdown(self) -> None:
+        """Let the processes that this one forks from now on see `note_shutdown`."""
+        self._leaving = mmap.mmap(-1, 1)
+
+    def note_shutdown(self) -> None:
+        """Make running tasks leave the worker at their next step."""
+        if self._leaving is not None:
+            self._leaving[0] = 1
+
+    def is_leaving(self) -> bool:
+        """Return whether the worker is shutting down."""
+        return self._leaving is not None and self._leaving[0] == 1
 
     def get(self, bot_id: str, /) -> Handler | None:
         """Return the handler of the durable task with this bot id, or None."""
@@ -118,7 +134,9 @@ class Handler:
         if exchange is not None:
             current_exchange.set(None)  # The task may run others, as `OutboxTest` does.
             request.update(exchange.headers)
-        attempt = Attempt(self.task, run, self._worker.time_limits)
+        attempt = Attempt(self.task, run, self._worker)
+        if run.call.debounce_key and run.effect.claims > 1 and not (run.call.workflow and run.call.workflow.steps):
+            request.update(self._latest_arguments(run))
         if RESULTS_OF in request:
             try:
                 request["args"][0] = attempt.load_results(request.pop(RESULTS_OF))
@@ -131,6 +149,16 @@ class Handler:
         finally:
             if exchange is not None:
                 exchange.traced = attempt.traced
+
+    def _latest_arguments(self, run: ClaimedTask) -> dict[str, Any]:
+        """Return the arguments of a newer debounced call, whose work a repeated run would otherwise overwrite."""
+        message = run.store.effects.newer_call(run.effect.event_id, run.call.debounce_key)
+        if message is None:
+            return {}
+        with suppress(Exception):  # That call's own run reports it.
+            newer = self._decode(message)
+            return {"args": list(newer["args"]), "kwargs": dict(newer["kwargs"])}
+        return {}
 
     def prepare(self, run: ClaimedTask, *, check_stamps: bool = False) -> dict[str, Any] | Outcome:
         """Return the call's request, or its outcome if it is unreadable, revoked or expired."""

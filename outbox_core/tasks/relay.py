@@ -9,7 +9,9 @@ from __future__ import annotations
 import base64
 import json
 import logging
+import time
 import zlib
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from hashlib import sha256
@@ -150,7 +152,7 @@ def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
 def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow]) -> None:
     """Store rows in their order. Safe to repeat. Only a single row is tried again after a TransientError."""
     tenant = store.tenant(DEFAULT_TENANT)
-    for contents in _transactions([decode_row(row.payload, row.age) for row in rows]):
+    for contents in _transactions(_decoded(store, rows)):
         if len(rows) == 1:
             added = retry_transaction(tenant, runtime, partial(_write, store, runtime, contents))
         else:
@@ -158,6 +160,20 @@ def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow]) -> None:
                 added = _write(store, runtime, contents, opened)
                 opened.commit()
         _revoke_late(store, runtime, added)
+
+
+def _decoded(store: Store, rows: Sequence[SqlRow]) -> list[Content]:
+    """Give each call its time on MongoDB's clock, because only a later revocation applies to it. It errs early."""
+    now = store.maintenance.estimated_now()
+    local = time.monotonic()
+    contents: list[Content] = []
+    for row in rows:
+        content = decode_row(row.payload, row.age)
+        called_at = now - row.age - timedelta(seconds=0 if row.read_at is None else local - row.read_at)
+        contents.append(
+            [replace(call, called_at=called_at) for call in content] if isinstance(content, list) else content
+        )
+    return contents
 
 
 def _transactions(contents: Sequence[Content]) -> Iterator[list[Content]]:
@@ -210,8 +226,8 @@ def _enqueue(store: Store, runtime: Runtime, calls: Sequence[NewTask], opened: O
 def _revoke_late(store: Store, runtime: Runtime, added: Sequence[tuple[NewTask, str]]) -> None:
     """Apply the revocations that were made during the transaction, and so found no task."""
     keys = [key for call, _ in added for key in call.revocation_keys()]
-    revocations = store.maintenance.revoked(keys) if keys else frozenset()
+    revocations = store.maintenance.revoked(keys) if keys else {}
     for call, task_id in added:
-        if not revocations.isdisjoint(call.revocation_keys()):
+        if call.is_revoked(revocations):
             for task in store.tenant(call.tenant_id).effects.revoke([task_id]):
                 hint_queue(runtime, task.tenant_id, task.queue)

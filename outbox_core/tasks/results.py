@@ -20,6 +20,7 @@ from kombu.exceptions import EncodeError
 
 from outbox_core.common.ids import as_id, join_key, require_id
 from outbox_core.common.limits import DONE_TTL, MAX_TASK_RESULT_BYTES
+from outbox_core.effects.ending import STORE_RESULT
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import CANCELLED, DELIVERED, DISCARDED, DropReason
 from outbox_core.effects.running import current_tenant
@@ -37,8 +38,6 @@ if TYPE_CHECKING:
 
     Meta = dict[str, Any]
     Row = Mapping[str, Any]
-
-STORE_RESULT = "outbox.store_result"
 
 _logger = logging.getLogger("outbox.results")
 _BASE64 = "base64:"
@@ -158,6 +157,11 @@ class OutboxBackend(KeyValueStoreBackend):
     def _read(self, task_ids: Sequence[str]) -> dict[str, Meta]:
         rows = self._rows(task_ids)
         metas = {task_id: self._final(row) for task_id, row in rows.items() if _is_final(row)}
+        attempt = current_attempt.get()
+        if attempt is not None and attempt.stored_result and attempt.is_ending:
+            own = rows.get(attempt.run.effect.event_id)
+            if own and own.get("claim_id") == attempt.run.claim_id:  # Its handlers run before its outcome is stored.
+                metas[own["event_id"]] = self._decoded(attempt.stored_result)
         keys = {task_id: self.get_key_for_task(task_id) for task_id in task_ids if task_id not in metas}
         unknown = [task_id for task_id in keys if task_id not in rows]
         values = self._store.values([*keys.values(), *map(receipt_key, unknown)]) if keys else {}

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from celery.app.control import Control
 from celery.utils.functional import maybe_list
 from celery.utils.imports import symbol_by_name
 
+from outbox_core.effects.outcomes import DropReason
 from outbox_core.tasks.notices import announce_revoked
+from outbox_core.tasks.results import OutboxBackend
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from outbox_core.effects.model import Revoked
 
 
@@ -33,9 +38,19 @@ class DurableControl(Control):
             ordinary = set(map(str, task_ids)) - {task.task_id for task in revoked}
             broadcast = ordinary or kwargs.get("reply") or (terminate and any(task.claimed for task in revoked))
             replies = super().revoke(task_id, destination, terminate, *args, **kwargs) if broadcast else None
+        self._store_results([task for task in revoked if not task.claimed])
         if revoked and not broadcast:
             announce_revoked(self.app, [task.task_id for task in revoked], destination)
         return replies
+
+    def _store_results(self, waiting: Sequence[Revoked]) -> None:
+        """A worker does this when it drops a task, but its tenant may be paused, or its queue have no worker."""
+        backend = self.app.backend
+        if isinstance(backend, OutboxBackend) or not backend.persistent:
+            return
+        with suppress(Exception):  # The backend may be down or disabled.
+            for task in waiting:
+                backend.mark_as_revoked(task.task_id, DropReason.REVOKED.value)
 
 
 def _ends_a_run(signal: object) -> bool:

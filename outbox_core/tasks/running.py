@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import Claim, Effect, NewTask, StoredCall
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.effects.pauses import Scope
+    from outbox_core.effects.steps import FailedSteps
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
 
@@ -163,9 +164,13 @@ class ClaimedTask:
         """Make the lease last at least this long from now. Raises ClaimLostError."""
         extend_lease(self.store, self._job, lease)
 
-    def remove_steps(self, positions: tuple[int, ...]) -> None:
+    def remove_steps(self, failed: FailedSteps) -> None:
         """Remove stored steps in the write that stores the outcome."""
-        self._job.result.failed_steps = positions
+        self._job.result.failed_steps = failed
+
+    def note_steps(self) -> None:
+        """Note that the task has steps, so that it may have been sent signals."""
+        self._job.result.has_steps = True
 
     def announce(self, queue: str) -> None:
         """Tell this process that a task of the tenant may be due in a stored queue."""

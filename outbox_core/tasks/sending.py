@@ -138,8 +138,9 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
                 "set ignore_result=True, or use another backend"
             )
         expect_merge(result)
-        if not options.get("ignore_result") and not isinstance(task.backend, OutboxBackend | DisabledBackend):
-            call = replace(call, unique=replace(call.unique, copies_result=True))
+        copies = not options.get("ignore_result") and not isinstance(task.backend, OutboxBackend | DisabledBackend)
+        caller = attempt.run.effect.event_id if attempt else ""
+        call = replace(call, unique=replace(call.unique, copies_result=copies, caller=caller))
     if needs_reply:
         _declare_reply_queue(app, task.backend, call.task_id)
     duplicates = store_calls(app, [call], session)

@@ -7,6 +7,7 @@ the grouped writes of workers, for as long as the caller pleases. So a call of `
 from __future__ import annotations
 
 import json
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
@@ -20,14 +21,20 @@ from outbox_core.effects.model import NewTask
 from outbox_core.effects.running import current_tenant
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import DELIVER, MAX_SIGNAL_BYTES, MAX_SIGNALS, Signal, plain_message, require_name
-from outbox_core.errors import ContentionError, EffectNotFoundError, InvalidInputError, TransientError, UnreachableError
+from outbox_core.errors import (
+    AccessDeniedError,
+    ContentionError,
+    EffectNotFoundError,
+    InvalidInputError,
+    UnreachableError,
+)
 from outbox_core.events.transaction import OutboxTransaction
 from outbox_core.tasks.api import enqueue_tasks, transaction_of
 from outbox_core.tasks.merged import followed
-from outbox_core.tasks.sql_rows import SqlSignal, encode_signal, texts_about
+from outbox_core.tasks.sql_rows import SqlSignal, encode_signal, text_of_signals, texts_about
 
 if TYPE_CHECKING:
-    from outbox_core.effects.steps import Recipient, Workflow
+    from outbox_core.effects.steps import Recipient
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
 
@@ -63,32 +70,24 @@ class SignalMethods(OutboxBase):
         sent = SqlSignal(target, signal, tenant_id, current_tenant.get())
         if self._stored_in_sql(within, lambda: [encode_signal(sent)]):
             return
-        if within is None and self._has_sql_calls:
-            self._send_behind_rows(sent)
-        else:
-            send_signal(self.store, runtime, tenant_id, target, signal, within)
-
-    def _send_behind_rows(self, sent: SqlSignal) -> None:
-        """Add a row if the task, or an earlier signal for it, waits for the relay. Otherwise use MongoDB.
-
-        PostgreSQL is asked first, because a row is deleted only after it is in MongoDB.
-        """
-        calls = self._sql_calls
-        unreachable = None
-        try:
-            behind = calls.contains(texts_about(sent.task_id, sent.tenant_id))
-        except TransientError as error:  # Such as a missing table, if this deployment makes no calls from SQL.
-            behind = False
-            unreachable = error if isinstance(error, UnreachableError) else None
-        if behind:
-            calls.insert_and_commit([encode_signal(sent)])
+        if within is None and self._stored_behind_rows(texts_about(target, tenant_id), lambda: [encode_signal(sent)]):
             return
         try:
-            send_signal(self.store, self.runtime, sent.tenant_id, sent.task_id, sent.signal)
+            send_signal(self.store, runtime, tenant_id, target, signal, within)
         except EffectNotFoundError:
-            if unreachable is None:
-                raise
-            raise unreachable from None
+            if within is None and isinstance(self._waiting_rows.error, UnreachableError):  # It may be there.
+                raise UnreachableError(str(self._waiting_rows.error)) from None
+            raise
+
+    def _has_unrelayed_signal(self, task_id: str) -> bool:
+        """Return whether a signal for a task may wait for the relay. For a role that may not ask, none does."""
+        waits = self._rows_wait([text_of_signals(task_id)])
+        if waits is not None:
+            return waits
+        is_denied = isinstance(self._waiting_rows.error, AccessDeniedError)
+        consequence = "a wait may time out although its signal was sent" if is_denied else "waits do not time out"
+        self._waiting_rows.warn(self.runtime, consequence)
+        return not is_denied
 
     async def asignal(
         self,
@@ -114,8 +113,8 @@ def send_signal(
     """Store a signal. `within` is an OutboxTransaction, a session or None."""
 
     def send() -> None:
-        recipient = _find(store, tenant_id, task_id, within)
-        if _has_received(recipient.workflow, signal):
+        recipient = _find(store, tenant_id, task_id, signal.signal_id, within)
+        if recipient.has_signal:
             return
         tenant = store.tenant(recipient.tenant_id)
         earlier = undelivered_signals(tenant, recipient.task_id)
@@ -140,10 +139,10 @@ def send_signal(
 
 def deliver_signal(store: TenantStore, task_id: str, signal: Signal) -> bool:
     """Store a signal whose transaction has committed. Returns False if the task is done. Safe to repeat."""
-    recipient = store.effects.recipient(task_id)
-    if recipient is not None and _has_received(recipient.workflow, signal):
+    recipient = store.effects.recipient(task_id, signal_id=signal.signal_id)
+    if recipient is not None and recipient.has_signal:
         return True
-    if recipient is None or recipient.state == State.DONE:
+    if recipient is None or not recipient.open:
         return False
     _require_room(recipient, signal)
     _write(store, recipient, signal)
@@ -152,66 +151,65 @@ def deliver_signal(store: TenantStore, task_id: str, signal: Signal) -> bool:
 
 def undelivered_signals(store: TenantStore, task_id: str) -> int:
     """Count the committed signals that are not in the task's effect yet."""
-    return store.effects.count_unfinished(_delivery_prefix(task_id))
+    return store.effects.count_in_key(_delivery_key(task_id).name)
 
 
-def _find(store: Store, tenant_id: str | None, task_id: str, within: object) -> Recipient:
+def _find(store: Store, tenant_id: str | None, task_id: str, signal_id: str, within: object) -> Recipient:
     """Find a task in the given tenant, or else in the current one or the only one that has it."""
     tenant = store.tenant(tenant_id or current_tenant.get())
-    recipient = tenant.effects.recipient(task_id)
+    read = partial(tenant.effects.recipient, task_id, signal_id=signal_id)
+    recipient = read()
     if recipient is None and isinstance(within, OutboxTransaction):
-        recipient = tenant.effects.recipient(task_id, within.transaction)
+        recipient = read(within.transaction)
     elif recipient is None and within is not None:
         with tenant.transactions.adopt(within) as transaction:
-            recipient = tenant.effects.recipient(task_id, transaction)
+            recipient = read(transaction)
     if recipient is None and tenant_id is None:
         owners = [task["tenant_id"] for task in store.results.tasks([task_id])]
         if len(owners) > 1:
             raise InvalidInputError(f"several tenants have a task {task_id}; name the tenant")
-        recipient = store.tenant(owners[0]).effects.recipient(task_id) if owners else None
+        recipient = store.tenant(owners[0]).effects.recipient(task_id, signal_id=signal_id) if owners else None
     if recipient is None and (merged := followed(store.results, task_id, tenant_id)):
-        recipient = store.tenant(merged.tenant_id).effects.recipient(merged.task_id)
+        recipient = store.tenant(merged.tenant_id).effects.recipient(merged.task_id, signal_id=signal_id)
     if recipient is None:
         raise EffectNotFoundError(f"there is no task {task_id}; a chain's step is stored when the previous one ends")
     return recipient
 
 
-def _has_received(workflow: Workflow, signal: Signal) -> bool:
-    return any(one.signal_id == signal.signal_id for one in workflow.signals.values())
-
-
 def _require_unfinished(recipient: Recipient) -> None:
-    if recipient.state == State.DONE:
+    if not recipient.open:
         raise InvalidInputError(f"task {recipient.task_id} has finished, so it takes no signals")
     if recipient.state == State.FAILED:
         raise InvalidInputError(f"task {recipient.task_id} has failed; replay it before you send a signal")
 
 
 def _require_room(recipient: Recipient, signal: Signal, undelivered: int = 0) -> None:
-    signals = [*recipient.workflow.signals.values(), signal]
-    size = sum(len(one.value.encode()) for one in signals)
-    if len(signals) + undelivered > MAX_SIGNALS or size > MAX_SIGNAL_BYTES:
+    size = recipient.size + len(signal.value.encode())
+    if recipient.signals + undelivered >= MAX_SIGNALS or size > MAX_SIGNAL_BYTES:
         raise InvalidInputError(
             f"task {recipient.task_id} takes at most {MAX_SIGNALS} signals, with {MAX_SIGNAL_BYTES} bytes of values"
         )
 
 
 def _write(store: TenantStore, recipient: Recipient, signal: Signal) -> None:
-    if not store.effects.deliver(recipient, len(recipient.workflow.signals), signal):
+    if not store.effects.deliver(recipient, signal):
         raise ContentionError(f"task {recipient.task_id} changed while a signal was being stored")
 
 
 def _delivery(recipient: Recipient, signal: Signal) -> NewTask:
     """Return the call that delivers a signal. Its key keeps the order of a task's signals."""
-    prefix = _delivery_prefix(recipient.task_id)
     return NewTask(
         tenant_id=recipient.tenant_id,
-        task_id=prefix + _digest(signal.signal_id),
+        task_id=_delivery_prefix(recipient.task_id) + _digest(signal.signal_id),
         bot_id=DELIVER,
         message=plain_message(recipient.task_id, signal.signal_id, signal.name, signal.value),
         queue=broker_queue(recipient.queue),
-        key=OrderingKey(join_key(TASKS, prefix), blocks=False),
+        key=_delivery_key(recipient.task_id),
     )
+
+
+def _delivery_key(task_id: str) -> OrderingKey:
+    return OrderingKey(join_key(TASKS, _delivery_prefix(task_id)), blocks=False)
 
 
 def _delivery_prefix(task_id: str) -> str:

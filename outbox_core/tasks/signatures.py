@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 CHORD_MARK = "outbox_chord"
 """The option of a chord's body that tells the members to report to the outbox instead of the result backend."""
 
+HELD_KEYS = "outbox_held_keys"
+"""The option of a chord's body that lists the ordering keys of the tasks that wait for the chord in a step."""
+
 FOLLOW_ON_OPTIONS = ("link", "link_error", "chain")
 
 _CONTAINERS = {"chain": ("tasks",), "group": ("tasks",), "chord": ("header", "body")}
@@ -86,6 +89,14 @@ def chord_members(signatures: Any) -> Iterator[tuple[ChordMark, Member, Any]]:
         mark = chord_mark(options.get("chord"))
         if mark and options.get("task_id") and signature.get("subtask_type") not in _CONTAINERS:
             yield mark, Member(mark.chord_id, options["task_id"]), options["chord"]
+
+
+def held_keys(options: Mapping[str, Any]) -> list[str]:
+    """Return the ordering keys of the tasks that wait for a call with these options, also through other chords."""
+    keys = list(options.get(HELD_KEYS) or ())
+    for signature in walk([*_as_list(options.get("chain")), *_as_list(options.get("chord"))]):
+        keys += held_keys({**signature["options"], "chain": None})
+    return keys
 
 
 def with_tenant(app: Any, options: Mapping[str, Any], tenant_id: str) -> dict[str, Any]:

@@ -29,11 +29,12 @@ _SQL_LIBRARIES = frozenset({"psycopg", "psycopg2", "psycopg_pool", "asyncpg", "s
 
 
 class SqlRow(NamedTuple):
-    """A committed row. `age` is measured by PostgreSQL's clock."""
+    """A committed row. `age` is measured by PostgreSQL's clock, just after `read_at` on this process's."""
 
     row_id: int
     payload: str
     age: timedelta
+    read_at: float | None = None
 
 
 class Backlog(NamedTuple):
@@ -56,13 +57,20 @@ class SqlCalls(Protocol):
         """Add rows, and commit them on the outbox's own connection. Raises ConfigurationError without the table."""
 
     def contains(self, texts: Sequence[str]) -> bool:
-        """Return whether a committed row contains one of the texts."""
+        """Return whether a committed row contains one of the texts, and False if there is no table."""
 
     def taken(self, limit: int) -> AbstractContextManager[Sequence[SqlRow]]:
         """Yield the first rows, and delete them unless the block raises. Yields none while another relay has any."""
 
     def backlog(self) -> Backlog:
         """Count the rows."""
+
+
+class TestCalls(SqlCalls, Protocol):
+    """The table of calls under the test kit, which has no relay."""
+
+    def collect(self) -> bool:
+        """Move the committed rows to the store, and return whether there were any."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,9 +102,24 @@ def encode_signal(sent: SqlSignal) -> str:
 
 
 def texts_about(task_id: str, tenant_id: str | None) -> list[str]:
-    """Return the texts that mark the row of a task, and those of its signals. Arguments cannot contain them."""
+    """Return the texts that mark the row of a task, and those of its signals.
+
+    Arguments cannot contain these texts or those of `texts_of_keys`. The table's index has the same patterns.
+    """
     tenant = "" if tenant_id is None else f'"tenant_id":{json.dumps(tenant_id)},'
-    return [f'{tenant}"task_id":{json.dumps(task_id)},"bot_id":', f'"signal":[{json.dumps(task_id)},']
+    return [f'{tenant}"task_id":{json.dumps(task_id)},"bot_id":', text_of_signals(task_id)]
+
+
+def text_of_signals(task_id: str) -> str:
+    """Return the text that marks the rows of a task's signals."""
+    return f'"signal":[{json.dumps(task_id)}'
+
+
+def texts_of_keys(tasks: Sequence[NewTask]) -> list[str]:
+    """Return the texts that mark the rows with the ordering or unique keys of these calls."""
+    ordering = [f'"key":[{json.dumps(task.key.name)}' for task in tasks if task.key]
+    unique = [f'"unique":{{"key":{json.dumps(task.unique.key)}' for task in tasks if task.unique]
+    return list(dict.fromkeys([*ordering, *unique]))
 
 
 def describe_row(payload: str) -> str:
@@ -146,8 +169,8 @@ def _call_fields(task: NewTask) -> dict[str, Any]:
 
 def _chord_fields(write: ChordWrite) -> dict[str, Any]:
     match write:
-        case ChordStarted(chord_id, body, shape, place):
-            return {"id": chord_id, "body": body, "shape": shape, "place": place and place._asdict()}
+        case ChordStarted(chord_id, body, shape, place, outer):
+            return {"id": chord_id, "body": body, "shape": shape, "place": place and place._asdict(), "outer": outer}
         case MemberAdded(chord_id, task_id):
             return {"id": chord_id, "added": task_id}
         case _:
@@ -161,6 +184,7 @@ def _unique_fields(unique: Unique) -> dict[str, Any]:
         "debounce": None if unique.debounce is None else unique.debounce.total_seconds(),
         "debounce_max": unique.debounce_max.total_seconds(),
         "copies_result": unique.copies_result,
+        "caller": unique.caller,
     }
 
 
@@ -237,7 +261,8 @@ def _chord_write(fields: dict[str, Any]) -> ChordWrite:
     if "added" in fields:
         return MemberAdded(_text(fields["id"]), _text(fields["added"]))
     place = _place(fields["place"]) if fields["place"] else None
-    return ChordStarted(_text(fields["id"]), _text(fields["body"]), fields["shape"], place)
+    outer = tuple(Member(*member) for member in fields.get("outer", ()))
+    return ChordStarted(_text(fields["id"]), _text(fields["body"]), fields["shape"], place, outer)
 
 
 def _place(fields: dict[str, Any]) -> Place:
@@ -252,6 +277,7 @@ def _unique(fields: dict[str, Any]) -> Unique:
         debounce=None if fields["debounce"] is None else timedelta(seconds=fields["debounce"]),
         debounce_max=timedelta(seconds=fields["debounce_max"]),
         copies_result=bool(fields["copies_result"]),
+        caller=_text(fields.get("caller", "")),
     )
 
 

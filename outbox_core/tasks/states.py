@@ -7,7 +7,7 @@ from datetime import datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.outcomes import CANCELLED, DISCARDED, DropReason
+from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
 from outbox_core.effects.states import State
 
 if TYPE_CHECKING:
@@ -36,8 +36,6 @@ class TaskState(StrEnum):
     CANCELLED = "cancelled"
     """It was cancelled, terminated, revoked or discarded, or it expired."""
 
-
-CANCELLED_OUTCOMES = (CANCELLED, DISCARDED, DropReason.REVOKED.value, DropReason.EXPIRED.value)
 
 OWN_TASKS = re.compile(r"^outbox\.(?!map$|starmap$)")
 """The names of the outbox's own tasks, except those that run the application's."""

@@ -3,22 +3,31 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from celery.canvas import Signature, chord, group
+from celery.canvas import Signature, chord, chunks, group, maybe_signature
 
+from outbox_core.common.ids import task_key
+from outbox_core.effects.chords import stored_members, task_ids
 from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.reruns import Rerun
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import require_room
-from outbox_core.errors import ContentionError, InvalidInputError
-from outbox_core.tasks.canvas import canvas_of, collected
-from outbox_core.tasks.signatures import first_durable
-from outbox_core.tasks.step_values import encode_error, encode_value
+from outbox_core.errors import InvalidInputError, RetryLater, TransientError
+from outbox_core.events.transaction import run_in_transaction
+from outbox_core.tasks.canvas import collected
+from outbox_core.tasks.signatures import HELD_KEYS, first_durable, held_keys
+from outbox_core.tasks.step_errors import encode_error
+from outbox_core.tasks.step_values import encode_value
+from outbox_core.tasks.task import calling_task
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from outbox_core.effects.steps import Step
+    from outbox_core.effects.steps import Caller, Step
+    from outbox_core.events.transaction import OutboxTransaction
     from outbox_core.tasks.running import ClaimedTask
 
 RESUME = "outbox.resume"
@@ -42,17 +51,41 @@ def start_call(task: Any, run: ClaimedTask, step: Step, signature: Any) -> Step:
     """Store the signature's tasks in the current transaction, and return the step that waits for them."""
     effect = run.effect
     call_id = run.entropy.token()
+    signature = _without_chunks(signature)
     is_group = isinstance(signature, group)
-    header = signature.clone() if is_group else [signature.clone()]
-    body = Signature(RESUME, (effect.event_id, call_id, is_group), app=task.app, serializer=task.serializer)
+    header = signature if is_group else [signature]
+    request = (calling_task(task.app) or task).request
+    held = [*held_keys({"chord": request.chord, "chain": request.chain}), effect.ordering_key]
+    options = {"serializer": task.serializer, HELD_KEYS: [key for key in held if key]}
+    body = Signature(RESUME, (effect.event_id, call_id, is_group), app=task.app, **options)
     with collected(task.app, broker_queue(effect.queue), follows=True):
         result = chord(header, body, app=task.app).apply_async()
-        canvas = canvas_of(task.app)
-        if canvas and any(call.key and call.key.name == effect.ordering_key for call in canvas.calls):
-            raise InvalidInputError(
-                f"step {step.label!r}: the task holds this ordering key, so the call could never run"
-            )
-    return replace(step, call_id=call_id, children=tuple(dict.fromkeys(_task_ids(result.parent))))
+    children = tuple(dict.fromkeys(_task_ids(result.parent)))
+    return replace(step, call_id=call_id, chord_id=result.parent.id, children=children)
+
+
+def restart_call(run: ClaimedTask, step: Step, transaction: OutboxTransaction) -> Step:
+    """Run those tasks of a failed call again that did not succeed, and return the step that waits for them."""
+    stored = run.store.effects.chord(step.chord_id)
+    if stored is None:
+        raise InvalidInputError(f"step {step.label!r}: the results of its tasks have expired; retry with --from-start")
+    rerun = Rerun(run.store, run.entropy, transaction.transaction)
+    why = f"its caller {run.effect.event_id} was retried"
+    rerun.restart(step.chord_id, [*step.children, *task_ids(stored.shape)], run.effect.queue, why)
+    rerun.finish()
+    for queue in rerun.queues:
+        transaction.on_commit(partial(run.announce, queue))
+    return replace(step, ended_claim="", at=run.now())
+
+
+def _without_chunks(signature: Any) -> Any:
+    """Return a copy in which `chunks` is the group that it stands for. Celery cannot make it a member of a chord."""
+    if isinstance(signature, chunks):
+        return signature.group().set(**signature.options)
+    copy = signature.clone()
+    if copy.subtask_type in {"chain", "group"}:
+        copy.tasks = [_without_chunks(maybe_signature(one, app=copy.app)) for one in copy.tasks]
+    return copy
 
 
 def _task_ids(result: Any) -> Iterator[str]:
@@ -65,28 +98,58 @@ def _task_ids(result: Any) -> Iterator[str]:
         result = result.parent
 
 
-def end_call(app: Any, run: ClaimedTask, body: Any, outcome: list[Any] | BaseException) -> None:
-    """Store a chord's results or its failure in the step that waits for them, if one still does. Safe to repeat."""
+def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list[Any] | BaseException) -> bool:
+    """Store a chord's results or its failure in its step, and return whether that has a value now. Safe to repeat."""
     task_id, call_id, is_group = body.args
-    serializer = body.options["serializer"]
-    effects = run.store.effects
-    caller = effects.recipient(task_id)
-    if caller is None or caller.state == State.DONE:
-        return
-    steps = caller.workflow.steps
-    position = next((at for at, step in steps.items() if step.call_id == call_id), None)
-    if position is None:
-        return
-    step = replace(steps[position], call_id="", children=(), at=run.now())
-    if isinstance(outcome, BaseException):
-        ended = replace(step, error=encode_error(serializer, outcome))
-    else:
-        try:
-            value = outcome if is_group else outcome[0]
-            ended = replace(step, value=encode_value(app, serializer, step, value))
-            require_room(ended, sum(other.size for at, other in steps.items() if at != position))
-        except InvalidInputError as error:
-            ended = replace(step, error=encode_error(serializer, error))
-    if not effects.deliver(caller, position, ended):
-        raise ContentionError(f"task {task_id} changed while the result of its call was being stored")
+    caller = run.store.effects.caller(task_id)
+    if caller is None:
+        return False
+    workflow = caller.workflow
+    new = [(max(workflow.steps, default=-1) + 1, step) for step in workflow.calls_to_restart()]
+    found = [(position, step) for position, step in (*workflow.steps.items(), *new) if step.call_id == call_id]
+    if not found:
+        return False
+    position, step = found[0]
+    has_failed = bool(step.error) or position not in workflow.steps
+    if has_failed and (step.caught or isinstance(outcome, BaseException) or caller.state == State.DONE):
+        return False
+    if has_failed and caller.state == State.CLAIMED:
+        raise RetryLater(timedelta(seconds=1), "the caller is handling the earlier failure")
+    used = sum(other.size for at, other in workflow.steps.items() if at != position)
+    value = outcome if is_group or isinstance(outcome, BaseException) else outcome[0]
+    waiting = replace(step, chord_id=chord_id, error="", ended_claim="", at=run.now())
+    ended = _ended(app, body.options["serializer"], waiting, value, used)
+    if caller.state == State.FAILED and step.ended_claim == caller.claim_id and ended.value:
+        run_in_transaction(run.store, run.runtime, partial(_continue_caller, run, caller, position, ended))
+    elif not run.store.effects.end_call(caller, position, ended, idle=has_failed):
+        raise _changed(task_id)
     run.announce(caller.queue)
+    return bool(ended.value)
+
+
+def _ended(app: Any, serializer: str, step: Step, outcome: object, used: int) -> Step:
+    if isinstance(outcome, BaseException):
+        return replace(step, error=encode_error(app, serializer, outcome))
+    try:
+        value = encode_value(app, serializer, step, outcome)
+        ended = replace(step, value=value, call_id="", chord_id="", children=())
+        require_room(ended, used)
+    except InvalidInputError as error:
+        return replace(step, error=encode_error(app, serializer, error))
+    return ended
+
+
+def _continue_caller(run: ClaimedTask, caller: Caller, position: int, step: Step, opened: OutboxTransaction) -> None:
+    """Retry a task that the failure of its call had ended, now that the call has succeeded."""
+    transaction = opened.transaction
+    if not run.store.effects.end_call(caller, position, step, transaction, idle=True):
+        raise _changed(caller.task_id)
+    effect_id = task_key(run.effect.tenant_id, caller.task_id)
+    run.store.effects.rerun(transaction, [effect_id], [], f"its call {step.label!r} has succeeded")
+    rerun = Rerun(run.store, run.entropy, transaction)
+    rerun.reopen(stored_members(caller.members), caller.queue)
+    rerun.finish()
+
+
+def _changed(task_id: str) -> TransientError:
+    return TransientError(f"task {task_id} changed while the result of its call was being stored")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections import Counter
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
@@ -14,7 +13,10 @@ from outbox_core.effects.running import assigned, current_tenant
 from outbox_core.effects.steps import MAX_STEPS, Step, StepKind, require_name, require_room
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import run_in_transaction
-from outbox_core.tasks.step_values import decode_error, decode_value, encode_error, encode_value
+from outbox_core.tasks.api import current_batch
+from outbox_core.tasks.step_errors import decode_error, encode_error
+from outbox_core.tasks.step_numbers import OverlapError, StepNumbers
+from outbox_core.tasks.step_values import decode_value, encode_value
 from outbox_core.tasks.task import outbox_of
 
 if TYPE_CHECKING:
@@ -26,52 +28,88 @@ if TYPE_CHECKING:
 current_step: ContextVar[tuple[StepLog, Step] | None] = ContextVar("outbox_step", default=None)
 
 _WITH_FUNCTION = {StepKind.RUN, StepKind.TRANSACTION}
+_WAITS = {StepKind.SLEEP, StepKind.WAIT_FOR, StepKind.CALL}
 
 
 class Suspension(BaseException):
     """Ends a run that will be resumed. `except Exception` does not catch it, and catching it changes nothing."""
 
 
-class OverlappingWaitsError(InvalidInputError):
-    """An async task began a wait during another. This fails the task, although the first wait suspends it."""
-
-
 class StepLog:
-    """Thread-safe, because the steps of an async task can overlap. A failure counts as caught when a step follows."""
+    """Thread-safe, because steps can overlap. A failure counts as caught when a step follows.
+
+    `in_progress` has the kind of each step that has not ended, and None for each thread that still works for one.
+    """
 
     def __init__(self, task: Any, identity: str, stored: Iterable[Step] = ()) -> None:
         self.task = task
         self.identity = identity
-        self.in_progress: list[StepKind] = []
+        self.in_progress: list[StepKind | None] = []
         self.unawaited: dict[object, tuple[str, ref[Any]]] = {}
         self._steps = {(step.name, step.number): step for step in stored}
         self._known = set(self._steps)
         self._size = sum(step.size for step in self._steps.values())
-        self._uses: Counter[str] = Counter()
+        self._numbers = StepNumbers()
         self._failures: list[tuple[Exception, Step]] = []
         self._raised: list[Step] = []
         self._caught: list[Step] = []
-        self._lock = threading.Lock()
+        self._closed = False
+        self._lock = threading.Condition()
 
     def now(self) -> datetime:
         """Return the time."""
         return datetime.now(UTC)
 
-    def begin(self, name: str, kind: StepKind) -> Step:
-        """Return the stored step for this use of a name, or a new one. No I/O."""
+    # Beginning and ending
+
+    def number(self, name: str) -> int:
+        """Count a use of a name, and return its number."""
         require_name(name, "a step's name")
-        self.require_awaited(ended=False)
         outer = current_step.get()
         if outer is not None and outer[0] is self:
             raise InvalidInputError(f"step {name!r} cannot be inside step {outer[1].label!r}; call it from the task")
         with self._lock:
-            self._caught += self._raised
-            self._raised.clear()
-            self._uses[name] += 1
-            number = self._uses[name]
-            if (name, number) not in self._known and len(self._known) >= MAX_STEPS:
-                raise InvalidInputError(f"a task has at most {MAX_STEPS} steps; continue in another with self.replace")
-            self._known.add((name, number))
+            return self._numbers.take(name)
+
+    @contextmanager
+    def entered(self, name: str, number: int, kind: StepKind) -> Iterator[Step]:
+        """Yield the stored step, or a new one. The run does not end before the block does. No I/O."""
+        with self._lock:
+            if self._closed:
+                raise Suspension(f"step {name!r} did not run, because the task's run had ended")
+            if kind in _WAITS and not _WAITS.isdisjoint(self.in_progress):
+                raise OverlapError(f"step {name!r}: a task waits for one thing at a time; await them in turn")
+            step = self._begin(name, number, kind)
+            self.in_progress.append(kind)
+        try:
+            yield step
+        finally:
+            self._leave(kind)
+
+    def keep_open(self) -> Callable[..., None]:
+        """Keep the run from ending until the returned function is called."""
+        with self._lock:
+            self.in_progress.append(None)
+        return lambda *_: self._leave(None)
+
+    def _leave(self, kind: StepKind | None) -> None:
+        with self._lock:
+            self.in_progress.remove(kind)
+            self._lock.notify_all()
+
+    def close(self) -> None:
+        """Let no further step begin, and wait for those in progress. Their results could not be stored later."""
+        with self._lock:
+            self._closed = True
+            self._lock.wait_for(lambda: not self.in_progress)
+
+    def _begin(self, name: str, number: int, kind: StepKind) -> Step:
+        self.require_awaited(ended=False)
+        self._caught += self._raised
+        self._raised.clear()
+        if (name, number) not in self._known and len(self._known) >= MAX_STEPS:
+            raise InvalidInputError(f"a task has at most {MAX_STEPS} steps; continue in another with self.replace")
+        self._known.add((name, number))
         step = self._steps.get((name, number)) or Step(name=name, number=number, kind=kind, at=self.now())
         if step.kind is not kind and {step.kind, kind} != _WITH_FUNCTION:
             raise InvalidInputError(f"step {step.label!r} was stored by {step.kind}, not {kind}; give it a new name")
@@ -79,7 +117,7 @@ class StepLog:
 
     def require_awaited(self, *, ended: bool) -> None:
         """Raise InvalidInputError if an async task has dropped a step, or has `ended`, without awaiting it."""
-        for name, reference in self.unawaited.values():
+        for name, reference in list(self.unawaited.values()):
             coroutine = reference()
             if ended and coroutine is not None:
                 coroutine.close()
@@ -87,6 +125,8 @@ class StepLog:
                 raise InvalidInputError(
                     f"step {name!r} was never awaited; in an async task, write `await self.step...`"
                 )
+
+    # Results
 
     def is_stored(self, step: Step) -> bool:
         """Return whether a step has been written, even if it has not ended."""
@@ -97,6 +137,15 @@ class StepLog:
         ended = replace(step, value=encode_value(self.task.app, self.task.serializer, step, value), at=self.now())
         require_room(ended, self._size)
         return ended
+
+    def record_value(self, step: Step, value: object) -> Step:
+        """Store what a step's function has returned or, if that cannot be stored, that the function has run."""
+        try:
+            ended = self.with_value(step, value)
+        except InvalidInputError as error:
+            self._record(self._note_failure(replace(step, succeeded=True), error))
+            raise
+        return self.record(ended)
 
     def result(self, step: Step) -> Any:
         """Return the value of a step that has ended, or raise its error."""
@@ -110,14 +159,26 @@ class StepLog:
 
     @contextmanager
     def running(self, step: Step) -> Iterator[None]:
-        """Run a step's function in the block, and remember its failure in case the task catches that."""
+        """Run a step's function in the block, and remember its failure in case the task catches that.
+
+        Its calls leave a batch that the task has opened, which could be stored after the step.
+        """
         try:
-            with assigned(current_step, (self, step)):
+            with assigned(current_step, (self, step)), assigned(current_batch, None):
                 yield
         except Exception as error:
-            self._failures.append((error, step))
-            self._raised.append(replace(step, error=encode_error(self.task.serializer, error), at=self.now()))
+            self._note_failure(step, error)
             raise
+
+    def _note_failure(self, step: Step, error: Exception) -> Step:
+        failed = replace(step, error=encode_error(self.task.app, self.task.serializer, error), at=self.now())
+        self._failures.append((error, failed))
+        self._raised.append(failed)
+        return failed
+
+    def before_work(self) -> None:
+        """Prepare to call a step's function, or to start its tasks."""
+        self.record_caught()
 
     def record_caught(self) -> None:
         """Store the failures that the task has caught. This precedes everything that it does as a result."""
@@ -137,6 +198,8 @@ class StepLog:
             earlier = self._steps.get((step.name, step.number))
             self._size += step.size - (earlier.size if earlier else 0)
             self._steps[step.name, step.number] = step
+
+    # What an eager call does in place
 
     def transact(self, step: Step, body: Callable[[OutboxTransaction], Step]) -> Step:
         """Commit the body's writes together with the step that it returns."""

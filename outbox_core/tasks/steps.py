@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from contextlib import asynccontextmanager
 from dataclasses import replace
-from datetime import UTC, datetime
-from functools import wraps
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 from celery.app.task import Task
@@ -19,24 +18,20 @@ from outbox_core.common.ids import join_key
 from outbox_core.common.limits import as_duration
 from outbox_core.common.user_code import is_async, require_synchronous
 from outbox_core.effects.event_loop import run_coroutine
-from outbox_core.effects.steps import StepKind
+from outbox_core.effects.steps import Step, StepKind
 from outbox_core.errors import ConfigurationError, InvalidInputError, StepTimeoutError
 from outbox_core.tasks.step_calls import require_durable
-from outbox_core.tasks.step_log import OverlappingWaitsError, StepLog, Suspension, current_step
-from outbox_core.tasks.task import calling_task, current_attempt, is_durable
+from outbox_core.tasks.step_log import StepLog, Suspension, current_step
+from outbox_core.tasks.task import calling_task, current_attempt, is_durable, running_attempts
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine
+    from contextlib import AbstractContextManager
 
     from outbox_core.common.limits import Duration
-    from outbox_core.effects.steps import Step
     from outbox_core.events.transaction import OutboxTransaction
 
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
-
-_WAITS = frozenset({StepKind.SLEEP, StepKind.WAIT_FOR, StepKind.CALL})
+    Awaited = Coroutine[Any, Any, Any]
 
 
 class _Steps:
@@ -53,6 +48,9 @@ class _Steps:
             raise InvalidInputError("idempotency_key exists only inside the function of a step")
         log, step = running
         return sha256(join_key(log.identity, str(step.number), step.name).encode()).hexdigest()[:32]
+
+    def _entered(self, name: str, kind: StepKind) -> AbstractContextManager[Step]:
+        return self._log.entered(name, self._log.number(name), kind)
 
     def _transaction(self, step: Step, body: Callable[[OutboxTransaction], object]) -> Any:
         require_synchronous(body, f"the body of step {step.label!r}")
@@ -97,110 +95,110 @@ class Steps(_Steps):
     def run(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call a function, unless an earlier run has stored its result. A crash during the call repeats it."""
         log = self._log
-        step = log.begin(name, StepKind.RUN)
-        if step.has_result:
-            return log.result(step)
-        _require_function(step, function)
-        log.record_caught()
-        with log.running(step):
-            value = function(*args, **kwargs)
-            ended = log.with_value(step, run_coroutine(value) if inspect.iscoroutine(value) else value)
-        return log.result(log.record(ended))
+        with self._entered(name, StepKind.RUN) as step:
+            if step.has_result:
+                return log.result(step)
+            _require_function(step, function)
+            log.before_work()
+            with log.running(step):
+                value = function(*args, **kwargs)
+                if inspect.iscoroutine(value):
+                    value = run_coroutine(value)
+            return log.result(log.record_value(step, value))
 
     def transaction(self, name: str, /, body: Callable[[OutboxTransaction], object]) -> Any:
         """Commit the writes of `body(transaction)` exactly once, and return its result. It may be called again."""
-        return self._transaction(self._log.begin(name, StepKind.TRANSACTION), body)
+        with self._entered(name, StepKind.TRANSACTION) as step:
+            return self._transaction(step, body)
 
     def sleep(self, name: str, /, duration: Duration | datetime) -> None:
         """Suspend the task for a duration, or until a time."""
-        self._sleep(self._log.begin(name, StepKind.SLEEP), duration)
+        with self._entered(name, StepKind.SLEEP) as step:
+            self._sleep(step, duration)
 
     def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any:
         """Return the value of the next signal with this name, suspending the task. Raises StepTimeoutError."""
-        return self._wait_for(self._log.begin(name, StepKind.WAIT_FOR), timeout)
+        with self._entered(name, StepKind.WAIT_FOR) as step:
+            return self._wait_for(step, timeout)
 
     def call(self, name: str, /, signature: Any) -> Any:
         """Start a durable signature, suspend the task until it has ended, and return its result or raise its error."""
-        return self._call(self._log.begin(name, StepKind.CALL), signature)
-
-
-def _must_be_awaited(
-    method: Callable[Concatenate[AsyncSteps, str, _P], Coroutine[Any, Any, _T]],
-) -> Callable[Concatenate[AsyncSteps, str, _P], Coroutine[Any, Any, _T]]:
-    """Track a step until it is awaited. Python would only warn, and the task would go on without the step."""
-
-    @wraps(method)
-    def track(steps: AsyncSteps, name: str, /, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _T]:
-        unawaited = steps._log.unawaited  # noqa: SLF001 - part of the method
-        token = object()
-
-        async def step() -> _T:
-            del unawaited[token]
-            return await method(steps, name, *args, **kwargs)
-
-        coroutine = step()
-        unawaited[token] = (name, ref(coroutine))
-        return coroutine
-
-    return track
+        with self._entered(name, StepKind.CALL) as step:
+            return self._call(step, signature)
 
 
 class AsyncSteps(_Steps):
     """The steps of an `async def` task. They are those of `Steps`, awaited."""
 
-    @_must_be_awaited
-    async def run(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def run(self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Awaited:
         """Like `Steps.run`. A synchronous function is called in a thread."""
-        log = self._log
-        async with self._in_progress(name, StepKind.RUN) as step:
-            if step.has_result:
-                return log.result(step)
-            _require_function(step, function)
-            await asyncio.to_thread(log.record_caught)
-            with log.running(step):
-                ended = log.with_value(step, await _awaited(function, args, kwargs))
-            return log.result(await asyncio.to_thread(log.record, ended))
+        return self._tracked(name, StepKind.RUN, partial(self._run, function, args, kwargs))
 
-    @_must_be_awaited
-    async def transaction(self, name: str, /, body: Callable[[OutboxTransaction], object]) -> Any:
+    def transaction(self, name: str, /, body: Callable[[OutboxTransaction], object]) -> Awaited:
         """Like `Steps.transaction`. The body is synchronous, and is called in a thread."""
-        async with self._in_progress(name, StepKind.TRANSACTION) as step:
-            return await asyncio.to_thread(self._transaction, step, body)
+        return self._tracked(name, StepKind.TRANSACTION, lambda step: self._in_thread(self._transaction, step, body))
 
-    @_must_be_awaited
-    async def sleep(self, name: str, /, duration: Duration | datetime) -> None:
+    def sleep(self, name: str, /, duration: Duration | datetime) -> Awaited:
         """Like `Steps.sleep`."""
-        async with self._in_progress(name, StepKind.SLEEP) as step:
-            await asyncio.to_thread(self._sleep, step, duration)
+        return self._tracked(name, StepKind.SLEEP, lambda step: self._in_thread(self._sleep, step, duration))
 
-    @_must_be_awaited
-    async def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Any:  # noqa: ASYNC109 - stored
+    def wait_for(self, name: str, /, timeout: Duration | datetime | None = None) -> Awaited:
         """Like `Steps.wait_for`."""
-        async with self._in_progress(name, StepKind.WAIT_FOR) as step:
-            return await asyncio.to_thread(self._wait_for, step, timeout)
+        return self._tracked(name, StepKind.WAIT_FOR, lambda step: self._in_thread(self._wait_for, step, timeout))
 
-    @_must_be_awaited
-    async def call(self, name: str, /, signature: Any) -> Any:
+    def call(self, name: str, /, signature: Any) -> Awaited:
         """Like `Steps.call`."""
-        async with self._in_progress(name, StepKind.CALL) as step:
-            return await asyncio.to_thread(self._call, step, signature)
+        return self._tracked(name, StepKind.CALL, lambda step: self._in_thread(self._call, step, signature))
 
-    @asynccontextmanager
-    async def _in_progress(self, name: str, kind: StepKind) -> AsyncIterator[Step]:
-        """Delay a suspension until overlapping steps have ended. Their results could not be stored after it."""
+    def _tracked(self, name: str, kind: StepKind, work: Callable[[Step], Awaited]) -> Awaited:
+        """Track a step until it is awaited. Python would only warn, and the task would go on without the step."""
         log = self._log
-        if kind in _WAITS and not _WAITS.isdisjoint(log.in_progress):
-            raise OverlappingWaitsError(f"step {name!r}: a task waits for one thing at a time; await them in turn")
-        log.in_progress.append(kind)
-        try:
+        number = log.number(name)
+        token = object()
+
+        async def step() -> Any:
+            del log.unawaited[token]
             try:
-                yield log.begin(name, kind)
-            finally:
-                log.in_progress.remove(kind)
-        except Suspension:
-            while log.in_progress:  # noqa: ASYNC110 - rare and brief
-                await asyncio.sleep(0.01)
-            raise
+                with log.entered(name, number, kind) as entered:
+                    return await work(entered)
+            except Suspension:
+                while log.in_progress:  # noqa: ASYNC110 - a task group would cancel the overlapping steps
+                    await asyncio.sleep(0.01)
+                raise
+
+        coroutine = step()
+        log.unawaited[token] = (name, ref(coroutine))
+        return coroutine
+
+    async def _run(self, function: Callable[..., Any], args: Any, kwargs: Any, step: Step) -> Any:
+        log = self._log
+        if step.has_result:
+            return log.result(step)
+        _require_function(step, function)
+
+        def call() -> Step | Awaitable[Any]:
+            log.before_work()
+            with log.running(step):
+                value = function(*args, **kwargs)
+            return value if inspect.isawaitable(value) else log.record_value(step, value)
+
+        if is_async(function):
+            await self._in_thread(log.before_work)
+            with log.running(step):
+                ended = function(*args, **kwargs)
+        else:
+            ended = await self._in_thread(call)
+        if not isinstance(ended, Step):
+            with log.running(step):
+                value = await ended
+            ended = await self._in_thread(log.record_value, step, value)
+        return log.result(ended)
+
+    async def _in_thread(self, function: Callable[..., Any], *args: Any) -> Any:
+        """A thread cannot be cancelled, so it finishes and stores its step even if nothing awaits it any more."""
+        thread = asyncio.ensure_future(asyncio.to_thread(function, *args))
+        thread.add_done_callback(self._log.keep_open())
+        return await asyncio.shield(thread)
 
 
 def _steps_of(task: Any) -> Steps | AsyncSteps:
@@ -211,16 +209,16 @@ def _steps_of(task: Any) -> Steps | AsyncSteps:
 
 def _log_of(task: Any) -> StepLog:
     """A task that another one calls as a function shares that one's steps."""
-    caller = calling_task(task.app)
+    attempt = current_attempt.get()
+    caller = calling_task(task.app) or (attempt.task if attempt else None)
     if task.transactional or getattr(caller, "transactional", False):
         raise _NoStepsError(f"task {task.name}: a transactional task has no steps; use self.step.transaction")
     if caller is None:
-        return StepLog(task, uuid())
+        return _log_without_task(task)
     request = caller.request
     if request.is_eager:
         log: StepLog = vars(request).setdefault("_outbox_steps", StepLog(task, request.id))
         return log
-    attempt = current_attempt.get()
     if attempt is None:
         raise ConfigurationError(
             f"task {task.name} has steps, but it is running from a broker message; "
@@ -229,9 +227,16 @@ def _log_of(task: Any) -> StepLog:
     return attempt.steps()
 
 
-async def _awaited(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    value = function(*args, **kwargs) if is_async(function) else await asyncio.to_thread(function, *args, **kwargs)
-    return await value if inspect.isawaitable(value) else value
+def _log_without_task(task: Any) -> StepLog:
+    """A thread does not know which run has started it. Where nothing runs, the task was called as a function."""
+    if running := current_step.get():
+        return running[0]
+    if running_attempts:
+        raise ConfigurationError(
+            f"task {task.name}: `self.step` is not available in another thread; "
+            "take `step = self.step` in the task's body, and use that in the thread"
+        )
+    return StepLog(task, uuid())
 
 
 def _require_function(step: Step, function: object) -> None:
@@ -243,6 +248,10 @@ def _moment(step: Step, given: Duration | datetime) -> datetime:
     """As in Celery, a time without a zone is in UTC."""
     if isinstance(given, datetime):
         return given.astimezone(UTC) if given.tzinfo else given.replace(tzinfo=UTC)
+    if isinstance(given, timedelta) and given < timedelta(0):
+        return step.at
+    if isinstance(given, int | float) and given < 0:
+        return step.at
     return step.at + as_duration(given, f"step {step.label!r}")
 
 

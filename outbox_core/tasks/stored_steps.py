@@ -9,21 +9,32 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from celery.exceptions import MaxRetriesExceededError, Retry, SoftTimeLimitExceeded
+from celery.exceptions import Reject, Retry, SoftTimeLimitExceeded
 
+from outbox_core.common.ids import join_key
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.common.system import retry_transient
 from outbox_core.effects.outcomes import Postponed, Suspended
-from outbox_core.effects.running import contended
-from outbox_core.effects.steps import Step, StepKind, Wait, Workflow, require_room, wait_target
-from outbox_core.errors import ClaimLostError, TransientError
+from outbox_core.effects.running import contended, current_transaction
+from outbox_core.effects.steps import (
+    FailedSteps,
+    RevokedError,
+    Step,
+    StepKind,
+    Wait,
+    Workflow,
+    require_room,
+    wait_target,
+)
+from outbox_core.errors import ClaimLostError, InvalidInputError, RetryLater, TransientError
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.tasks import framework
 from outbox_core.tasks.signalling import undelivered_signals
-from outbox_core.tasks.step_calls import is_empty, start_call
+from outbox_core.tasks.step_calls import is_empty, restart_call, start_call
 from outbox_core.tasks.step_log import StepLog, Suspension
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from datetime import datetime
 
     from outbox_core.common.transactions import Transaction
@@ -40,10 +51,18 @@ _DELIVERY_CHECK = timedelta(seconds=1)
 class StoredStepLog(StepLog):
     """Once the run has `stopped` with an outcome, no further step begins."""
 
-    def __init__(self, task: Any, run: ClaimedTask) -> None:
+    def __init__(self, task: Any, run: ClaimedTask, is_leaving: Callable[[], bool], transaction: object) -> None:
+        """`is_leaving` says whether the worker is shutting down. `transaction` was current before the task began."""
         self._workflow = run.call.workflow or Workflow()
-        super().__init__(task, run.effect.effect_id, self._workflow.steps.values())
+        identity = run.effect.effect_id
+        if self._workflow.replacement:
+            identity = join_key(identity, self._workflow.replacement)
+        super().__init__(task, identity, self._workflow.steps.values())
         self.run = run
+        self.retries_base = self._workflow.retries_base
+        self._is_leaving = is_leaving
+        self._transaction = transaction
+        self._failed_calls = {(step.name, step.number): step for step in self._workflow.calls_to_restart()}
         self.stopped: Suspended | Postponed | None = None
         self.lost: ClaimLostError | None = None
         self._positions = {(step.name, step.number): at for at, step in self._workflow.steps.items()}
@@ -54,11 +73,22 @@ class StoredStepLog(StepLog):
         """Estimate the server time."""
         return self.run.now()
 
-    def begin(self, name: str, kind: StepKind) -> Step:
+    def _begin(self, name: str, number: int, kind: StepKind) -> Step:
         """Also end a run that has stopped, in case the task caught the suspension."""
         if self.stopped:
             raise Suspension
-        return super().begin(name, kind)
+        if current_transaction.get() not in (None, [], self._transaction) or framework.current().has_open_block():
+            raise InvalidInputError(
+                f"step {name!r} cannot be inside a transaction or an atomic() block, whose rollback would not undo it; "
+                "open the block inside the step's function"
+            )
+        return super()._begin(name, number, kind)
+
+    def before_work(self) -> None:
+        """Also leave the step to another worker if this one is shutting down."""
+        super().before_work()
+        if self._is_leaving():
+            self._leave_worker()
 
     def result(self, step: Step) -> Any:
         """Also return the value of a signal."""
@@ -78,17 +108,27 @@ class StoredStepLog(StepLog):
     # Writing
 
     def _record(self, step: Step) -> None:
-        if step.error:
+        if step.error and not step.succeeded:
             require_room(step, self._size)
         self._patiently(lambda: self._write(step))
+        self._note_stored(step)
+
+    def _note_stored(self, step: Step) -> None:
         super()._record(step)
+        self._failed_calls.pop((step.name, step.number), None)
+        if step.is_progress:
+            self.retries_base = self.run.call.retries
 
     def start_call(self, step: Step, signature: Any) -> Step:
-        """Store a signature's tasks together with the step that waits for them."""
+        """Store a signature's tasks, or run the failed ones again, together with the step that waits for them."""
         if is_empty(signature):
             return self.record(self.with_value(step, []))
 
-        def body(_transaction: OutboxTransaction) -> Step:
+        failed = self._failed_calls.get((step.name, step.number))
+
+        def body(transaction: OutboxTransaction) -> Step:
+            if failed is not None:
+                return restart_call(self.run, failed, transaction)
             waiting = start_call(self.task, self.run, step, signature)
             require_room(waiting, self._size)
             return waiting
@@ -109,12 +149,14 @@ class StoredStepLog(StepLog):
             transaction.at_last(lambda opened: self._write(ended, opened, lease_ends))
             return ended
 
-        self.record_caught()
+        self.before_work()
         # A renewal would abort the transaction, unless the lease is longer already.
         self._patiently(lambda: run.extend_lease(run.limits.transactional_time_limit + TRANSACTIONAL_MARGIN))
         with self.running(step):
             try:
                 ended = run_in_transaction(run.store, run.runtime, write)
+            except RevokedError:
+                self._leave_worker()
             except ClaimLostError as error:
                 self._lose(error)
             except TransientError as error:  # It may have committed. The next claim reads whether it did.
@@ -124,18 +166,43 @@ class StoredStepLog(StepLog):
                 if committing:  # As above.
                     self._stop(contended(run.runtime, run.effect, run.now(), error))
                 raise
-        super()._record(ended)
+        self._note_stored(ended)
         return ended
+
+    def refuse_retry(self) -> None:
+        """Raise the failure that the task is handling, if it is that of a function that has succeeded."""
+        for error, step in self._failures:
+            if step.succeeded and step in self._raised:
+                raise error
 
     def forget_failures(self, ending: BaseException) -> None:
         """Remove the steps whose failure has ended the run, with its outcome, so that a retry or replay repeats them.
 
-        Those are the failures that no step followed, and the one that the task raised again or retried for.
+        Those are the failures that no step followed, and those that the task raised again, wrapped or retried for.
         """
-        cause = ending.__context__ if isinstance(ending, Retry | MaxRetriesExceededError) else ending
-        again = [step for error, step in self._failures if error is cause]
-        failed = filter(self.is_stored, [*self._raised, *again])
-        self.run.remove_steps(tuple(self._positions[step.name, step.number] for step in failed))
+        causes = list(self._causes(ending, set()))
+        failed = [step for step in dict.fromkeys([*self._raised, *causes]) if self.is_stored(step)]
+        if isinstance(ending, Retry | RetryLater | Reject):
+            failed = [step for step in failed if not step.succeeded]
+        for step in failed:
+            if step.chord_id:
+                claim_id = self.run.claim_id if step in self._raised and step in causes else ""
+                self._failed_calls[step.name, step.number] = replace(step, error="", caught=False, ended_claim=claim_id)
+        positions = tuple(self._positions[step.name, step.number] for step in failed)
+        if positions:
+            self.run.remove_steps(FailedSteps(positions, tuple(self._failed_calls.values())))
+
+    def _causes(self, error: object, seen: set[int]) -> Iterator[Step]:
+        """Yield the failed steps that an exception stands for. What preceded one of them has been handled."""
+        if not isinstance(error, BaseException) or id(error) in seen:
+            return
+        seen.add(id(error))
+        if own := [step for failure, step in self._failures if failure is error]:
+            yield from own
+            return
+        members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+        for inner in (error.__cause__, error.__context__, *members, *error.args, *vars(error).values()):
+            yield from self._causes(inner, seen)
 
     def _write(
         self,
@@ -152,6 +219,8 @@ class StoredStepLog(StepLog):
         """Retry for as long as MongoDB is down, because only the fence decides whether a write is too late."""
         try:
             return retry_transient(self.run.runtime.clock, math.inf, call, retry_denied=True)
+        except RevokedError:
+            self._leave_worker()
         except ClaimLostError as error:
             self._lose(error)
 
@@ -163,10 +232,13 @@ class StoredStepLog(StepLog):
             return False
         store = self.run.store
         task_id = self.run.effect.event_id
+        # In the order in which a signal passes through them.
+        if self.task.app.outbox._has_unrelayed_signal(task_id):  # noqa: SLF001 - not for applications
+            return False
         if self._patiently(lambda: undelivered_signals(store, task_id)):
             return False
         current = self._patiently(lambda: store.effects.recipient(task_id))
-        return current is None or current.workflow.received == self._workflow.received
+        return current is None or current.received == self._workflow.received
 
     def suspend(self, step: Step) -> NoReturn:
         """End the run until a step's time, or until its signal or its call's result arrives."""
@@ -176,6 +248,10 @@ class StoredStepLog(StepLog):
         if until <= now and step.kind is StepKind.WAIT_FOR:
             until = now + _DELIVERY_CHECK
         self._stop(Suspended(Wait(wait_target(step.kind, step.name), until, self._workflow.received)))
+
+    def _leave_worker(self) -> NoReturn:
+        """End the run, and make the task due at once. The next claim continues it, or drops it if it was revoked."""
+        self._stop(Suspended(Wait("", self.run.now(), self._workflow.received)))
 
     def _lose(self, error: ClaimLostError) -> NoReturn:
         self.lost = error

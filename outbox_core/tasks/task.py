@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 current_attempt: ContextVar[Attempt | None] = ContextVar("outbox_attempt", default=None)
+running_attempts: set[Attempt] = set()
+"""The runs in all threads of this process."""
+
 current_canvas: ContextVar[Canvas | None] = ContextVar("outbox_canvas", default=None)
 
 around_body: ContextVar[tuple[Task, Callable[[Callable[[], Any]], Any]] | None] = ContextVar("around", default=None)
@@ -149,12 +152,23 @@ class DurableTask(Task):
         """Like `delay_on_commit`, for `apply_async`."""
         _on_commit(self, partial(self.apply_async, *args, **options))
 
+    def retry(self, *args: Any, **options: Any) -> Any:
+        """Retry the running task. Only the retries since its last finished step count toward `max_retries`."""
+        attempt = self._own_attempt()
+        retry = partial(super().retry, *args, **options)
+        return retry() if attempt is None else attempt.retry(self.request, retry)
+
     def replace(self, sig: Any) -> Any:
         """Replace the running task. The replacement is stored with its outcome, and takes over its id."""
+        attempt = self._own_attempt()
+        replace = partial(super().replace, sig)
+        return replace() if attempt is None else attempt.replace(replace)
+
+    def _own_attempt(self) -> Attempt | None:
         attempt = current_attempt.get()
         if attempt is None or attempt.task is not self or self.request.id != attempt.run.effect.event_id:
-            return super().replace(sig)
-        return attempt.replace(partial(super().replace, sig))
+            return None
+        return attempt
 
 
 class _NoTransactionError(ConfigurationError, AttributeError):

@@ -267,6 +267,8 @@ class PoolFeeder:
 
     def _step(self) -> float:
         """Ask for the pool's check. Feed a worker without an event loop, also while ordinary tasks may make room."""
+        if self.is_stopping():
+            self._installation.tasks.note_shutdown()
         self._check_due = self._check.is_due() and not self.closing and self._has_work()
         if not (self._queued or self._resubmit or self._terminated or self._check_unwanted or self._check_due):
             return _IDLE_CHECK_S

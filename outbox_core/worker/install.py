@@ -220,6 +220,7 @@ class Installation:
         if worker.app is not self.app:
             return
         free_locks_after_fork()
+        self.tasks.share_shutdown()
         os.environ[_WORKER] = json.dumps([worker.hostname, worker.time_limit, worker.soft_time_limit])
         self._start()
         if self.settings.health_file:

@@ -92,7 +92,7 @@ class Receiver:
     def _fail_task(self, handler: Handler, run: ClaimedTask, fields: dict[str, Any], error: Exception) -> Outcome:
         run.follow_ons.clear()
         with acting_for(run.effect.tenant_id):
-            return Attempt(handler.task, run, self._tasks.time_limits).fail(fields, error)
+            return Attempt(handler.task, run, self._tasks).fail(fields, error)
 
     def _for_handler(self, job: EventJob) -> EffectRequest:
         effect = job.effect

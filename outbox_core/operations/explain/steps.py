@@ -9,6 +9,7 @@ from typing import Any
 
 from outbox_core.common.payload import stored_count, stored_text, stored_time
 from outbox_core.common.redaction import redact_value
+from outbox_core.effects.ending import waiting_calls
 from outbox_core.effects.steps import StepKind
 from outbox_core.operations.explain.model import SignalSummary, StepSummary, WaitSummary
 from outbox_core.tasks.display import hides_arguments, is_suspended, one_line, read_error, read_message, waits_forever
@@ -64,12 +65,11 @@ def describe_wait(document: Mapping[str, Any]) -> WaitSummary | None:
     if not is_suspended(document):
         return None
     kind, _, name = document["waits_for"].partition(":")
-    lists = [step.get("children") for step in _entries(document, "steps").values() if step.get("name") == name]
     return WaitSummary(
         kind=one_line(kind),
         name=one_line(name),
         until=None if waits_forever(document) else stored_time(document, "not_before"),
-        children=tuple(one_line(str(child)) for ids in lists if isinstance(ids, list) for child in ids),
+        children=tuple(one_line(child) for call in waiting_calls(document) for child in call.children),
     )
 
 

@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_count, stored_text
+from outbox_core.effects.ending import is_continued
 from outbox_core.effects.outcomes import CANCELLED, DISCARDED, DropReason
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.steps import StepKind
@@ -68,6 +69,8 @@ def _ending_text(effect: Mapping[str, Any], task: StoredTask, now: datetime) -> 
     outcome = stored_text(effect, "outcome")
     if outcome == DropReason.REVOKED and effect.get("terminated_claim"):
         return f"terminated{ago}"
+    if is_continued(effect):
+        return "replaced by a canvas that has not reached its last task"
     if outcome in _ENDINGS:
         return _ENDINGS[outcome] + ago
     if effect.get("state") != State.DONE:

@@ -4,23 +4,32 @@ from __future__ import annotations
 
 from collections import defaultdict
 from enum import StrEnum
-from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from outbox_core.common.ids import split_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import SettleReport, Settling, letter_of_effect
-from outbox_core.effects.ending import calls_after_operator, storing_revoked
+from outbox_core.effects.ending import (
+    calls_after_operator,
+    dependent_tasks,
+    is_continued,
+    replacing_tasks,
+    revoking,
+    storing_revoked,
+)
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import CANCELLED
+from outbox_core.effects.settling import report_unread_signals
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
 from outbox_core.events.transaction import retry_transaction
 from outbox_core.operations.replay import PageSettler, with_retries
 from outbox_core.tasks.display import read_message
 from outbox_core.tasks.states import TaskState
+from outbox_core.tasks.stopping import revoke_tasks
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -63,6 +72,15 @@ def require_action(action: object) -> TaskAction:
 def states_for(action: TaskAction, *, discard: bool) -> tuple[TaskState, ...]:
     """Return the states that an action changes. With `discard`, cancelling includes failed tasks."""
     return (*_STATES[action], TaskState.FAILED) if discard and action is TaskAction.CANCEL else _STATES[action]
+
+
+class _Stopped(NamedTuple):
+    """The effects that one transaction has stopped, the calls that it has stored, and the tasks that depend on them."""
+
+    cancelled: frozenset[str]
+    terminated: set[str]
+    calls: list[NewTask]
+    dependents: list[str]
 
 
 class TaskChanger:
@@ -114,25 +132,53 @@ class TaskChanger:
     def _cancel(self, tenant: TenantStore, rows: Sequence[Row]) -> int:
         """Cancel the effects and, when terminating, stop those that are running."""
         effects = tenant.effects
-        calls = {row["_id"]: self._calls_after(row) for row in rows}
+        effect_ids = [row["_id"] for row in rows]
+        task_ids = [stored_text(row, "event_id") for row in rows if row.get("kind") == TASK]
+        replaced = [row["_id"] for row in rows if is_continued(row)]
         queue = self._consumed_queue(rows[0])
+        entropy = self._runtime.entropy
 
-        def write(opened: OutboxTransaction) -> tuple[frozenset[str], list[NewTask], set[str]]:
+        def write(opened: OutboxTransaction) -> _Stopped:
             transaction = opened.transaction
-            cancelled = effects.cancel_many(transaction, calls, self._request)
-            follow_ons = [call for effect_id in cancelled for call in calls[effect_id]]
+            cancelled = effects.cancel_many(transaction, effect_ids, self._request)
+            if replaced:
+                cancelled |= effects.cancel_replaced(transaction, replaced, self._request)
+            running = set(effect_ids) - cancelled if self._action is TaskAction.TERMINATE else set()
+            terminated = {one for one in running if effects.terminate(transaction, one, self._request)}
+            stopped = _Stopped(cancelled, terminated, [], [])
+            # Read again, because a task may have made a call since it was listed.
+            for task in effects.relatives(task_ids, transaction) if task_ids else ():
+                if task["_id"] in cancelled:
+                    stopped.calls.extend(self._calls_after(task))
+                elif task["_id"] in terminated:
+                    stopped.calls.extend(revoking(entropy, tenant.tenant_id, queue, dependent_tasks(task)))
+                else:
+                    continue
+                stopped.dependents.extend(dependent_tasks(task))
             if results := [_result_of(row) for row in rows if row["_id"] in cancelled and _has_result(row)]:
-                follow_ons.append(storing_revoked(self._runtime.entropy, tenant.tenant_id, queue, results))
-            if follow_ons:
-                effects.enqueue(follow_ons, transaction)
-            running = calls.keys() - cancelled if self._action is TaskAction.TERMINATE else set()
-            return cancelled, follow_ons, {one for one in running if effects.terminate(transaction, one, self._request)}
+                stopped.calls.append(storing_revoked(entropy, tenant.tenant_id, queue, results))
+            if stopped.calls:
+                effects.enqueue(stopped.calls, transaction)
+            return stopped
 
-        cancelled, follow_ons, terminated = retry_transaction(tenant, self._runtime, write)
-        self._terminated |= terminated
-        for name in {call.queue for call in follow_ons}:
+        stopped = retry_transaction(tenant, self._runtime, write)
+        self._terminated |= stopped.terminated
+        if self._action is TaskAction.TERMINATE:
+            ended = [row for row in rows if row["_id"] in stopped.cancelled]
+            self._revoke(tenant, [task_id for row in ended for task_id in replacing_tasks(row)], terminate=True)
+        self._revoke(tenant, stopped.dependents, terminate=False)
+        for name in {call.queue for call in stopped.calls}:
             hint_queue(self._runtime, tenant.tenant_id, name)
-        return len(cancelled | terminated)
+        signalled = [row for row in rows if row["_id"] in stopped.cancelled and row.get("received")]
+        if signalled:
+            report_unread_signals(tenant, [stored_text(row, "event_id") for row in signalled])
+        return len(stopped.cancelled | stopped.terminated)
+
+    def _revoke(self, tenant: TenantStore, task_ids: Sequence[str], *, terminate: bool) -> None:
+        """A stored call revokes them too, in case this process ends first."""
+        if task_ids:
+            revoke = partial(revoke_tasks, self._store, self._runtime, task_ids, tenant.tenant_id, terminate=terminate)
+            with_retries(self._runtime, revoke)
 
     def _calls_after(self, row: Row) -> list[NewTask]:
         return calls_after_operator(self._runtime.entropy, {**row, "queue": self._consumed_queue(row)}, CANCELLED)

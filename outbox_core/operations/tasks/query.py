@@ -13,6 +13,7 @@ from outbox_core.common.ids import is_text
 from outbox_core.common.limits import DEFAULT_RATE
 from outbox_core.common.user_code import require_callbacks
 from outbox_core.effects.dead_letters import SettleReport, operator_request, require_rate
+from outbox_core.effects.ending import is_continued
 from outbox_core.effects.order import EPOCH, in_ms
 from outbox_core.errors import InvalidInputError
 from outbox_core.lifecycle.observers import forbid_in_observer
@@ -209,10 +210,15 @@ class TaskQuery:
         rows = [
             row for tenant, ids in by_tenant.items() for row in self._store.tenant(tenant).effects.rows(ids).values()
         ]
-        found = [row for row in rows if task_state(row, scan.now) in scan.states]
+        found = [row for row in rows if task_state(row, scan.now) in scan.states or _stops_replacement(scan, row)]
         if scan.delayed:
             found = [row for row in found if (stored_task(row, scan.now).due_at or scan.now) > scan.now]
         return _Read(found, len(rows), None)
+
+
+def _stops_replacement(scan: TaskScan, row: Row) -> bool:
+    """A task that a canvas continues can be cancelled by its id, like one that waits for a call."""
+    return TaskState.SUSPENDED in scan.states and is_continued(row)
 
 
 def _ending_at(scan: TaskScan, last: datetime | None) -> TaskScan:

@@ -7,7 +7,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple, assert_never
 
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.chords import Chord, ChordEnded, ChordStarted, MemberAdded, Part, task_ids
+from outbox_core.effects.chords import (
+    Chord,
+    ChordEnded,
+    ChordKept,
+    ChordReopened,
+    ChordStarted,
+    MemberAdded,
+    Part,
+    task_ids,
+)
 from outbox_core.errors import DefinitiveError
 
 if TYPE_CHECKING:
@@ -38,8 +47,10 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
     chord_id = write.chord_id
     own_key = chord_key(tenant_id, chord_id)
     match write:
-        case ChordStarted(_, body, shape, place):
-            fields = {"body": body, "shape": json.dumps(shape), **(place.fields() if place else {})}
+        case ChordStarted(_, body, shape, place, outer):
+            fields: dict[str, Any] = {"body": body, "shape": json.dumps(shape), **(place.fields() if place else {})}
+            if outer:
+                fields["outer"] = [list(member) for member in outer]
             yield ChordUpdate(chord_id, own_key, {}, fields)
             for task_id in task_ids(shape):
                 key = chord_key(tenant_id, chord_id, task_id)
@@ -51,8 +62,17 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
             # It creates a document only if the chord has expired, or has not been told of this member yet.
             on_insert = {"task_id": write.task_id, "expires_at": now + RUN_TTL}
             yield ChordUpdate(chord_id, chord_key(tenant_id, chord_id, write.task_id), _part_values(write), on_insert)
-        case ChordEnded(_, succeeded, keep):
-            yield ChordUpdate(chord_id, own_key, {"succeeded" if succeeded else "failed": True}, {})
+        case ChordEnded(_, succeeded, keep, round_id):
+            ended = {"succeeded" if succeeded else "failed": True, **({"ended_round": round_id} if round_id else {})}
+            yield ChordUpdate(chord_id, own_key, ended, {})
+            yield ChordUpdate(chord_id, None, {"expires_at": now + keep}, {})
+        case ChordReopened(_, round_id, members):
+            yield ChordUpdate(chord_id, own_key, {"round": round_id}, {})
+            for task_id in members:
+                key = chord_key(tenant_id, chord_id, task_id)
+                yield ChordUpdate(chord_id, key, {"waiting": True, "error": "", "reason": ""}, {"task_id": task_id})
+            yield ChordUpdate(chord_id, None, {"expires_at": None}, {})
+        case ChordKept(_, keep):
             yield ChordUpdate(chord_id, None, {"expires_at": now + keep}, {})
         case _:
             assert_never(write)

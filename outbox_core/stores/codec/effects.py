@@ -6,7 +6,7 @@ To add a stored field, declare it on the new and the claimed effect in `effects.
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from pydantic import Field
@@ -23,7 +23,7 @@ from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text
 from outbox_core.stores.codec.steps import decode_workflow
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Mapping
+    from collections.abc import Iterable, Mapping
 
     from outbox_core.effects.dead_letters import OperatorRequest
     from outbox_core.effects.model import Claim, NewEffect, NewTask
@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 
 EFFECTS = "trigger_effects"
 RUNS = "runs"
+REVOCATIONS = "revocations"
+
+_ALWAYS = datetime.max.replace(tzinfo=UTC)
 
 
 class EffectDocument(StoredDocument):
@@ -59,6 +62,7 @@ class EffectDocument(StoredDocument):
     revoked: bool = False
     members: Any = None
     place: Any = None
+    debounce_key: Text = ""
     runs_alone: Any = False
 
 
@@ -78,7 +82,10 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     listed = fields.pop("members")
     members = stored_members(listed) if listed else ()
     place = fields.pop("place")
-    fields["call"] = StoredCall(*call, members, decode_workflow(document), place) if kind == TASK else None
+    debounce_key = fields.pop("debounce_key")
+    fields["call"] = (
+        StoredCall(*call, members, decode_workflow(document), place, debounce_key) if kind == TASK else None
+    )
     fields["owner"] = owner
     fields["kind"] = kind
     fields["attributes"] = fields["attributes"].to_domain()
@@ -145,7 +152,7 @@ def restored_document(effect: NewEffect, now: datetime, request: OperatorRequest
     return {**effect_document(effect, now), "history": [entry]}
 
 
-def task_document(task: NewTask, now: datetime, revocations: Container[object], position: int) -> dict[str, Any]:
+def task_document(task: NewTask, now: datetime, revocations: Mapping[str, datetime], position: int) -> dict[str, Any]:
     """Build the document for a new task."""
     document = {
         "_id": task_key(task.tenant_id, task.task_id),
@@ -170,13 +177,21 @@ def task_document(task: NewTask, now: datetime, revocations: Container[object], 
         document |= task.key.fields(position)
     if task.unique:
         document["unique_key"] = task.unique.key
+        if task.unique.debounce is not None:
+            document["debounce_key"] = task.unique.key
     if task.place:
         document |= task.place.fields()
     if task.members:
         document["members"] = [list(member) for member in task.members]
-    if any(key in revocations for key in task.revocation_keys()):
-        document |= {"revoked": True, "not_before": now, "queue": broker_queue(task.queue) or None}
+    if task.is_revoked(revocations):
+        document |= {"revoked": True, "state": State.PENDING.value, "not_before": now}
+        document["queue"] = broker_queue(task.queue) or None
     return document
+
+
+def revocation_times(documents: Iterable[Mapping[str, Any]]) -> dict[str, datetime]:
+    """Return the time of each remembered revocation. One whose time is damaged applies to every call."""
+    return {one["_id"]: one["at"] if isinstance(one.get("at"), datetime) else _ALWAYS for one in documents}
 
 
 def call_fields(task: NewTask) -> dict[str, Any]:

@@ -7,15 +7,21 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import TypeAdapter
 
-from outbox_core.effects.steps import Signal, StepKind, Workflow, wait_target
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.outcomes import DropReason
+from outbox_core.effects.states import State
+from outbox_core.effects.steps import Signal, Step, StepKind, Workflow, wait_target
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-    from outbox_core.effects.steps import Recipient, Step
+    from outbox_core.effects.steps import FailedSteps
 
-WORKFLOW_FIELDS = ("steps", "signals", "received")
+WORKFLOW_FIELDS = ("steps", "signals", "received", "failed_calls", "retries_base", "replacement")
+CONTINUED = {"state": State.DONE.value, "outcome": DropReason.REPLACED.value, "done_at": None}
+"""A filter for the tasks whose ids the last task of a canvas will take over."""
+
 WOKEN = "woken"
 """The field that a delivery changes if it makes the task due. Workers watch it, and read the queue from its value."""
 
@@ -27,7 +33,7 @@ def _adapter() -> TypeAdapter[Workflow]:
 
 def decode_workflow(document: Mapping[str, Any]) -> Workflow | None:
     """Decode the steps and signals of an effect, if it has any. Raises ValueError if they are malformed."""
-    if "steps" not in document and "received" not in document:
+    if document.keys().isdisjoint(WORKFLOW_FIELDS):
         return None
     workflow = _adapter().validate_python({name: document[name] for name in WORKFLOW_FIELDS if name in document})
     if document.get("received") != (workflow.received or None):  # Updates compare the stored value.
@@ -37,46 +43,66 @@ def decode_workflow(document: Mapping[str, Any]) -> Workflow | None:
     return workflow
 
 
-def step_update(position: int, step: Step, lease_ends: datetime | None) -> dict[str, Any]:
+def step_update(position: int, step: Step, retries: int, lease_ends: datetime | None) -> dict[str, Any]:
     """Return the update that records a step.
 
     It is not a pipeline, which would cost more with each earlier step. A step is progress, so crashes are counted anew.
     """
     fields = {f"steps.{position}": _step_document(step), "attempts": 0}
+    if retries and step.is_progress:
+        fields["retries_base"] = retries
     return {"$set": fields if lease_ends is None else {**fields, "not_before": lease_ends}}
 
 
-def delivery_update(recipient: Recipient, position: int, item: Step | Signal) -> list[dict[str, Any]]:
+def failed_steps_fields(failed: FailedSteps) -> dict[str, Any]:
+    """Return the fields of a pipeline that removes failed steps."""
+    fields: dict[str, Any] = {f"steps.{position}": "$$REMOVE" for position in failed.positions}
+    fields["failed_calls"] = {"$literal": list(map(_step_document, failed.calls))} if failed.calls else "$$REMOVE"
+    return fields
+
+
+def delivery_update(queue: str, received: int, position: int, item: Step | Signal) -> list[dict[str, Any]]:
     """Return the update that stores a signal or an ended call, and makes the task due if it waits for that."""
+    entry: dict[str, Any]
     if isinstance(item, Signal):
         entry = {f"signals.{position}": {"$literal": dict(vars(item))}}
         target = wait_target(StepKind.WAIT_FOR, item.name)
     else:
         entry = {f"steps.{position}": {"$literal": _step_document(item)}}
         target = wait_target(item.kind, item.name)
-    received = recipient.workflow.received + 1
     waits = {"$eq": ["$waits_for", {"$literal": target}]}
     fields = {
-        "received": received,
+        "received": received + 1,
         "not_before": {"$cond": [waits, {"$min": ["$not_before", "$$NOW"]}, "$not_before"]},
-        WOKEN: {"$cond": [waits, {"$literal": f"{received}|{recipient.queue}"}, f"${WOKEN}"]},
+        WOKEN: {"$cond": [waits, {"$literal": f"{received + 1}|{queue}"}, f"${WOKEN}"]},
     }
+    if isinstance(item, Step) and item.is_progress:
+        fields["retries_base"] = {"$cond": ["$retries", "$retries", "$$REMOVE"]}
     # Two stages, because an object would be merged into the one that it replaces.
     return [{"$set": {**fields, **dict.fromkeys(entry, "$$REMOVE")}}, {"$set": entry}]
 
 
-def untaken_signals(replaced: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields that pass a replaced task's remaining signals to the task that takes over its id."""
+def continuing_fields(replaced: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Return the fields that a replaced task passes on with its id, and the ids of the signals that it has taken."""
+    fields: dict[str, Any] = {"replacement": stored_text(replaced, "claim_id")}
+    if unique_key := stored_text(replaced, "unique_key"):
+        fields["unique_key"] = unique_key
     try:
         workflow = decode_workflow(replaced)
     except ValueError:
-        return {}
+        return fields, []
     if workflow is None or not workflow.received:
-        return {}
-    taken = {step.signal for step in workflow.steps.values()}
-    remaining = [signal for position, signal in sorted(workflow.signals.items()) if position not in taken]
-    signals = {str(position): dict(vars(signal)) for position, signal in enumerate(remaining)}
-    return {"signals": signals, "received": workflow.received + 1}  # A sender that read the old positions reads again.
+        return fields, []
+    remaining = workflow.unread_signals()
+    fields["signals"] = {str(position): dict(vars(signal)) for position, signal in enumerate(remaining)}
+    fields["received"] = workflow.received + 1  # A sender that read the old positions reads again.
+    unread = set(remaining)
+    return fields, [signal.signal_id for signal in workflow.signals.values() if signal not in unread]
+
+
+def signal_receipt_key(effect_id: str, signal_id: str) -> str:
+    """Return the key of the stored value which says that a task took a signal before it was replaced."""
+    return f"outbox-signal-{effect_id}|{signal_id}"
 
 
 def _step_document(step: Step) -> dict[str, Any]:

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import task_key
 from outbox_core.effects.flow import limited_queue
 from outbox_core.effects.model import TASK
+from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
-from outbox_core.tasks.states import CANCELLED_OUTCOMES, OWN_TASKS, STORED_STATES, TaskState
+from outbox_core.tasks.states import OWN_TASKS, STORED_STATES, TaskState
 
 if TYPE_CHECKING:
     from datetime import datetime

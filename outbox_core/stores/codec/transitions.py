@@ -11,10 +11,12 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import RESTORED
+from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import (
     RECLAIM,
     RENEW,
     REPLAY,
+    RERUN,
     RETRY,
     UNBLOCK,
     Attempts,
@@ -27,6 +29,7 @@ from outbox_core.effects.states import (
 )
 from outbox_core.errors import InvariantError
 from outbox_core.stores.codec.effects import call_fields
+from outbox_core.stores.codec.steps import failed_steps_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -50,16 +53,16 @@ MALFORMED = {
 
 _IS_CLAIMED = {"$eq": ["$state", State.CLAIMED.value]}
 _DUE_UNLESS_CLAIMED = {"$cond": [_IS_CLAIMED, "$not_before", {"$min": ["$not_before", NOW]}]}
-_PENDING_IF_PAUSED = {"$cond": [{"$eq": ["$state", State.PAUSED.value]}, State.PENDING.value, "$state"]}
+_PENDING_UNLESS_CLAIMED = {"$cond": [_IS_CLAIMED, "$state", State.PENDING.value]}
 
 
 def revoke_update(queue: str, *, terminate: bool = False) -> list[dict[str, Any]]:
-    """Return the update that revokes a task of a stored queue. It then waits for neither its time nor its limits.
+    """Return the update that revokes a task of a stored queue. It then waits for no time, limit or ordering key.
 
     With `terminate`, it also names the claim whose run must end, if the task is claimed.
     """
     unlimited = {"$literal": broker_queue(queue) or None}
-    fields = {"revoked": True, "not_before": _DUE_UNLESS_CLAIMED, "state": _PENDING_IF_PAUSED, "queue": unlimited}
+    fields = {"revoked": True, "not_before": _DUE_UNLESS_CLAIMED, "state": _PENDING_UNLESS_CLAIMED, "queue": unlimited}
     if terminate:
         fields["terminated_claim"] = {"$cond": [_IS_CLAIMED, "$claim_id", "$terminated_claim"]}
     return [{"$set": fields}]
@@ -121,7 +124,9 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
     fields |= _given(values)
     if edge.attempts is Attempts.RESET:
         fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
-        fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE"}
+        fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
+    if edge is RERUN:  # It is a new call, from which `expires` counts.
+        fields |= {"outcome": "$$REMOVE", "created_at": NOW}
     if edge.remembered:
         fields["history"] = _history(edge, values)
     return [{"$set": fields}]
@@ -138,10 +143,14 @@ def _given(values: TransitionValues) -> dict[str, Any]:
     if values.result:
         fields["result"] = {"$literal": values.result}
     if values.from_start:
-        fields |= {"steps": "$$REMOVE", "waits_for": "$$REMOVE"}
-    for position in values.failed_steps:
-        fields[f"steps.{position}"] = "$$REMOVE"
-    if values.wait is not None:
+        fields |= {"steps": "$$REMOVE", "waits_for": "$$REMOVE", "failed_calls": "$$REMOVE"}
+    if values.failed_steps is not None:
+        fields |= failed_steps_fields(values.failed_steps)
+    if values.replaced_by:  # The id is kept until the last of them takes it over.
+        fields["replaced_by"] = {"$literal": list(values.replaced_by)}
+        fields["outcome"] = {"$cond": ["$revoked", DropReason.REVOKED.value, fields["outcome"]]}
+        fields["done_at"] = {"$cond": ["$revoked", NOW, "$$REMOVE"]}
+    if values.wait is not None and values.wait.target:
         fields["waits_for"] = {"$literal": values.wait.target}
     if values.retry is not None:
         fields |= {name: {"$literal": value} for name, value in call_fields(values.retry).items()}
@@ -166,7 +175,7 @@ def _ordering(edge: Edge) -> dict[str, Any]:
     changed = {"key_changed": {"$cond": ["$ordering_key", True, "$$REMOVE"]}}
     if edge is UNBLOCK:
         return {"key_held": True, "key_changed": "$$REMOVE"}
-    if edge is REPLAY:
+    if edge in (REPLAY, RERUN):
         waits = {"$and": ["$ordering_key", {"$not": ["$key_held"]}]}
         return {**changed, "state": {"$cond": [waits, State.BLOCKED.value, edge.target.value]}}
     if edge.target is State.FAILED:

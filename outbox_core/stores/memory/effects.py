@@ -7,18 +7,17 @@ from copy import deepcopy
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import join_key, require_own, task_key
+from outbox_core.common.ids import join_key, require_own
 from outbox_core.common.limits import CLAIM_ARRIVAL, MAX_STOPPED_WORKERS
 from outbox_core.common.payload import stored_text
 from outbox_core.effects import states
 from outbox_core.effects.chords import without_needless_checks
 from outbox_core.effects.dead_letters import REPAIRED, LetterGroup, kind_of_effect, order_of, repaired_detail
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.leases import Renewal
-from outbox_core.effects.model import Claim, Enqueued, Revoked, Unblocked
+from outbox_core.effects.model import Claim, Enqueued, Unblocked
 from outbox_core.effects.order import batchable_ids, candidate_limit, in_run_order, select_candidates
 from outbox_core.effects.outcomes import DropReason, TransitionValues
-from outbox_core.effects.states import LIVE, UNFINISHED, State
+from outbox_core.effects.states import LIVE, State
 from outbox_core.effects.store import Settled
 from outbox_core.errors import (
     ClaimLostError,
@@ -39,13 +38,13 @@ from outbox_core.stores.codec.effects import (
     run_filter,
     task_document,
 )
-from outbox_core.stores.codec.steps import untaken_signals
-from outbox_core.stores.codec.transitions import edge_filter, edge_update, reclaim_update, revoke_update
+from outbox_core.stores.codec.transitions import edge_filter, edge_update, reclaim_update
 from outbox_core.stores.effects import CLAIM_ORDER, BaseEffectStore, ids_of
 from outbox_core.stores.memory.audit import MemoryAuditLog
 from outbox_core.stores.memory.database import inside, storable_document
 from outbox_core.stores.memory.expressions import matches, select, updated
 from outbox_core.stores.memory.limiters import MemoryLimiters
+from outbox_core.stores.steps import INBOX_FIELDS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -107,13 +106,15 @@ class MemoryEffectStore(BaseEffectStore):
                 if task.chord_write is not None:
                     self._write_chord(task.chord_write, now, opened)
             tasks, merged = self._merge(tasks, now, transaction)
-            revocations = self._database.documents("revocations")
+            revocations = self._revocations(tasks)
             for task in without_needless_checks(tasks):
                 document = storable_document(task_document(task, now, revocations, self._position(task, opened)))
                 old = self._own(EFFECTS, document["_id"], opened)
                 if old is None or (task.takes_over and old.get("outcome") == DropReason.REPLACED):
                     self._pass_on_flag(old, opened)
-                    self._database.put(EFFECTS, document | untaken_signals(old or {}), opened)
+                    self._database.put(
+                        EFFECTS, self._continued(old, document, transaction) if old else document, opened
+                    )
                 else:
                     duplicates.add(task.task_id)
         if parts := self._parts_of_duplicates(tasks, duplicates):
@@ -134,19 +135,6 @@ class MemoryEffectStore(BaseEffectStore):
             for key in keys:
                 stored = self._own(CHORDS, key, opened) or {"_id": key, **own, **change.on_insert}
                 self._database.put(CHORDS, storable_document({**stored, **change.values}), opened)
-
-    def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
-        revoked = []
-        with self._database.lock:
-            for task_id in sorted(set(task_ids)):
-                task = self._own(EFFECTS, task_key(self._tenant, task_id))
-                if task is not None and task["state"] in UNFINISHED:
-                    queue = broker_queue(stored_text(task, "queue"))
-                    update = revoke_update(queue, terminate=terminate)
-                    self._database.put(EFFECTS, updated(task, update, self._database.clock.now()))
-                    claimed = task["state"] == State.CLAIMED
-                    revoked.append(Revoked(self._tenant, task_id, queue, claimed))
-        return revoked
 
     # Claiming
 
@@ -244,10 +232,11 @@ class MemoryEffectStore(BaseEffectStore):
     def mark_consumed(self, transaction: Transaction, claim: Claim, effect_id: str) -> None:
         self._transition_in(transaction, states.MARK_CONSUMED, claim, effect_id, TransitionValues())
 
-    def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> None:
+    def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> bool:
         with self._database.lock:
             self._record_run(claim, effect_id, settlement, inside(transaction))
             self._transition_in(transaction, settlement.edge, claim, effect_id, settlement.transition_values())
+            return bool((self._own(EFFECTS, effect_id, inside(transaction)) or {}).get("revoked"))
 
     def _transition_in(
         self, transaction: Transaction, edge: Edge, claim: Claim, effect_id: str, values: TransitionValues
@@ -473,6 +462,26 @@ class MemoryEffectStore(BaseEffectStore):
             self._database.put(EFFECTS, storable_document(updated(effect, update, now)), opened)
         return True
 
+    def _update_all(
+        self, query: Mapping[str, Any], update: Sequence[Mapping[str, Any]], transaction: Transaction | None = None
+    ) -> None:
+        with self._database.lock:
+            for key in query["_id"]["$in"]:
+                self._update({**query, "_id": {"$in": [key]}}, update, transaction)
+
+    def _read_inbox(
+        self, query: Mapping[str, Any], signal_id: str, transaction: Transaction | None
+    ) -> Mapping[str, Any] | None:
+        for task in self._read(query, [*INBOX_FIELDS, "signals"], transaction):
+            signals = task.get("signals", {}).values()
+            return {
+                **task,
+                "signal_count": len(signals),
+                "signal_bytes": sum(len(signal["value"].encode()) for signal in signals),
+                "has_signal": any(signal["signal_id"] == signal_id for signal in signals),
+            }
+        return None
+
     def _find_in(
         self, transaction: Transaction | None, collection: str, query: Mapping[str, Any], *_mongo_options: object
     ) -> Sequence[Document]:
@@ -484,6 +493,9 @@ class MemoryEffectStore(BaseEffectStore):
         for fields in changes:
             stored = self._database.get(collection, fields["_id"], opened) or {}
             self._database.put(collection, storable_document({**stored, **fields}), opened)
+
+    def _now(self) -> datetime:
+        return self._database.clock.now()
 
     def _locked(self, effects: Iterable[Mapping[str, Any]]) -> Sequence[Any]:
         ids = [effect["_id"] for effect in effects if effect.get("unique_key")]

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
+from outbox_core.stores.codec.effects import revocation_times
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS
 from outbox_core.stores.memory.database import storable_document
 from outbox_core.stores.memory.effects import due_time
@@ -73,14 +74,17 @@ class MemoryMaintenance:
         effects = self._all("trigger_effects")
         return sorted({effect["tenant_id"] for effect in effects if effect.get("state") in UNFINISHED})
 
+    def estimated_now(self) -> datetime:
+        return self.now()
+
     def remember_revoked(self, keys: Sequence[str]) -> None:
         with self._database.lock:
             for key in keys:
                 self._database.put("revocations", {"_id": key, "at": self._database.clock.now()})
 
-    def revoked(self, keys: Sequence[str]) -> frozenset[str]:
+    def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
         with self._database.lock:
-            return frozenset(key for key in keys if self._database.get("revocations", key))
+            return revocation_times(filter(None, (self._database.get("revocations", key) for key in keys)))
 
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         with self._database.lock:

@@ -13,11 +13,12 @@ from outbox_core.common.ids import is_id
 from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
+from outbox_core.stores.codec.effects import revocation_times
 from outbox_core.stores.codec.lifecycle import LETTERS, SEQUENCES
 from outbox_core.stores.codec.transitions import LAST_DATE, NOW
 from outbox_core.stores.effects import BY_ID, STATE_INDEX
 from outbox_core.stores.mongo.audit import AUDIT
-from outbox_core.stores.mongo.client import TOLERANT, server_now
+from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.leases import MongoLeases
 from outbox_core.stores.mongo.lifecycle.due import due_consumers
@@ -42,6 +43,9 @@ class MongoMaintenance:
 
     def now(self) -> datetime:
         return server_now(self._database)
+
+    def estimated_now(self) -> datetime:
+        return estimated_now(self._database)
 
     def tick_due(self, name: str, interval: timedelta) -> bool:
         ticks = self._tolerant("ticks")
@@ -133,9 +137,9 @@ class MongoMaintenance:
         with translated():
             self._database["revocations"].bulk_write(writes)
 
-    def revoked(self, keys: Sequence[str]) -> frozenset[str]:
+    def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
         with translated():
-            return frozenset(self._database["revocations"].distinct("_id", {"_id": {"$in": list(keys)}}))
+            return revocation_times(self._tolerant("revocations").find({"_id": {"$in": list(keys)}}))
 
     def lagging_tenants(self, after: str, limit: int) -> tuple[Sequence[str], str]:
         with translated():

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
-from outbox_core.errors import AccessDeniedError
+from psycopg import errors
+
+from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.postgres.schema import table_access
 from outbox_core.stores.postgres.sessions import CallersConnections
 from outbox_core.tasks.sql_rows import Backlog, SqlRow
@@ -24,12 +27,16 @@ _BATCH_BYTES = 4_000_000
 
 # A frozen relay loses the lock when the server closes its idle transaction.
 _TAKE = """SET LOCAL idle_in_transaction_session_timeout = %(lease)s;
-SELECT id, payload, greatest(clock_timestamp() - created_at, '0') AS age FROM (
+SELECT id, payload, greatest(statement_timestamp() - created_at, '0') AS age FROM (
     SELECT *, sum(octet_length(payload)) OVER (ORDER BY id) - octet_length(payload) AS before
     FROM (SELECT * FROM OUTBOX.calls ORDER BY id LIMIT %(limit)s) first
 ) sized WHERE before < %(bytes)s ORDER BY id"""
 
-_CONTAINS = """SELECT id FROM OUTBOX.calls, unnest(%(texts)s::text[]) AS wanted
+_CONTAINS = """SELECT OUTBOX.has_call(ARRAY(
+    SELECT pg_catalog.hashtextextended(wanted, 0) FROM pg_catalog.unnest(%(texts)s::text[]) AS wanted
+)) AS found"""
+
+_SCAN = """SELECT id FROM OUTBOX.calls, unnest(%(texts)s::text[]) AS wanted
 WHERE strpos(payload, wanted) > 0 LIMIT 1"""
 
 _COUNTED = 100_000
@@ -73,7 +80,13 @@ class PostgresCalls:
         return self._connections.deferring(session, awaits=awaits)
 
     def contains(self, texts: Sequence[str]) -> bool:
-        return bool(self._query(_CONTAINS, texts=list(texts)))
+        try:
+            return bool(self._query(_CONTAINS, texts=list(texts))[0]["found"])
+        except TransientError as error:
+            if not isinstance(error.__cause__, errors.UndefinedFunction | errors.InvalidSchemaName):
+                raise
+        table = table_access(self._query, "calls").get("calls")  # The index has not been created yet.
+        return table is not None and table.used and bool(self._query(_SCAN, texts=list(texts)))
 
     @contextmanager
     def taken(self, limit: int) -> Iterator[Sequence[SqlRow]]:
@@ -83,10 +96,12 @@ class PostgresCalls:
         lease_ms = database.limits.effect_lease // timedelta(milliseconds=1)
         with query.atomic() as transaction:
             found = []
+            read_at = None
             # A separate statement, so that the next one sees the previous relay's deletions.
             if query(lock, transaction, name=f"effect-outbox relay {database.schema}")[0]["locked"]:
+                read_at = time.monotonic()
                 found = query(_TAKE, transaction, lease=lease_ms, limit=limit, bytes=_BATCH_BYTES)
-            yield [SqlRow(row["id"], row["payload"], row["age"]) for row in found]
+            yield [SqlRow(row["id"], row["payload"], row["age"], read_at) for row in found]
             if found:
                 # A deletion that a crash undoes only moves its row again.
                 delete = "SET LOCAL synchronous_commit = off; DELETE FROM OUTBOX.calls WHERE id = ANY(%(ids)s)"

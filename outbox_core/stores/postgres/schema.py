@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from outbox_core.stores.postgres.database import Database, Queries
 
 MIGRATIONS = {path.stem: path for path in sorted(Path(__file__).with_name("migrations").glob("*.sql"))}
-CALLS_MIGRATION = "0003_calls"
-"""Only the relay needs it."""
+CALLS_MIGRATIONS = ("0003_calls", "0004_call_keys")
+"""Consumers do not need them."""
 
 OLDEST_SERVER = 150_000
 
@@ -78,7 +78,7 @@ def pending(query: Queries, transaction: Transaction | None = None) -> list[str]
     if "migrations" not in tables:
         return list(MIGRATIONS)
     if not tables["migrations"].readable:  # A role that only sends or relays calls needs no other table.
-        return [] if "calls" in tables else [CALLS_MIGRATION]
+        return [] if "calls" in tables else list(CALLS_MIGRATIONS)
     applied = {row["name"] for row in query("SELECT name FROM OUTBOX.migrations", transaction)}
     return [name for name in MIGRATIONS if name not in applied]
 

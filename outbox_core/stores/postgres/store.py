@@ -15,7 +15,7 @@ from outbox_core.stores.codec.metrics import active_alarm_of
 from outbox_core.stores.postgres.calls import CALLS, PostgresCalls
 from outbox_core.stores.postgres.consumers import POLLABLE, PROGRESS, REPLAYS, PostgresConsumers
 from outbox_core.stores.postgres.database import Database, Listener, Queries
-from outbox_core.stores.postgres.schema import CALLS_MIGRATION, migrate, pending, schema_sql, table_access
+from outbox_core.stores.postgres.schema import CALLS_MIGRATIONS, migrate, pending, schema_sql, table_access
 from outbox_core.stores.postgres.stream import PostgresStream
 from outbox_core.stores.postgres.table import OBSERVED, ObservedTable, PostgresWriter, TableNames, TableRows
 from outbox_core.telemetry.meters import REST
@@ -191,7 +191,8 @@ class PostgresMaintenance:
         except AccessDeniedError:
             if strict or self.pending_schema():
                 raise
-            _log.info("migration %s is pending; run `outbox schema` as the schema's owner", CALLS_MIGRATION)
+            names = ", ".join(pending(self._query))
+            _log.info("migration %s is pending; run `outbox schema` as the schema's owner", names)
             applied = []
         if table:
             self._query("INSERT INTO OUTBOX.observed_table VALUES (%(name)s) ON CONFLICT DO NOTHING", name=table.sql)
@@ -207,7 +208,7 @@ class PostgresMaintenance:
 
 
 def _consumers_pending(query: Queries) -> list[str]:
-    return [name for name in pending(query) if name != CALLS_MIGRATION]
+    return [name for name in pending(query) if name not in CALLS_MIGRATIONS]
 
 
 class PostgresMetrics:

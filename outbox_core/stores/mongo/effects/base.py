@@ -10,14 +10,16 @@ from outbox_core.errors import InvariantError
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
 from outbox_core.stores.effects import BY_ID, BaseEffectStore
-from outbox_core.stores.mongo.client import LOCAL
+from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now
 from outbox_core.stores.mongo.documents import decode_leniently, raw
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.locks import locked_ids
 from outbox_core.stores.mongo.transactions import session_of
+from outbox_core.stores.steps import INBOX_FIELDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime
 
     from pymongo.collection import Collection
     from pymongo.database import Database
@@ -75,9 +77,29 @@ class EffectCollections(BaseEffectStore):
     def _read(
         self, query: Mapping[str, Any], fields: Sequence[str], transaction: Transaction | None = None
     ) -> Sequence[Mapping[str, Any]]:
-        effects = self._effects if transaction is None else transaction.database[EFFECTS]
+        effects = self._in(transaction, EFFECTS).with_options(codec_options=TOLERANT)
         with translated():
             return list(effects.find(query, fields, hint=BY_ID, session=session_of(transaction)))
+
+    def _read_inbox(
+        self, query: Mapping[str, Any], signal_id: str, transaction: Transaction | None
+    ) -> Mapping[str, Any] | None:
+        signals = {"$objectToArray": {"$cond": [{"$eq": [{"$type": "$signals"}, "object"]}, "$signals", {}]}}
+        size = {"$strLenBytes": {"$convert": {"input": "$$this.v.value", "to": "string", "onError": "", "onNull": ""}}}
+        fields = {
+            **dict.fromkeys(INBOX_FIELDS, True),
+            "signal_count": {"$size": signals},
+            "signal_bytes": {"$sum": {"$map": {"input": signals, "in": size}}},
+            "has_signal": {"$in": [{"$literal": signal_id}, {"$map": {"input": signals, "in": "$$this.v.signal_id"}}]},
+        }
+        with translated():
+            return self._in(transaction, EFFECTS).find_one(query, fields, hint=BY_ID, session=session_of(transaction))
+
+    def _update_all(
+        self, query: Mapping[str, Any], update: Sequence[Mapping[str, Any]], transaction: Transaction | None = None
+    ) -> None:
+        with translated():
+            self._effects.update_many(query, update, hint=BY_ID, session=session_of(transaction))
 
     def _update(
         self,
@@ -98,8 +120,10 @@ class EffectCollections(BaseEffectStore):
         fields: Sequence[str],
     ) -> Sequence[Mapping[str, Any]]:
         hint = BY_ID if "_id" in query else None  # Other indexes are missing until the schema is applied.
+        if transaction is None:
+            raise InvariantError("a unique call needs a transaction")
         with translated():
-            return list(_of(transaction, collection).find(query, fields, hint=hint, session=session_of(transaction)))
+            return list(self._in(transaction, collection).find(query, fields, hint=hint, session=transaction.session))
 
     def _set_in(self, transaction: Transaction | None, collection: str, changes: Sequence[Mapping[str, Any]]) -> None:
         writes = [
@@ -108,14 +132,16 @@ class EffectCollections(BaseEffectStore):
         ]
         if writes:
             with translated():
-                _of(transaction, collection).bulk_write(writes, session=session_of(transaction))
+                self._in(transaction, collection).bulk_write(writes, session=session_of(transaction))
+
+    def _now(self) -> datetime:
+        return estimated_now(self._database)
 
     def _locked(self, effects: Iterable[Mapping[str, Any]]) -> Sequence[Any]:
         return list(locked_ids(self._effects, self._tenants, effects))
 
-
-def _of(transaction: Transaction | None, collection: str) -> Collection[dict[str, Any]]:
-    if transaction is None:
-        raise InvariantError("a unique call needs a transaction")
-    documents: Collection[dict[str, Any]] = transaction.database[collection]
-    return documents
+    def _in(self, transaction: Transaction | None, collection: str) -> Collection[dict[str, Any]]:
+        documents: Collection[dict[str, Any]] = (self._database if transaction is None else transaction.database)[
+            collection
+        ]
+        return documents

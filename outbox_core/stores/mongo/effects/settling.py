@@ -91,14 +91,14 @@ class Settling(EffectCollections):
         with translated():
             self._transition_in(transaction, states.MARK_CONSUMED, claim, effect_id, TransitionValues())
 
-    def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> None:
+    def settle_in(self, transaction: Transaction, claim: Claim, effect_id: str, settlement: Settlement) -> bool:
         session = session_of(transaction)
         effect = next(effect for effect in claim.effects if effect.effect_id == effect_id)
         try:
             if settlement.run is not None:
                 self._runs.bulk_write([_run_update(self._tenant, effect, claim, settlement.run)], session=session)
             # The state change comes last. If it matches no effect, the transaction must not commit.
-            self._transition_in(transaction, settlement.edge, claim, effect_id, settlement.transition_values())
+            return self._transition_in(transaction, settlement.edge, claim, effect_id, settlement.transition_values())
         except BulkWriteError as error:
             if is_contention(error) or not only_duplicates(error):
                 raise as_outbox_error(error) from error
@@ -108,16 +108,18 @@ class Settling(EffectCollections):
 
     def _transition_in(
         self, transaction: Transaction, edge: Edge, claim: Claim, effect_id: str, values: TransitionValues
-    ) -> None:
-        """Apply a transition to one effect in a transaction. Raises ClaimLostError if the claim was lost."""
-        written = self._effects.update_one(
+    ) -> bool:
+        """Apply a transition to one effect, and return whether it was revoked. Raises ClaimLostError."""
+        found = self._effects.find_one_and_update(
             edge_filter(edge, self._tenant, [effect_id], claim.claim_id),
             edge_update(edge, values),
+            ["revoked"],
             hint=BY_ID,
             session=session_of(transaction),
         )
-        if written.matched_count != 1:
+        if found is None:
             raise ClaimLostError(f"{effect_id}: the claim no longer holds the effect")
+        return bool(found.get("revoked"))
 
 
 def _run_update(tenant_id: str, effect: Effect, claim: Claim, run: RunRecord) -> UpdateOne:

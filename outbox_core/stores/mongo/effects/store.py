@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateMany, UpdateOne
 
-from outbox_core.common.ids import require_own, split_key, task_key
-from outbox_core.common.payload import json_bytes, stored_text
+from outbox_core.common.ids import require_own
+from outbox_core.common.payload import json_bytes
 from outbox_core.effects.chords import without_needless_checks
-from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.model import Enqueued, Revoked
+from outbox_core.effects.model import Enqueued
 from outbox_core.effects.outcomes import DropReason
-from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
 from outbox_core.stores.codec.chords import CHORDS, chord_updates
 from outbox_core.stores.codec.effects import EFFECTS, effect_document, task_document
-from outbox_core.stores.codec.steps import WORKFLOW_FIELDS, untaken_signals
-from outbox_core.stores.codec.transitions import revoke_update
+from outbox_core.stores.codec.steps import WORKFLOW_FIELDS
 from outbox_core.stores.effects import BY_ID
-from outbox_core.stores.mongo.client import TOLERANT, database_of, estimated_now
+from outbox_core.stores.mongo.client import database_of, estimated_now
 from outbox_core.stores.mongo.effects.claiming import Claiming
 from outbox_core.stores.mongo.effects.operations import Operations
 from outbox_core.stores.mongo.effects.ordering import Ordering, task_positions
@@ -60,23 +57,26 @@ class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
         duplicates: set[str] = set()
         size = self._limits.command_rows
         for start in range(0, len(tasks), size):
-            duplicates |= self._insert_tasks(database, tasks[start : start + size], now, session)
+            duplicates |= self._insert_tasks(database, tasks[start : start + size], now, transaction)
         if parts := self._parts_of_duplicates(tasks, duplicates):
             self.enqueue(parts, transaction)
         return Enqueued(now, frozenset(duplicates), merged)
 
     def _insert_tasks(
-        self, database: Database[dict[str, Any]], tasks: Sequence[NewTask], now: datetime, session: ClientSession | None
+        self,
+        database: Database[dict[str, Any]],
+        tasks: Sequence[NewTask],
+        now: datetime,
+        transaction: Transaction | None,
     ) -> set[str]:
         """Return the ids of the tasks that existed already."""
+        session = session_of(transaction)
         effects = self._effects if session is None else database[EFFECTS]
-        keys = [key for task in tasks for key in task.revocation_keys()]
-        with translated():
-            revocations = self._database["revocations"].distinct("_id", {"_id": {"$in": keys}}) if keys else ()
+        revocations = self._revocations(tasks)
         positions = task_positions(database, tasks, session)
         documents = [task_document(task, now, revocations, at) for task, at in zip(tasks, positions, strict=True)]
         successors = [document for task, document in zip(tasks, documents, strict=True) if task.takes_over]
-        taken_over = self._take_over(effects, successors, session) if successors else set()
+        taken_over = self._take_over(effects, successors, transaction) if successors else set()
         if session is not None and any(task.may_exist for task in tasks):
             inserted = insert_missing(effects, documents, session)
             return {task.task_id for index, task in enumerate(tasks) if index not in inserted} - taken_over
@@ -90,12 +90,13 @@ class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
         return {tasks[rejection.index].task_id for rejection in rejections} - taken_over
 
     def _take_over(
-        self, effects: Collection[dict[str, Any]], documents: Sequence[dict[str, Any]], session: ClientSession | None
+        self, effects: Collection[dict[str, Any]], documents: Sequence[dict[str, Any]], transaction: Transaction | None
     ) -> set[str]:
         """Store documents in place of the replaced tasks that have their ids, and return those task ids."""
+        session = session_of(transaction)
         by_id = {document["_id"]: document for document in documents}
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
-        fields = ["tenant_id", "ordering_key", "key_changed", *WORKFLOW_FIELDS]
+        fields = ["tenant_id", "ordering_key", "key_changed", "claim_id", "unique_key", *WORKFLOW_FIELDS]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:
@@ -103,28 +104,9 @@ class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
                 if old.get("key_changed"):  # The next effect of its key carries the flag instead.
                     blocked = {**own, "ordering_key": old.get("ordering_key"), "state": State.BLOCKED.value}
                     effects.update_one(blocked, {"$set": {"key_changed": True}}, session=session, hint="ordered")
-                successor = by_id[old["_id"]] | untaken_signals(old)
+                successor = self._continued(old, by_id[old["_id"]], transaction)
                 effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)
         return {by_id[old["_id"]]["event_id"] for old in found}
-
-    def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
-        keys = [task_key(tenant, task_id) for tenant in (self._tenant, *self._others) for task_id in task_ids]
-        unfinished = [state.value for state in UNFINISHED]
-        query: dict[str, Any] = {"_id": {"$in": keys}, "tenant_id": self._tenants, "state": {"$in": unfinished}}
-        effects = self._effects.with_options(codec_options=TOLERANT)
-        with translated():
-            found = list(effects.find(query, {"tenant_id": 1, "state": 1, "queue": 1}).hint(BY_ID))
-        by_queue: dict[str, list[str]] = defaultdict(list)
-        revoked = []
-        for one in found:
-            queue = broker_queue(stored_text(one, "queue"))
-            by_queue[queue].append(one["_id"])
-            revoked.append(Revoked(one["tenant_id"], split_key(one["_id"])[-1], queue, one["state"] == State.CLAIMED))
-        with translated():
-            for queue, ids in by_queue.items():
-                update = revoke_update(queue, terminate=terminate)
-                effects.update_many({**query, "_id": {"$in": ids}}, update, hint=BY_ID)
-        return revoked
 
     def check(self, effect: NewEffect) -> None:
         require_own(self._tenant, effect.tenant_id, "an effect")

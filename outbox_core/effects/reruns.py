@@ -1,0 +1,97 @@
+"""Run failed tasks again: reopen the chords that wait for them, and find the failed tasks of a step's call."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.chords import ChordReopened, check_call, stored_members
+from outbox_core.effects.ending import replacing_tasks, waiting_calls
+from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, DropReason
+from outbox_core.effects.states import State
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from outbox_core.common.system import Entropy
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.chords import Member
+    from outbox_core.effects.model import NewTask
+    from outbox_core.store import TenantStore
+
+    Row = Mapping[str, Any]
+
+_WITHOUT_RESULT = (*CANCELLED_OUTCOMES, DropReason.IGNORED.value)
+
+
+class Rerun:
+    """Collects, for one transaction, the chords that must wait again. `finish` writes them."""
+
+    def __init__(self, store: TenantStore, entropy: Entropy, transaction: Transaction) -> None:
+        self._store = store
+        self._entropy = entropy
+        self._transaction = transaction
+        self._head = cache(store.effects.chord_head)
+        self._waiting: dict[str, set[str]] = defaultdict(set)
+        self._queues: dict[str, str] = {}
+        self._seen: set[str] = set()
+        self.queues: set[str] = set()
+        """The stored queues of the tasks that were made due."""
+
+    def reopen(self, members: Iterable[Member], queue: str) -> None:
+        """Make chords wait for these members, and the chords around them for their bodies."""
+        for chord_id, task_id in members:
+            head = self._head(chord_id)
+            if head is None or head.succeeded or task_id in self._waiting[chord_id]:
+                continue
+            self._waiting[chord_id].add(task_id)
+            self._queues.setdefault(chord_id, queue)
+            self.reopen(head.outer, queue)
+
+    def restart(self, chord_id: str, task_ids: Iterable[str], queue: str, why: str) -> None:
+        """Make a call's chord end once more, after those of its tasks that did not succeed have run again."""
+        self._queues.setdefault(chord_id, queue)
+        wanted = set(task_ids) - self._seen
+        self._seen |= wanted
+        rows = self._store.effects.relatives(sorted(wanted), self._transaction) if wanted else []
+        rows = [row for row in rows if self._reports_to(stored_members(row.get("members")), chord_id)]
+        replaced = [row for row in rows if replacing_tasks(row)]
+        failed = [row for row in rows if _has_failed(row) and not replacing_tasks(row)]
+        self._store.effects.rerun(self._transaction, _ids(failed), _ids(replaced), why)
+        for row in failed:
+            self.queues.add(stored_text(row, "queue"))
+            self.reopen(stored_members(row.get("members")), queue)
+            for call in waiting_calls(row) if row["state"] == State.DONE else ():  # They were revoked with it.
+                if call.chord_id and self._head(call.chord_id):
+                    self.restart(call.chord_id, call.children, queue, why)
+        if replaced:
+            self.restart(chord_id, [task_id for row in replaced for task_id in replacing_tasks(row)], queue, why)
+
+    def _reports_to(self, members: Iterable[Member], chord_id: str) -> bool:
+        """A task that only has the id of one of the call's tasks does not."""
+        for member in members:
+            head = self._head(member.chord_id)
+            if member.chord_id == chord_id or (head is not None and self._reports_to(head.outer, chord_id)):
+                return True
+        return False
+
+    def finish(self) -> list[NewTask]:
+        """Reopen the chords, and return the calls that were stored for that."""
+        calls = []
+        for chord_id, queue in self._queues.items():
+            write = ChordReopened(chord_id, self._entropy.token(), tuple(sorted(self._waiting[chord_id])))
+            calls.append(check_call(self._entropy, self._store.tenant_id, queue, write))
+        if calls:
+            self._store.effects.enqueue(calls, self._transaction)
+        self.queues.update(call.queue for call in calls)
+        return calls
+
+
+def _has_failed(row: Row) -> bool:
+    return row["state"] == State.FAILED or (row["state"] == State.DONE and row.get("outcome") in _WITHOUT_RESULT)
+
+
+def _ids(rows: Iterable[Row]) -> list[str]:
+    return [row["_id"] for row in rows]

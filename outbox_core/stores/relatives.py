@@ -1,0 +1,93 @@
+"""Revoking tasks and running them again, as MongoDB and the in-memory store share it."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import split_key, task_key
+from outbox_core.common.payload import stored_text
+from outbox_core.effects import states
+from outbox_core.effects.ending import dependent_tasks, is_continued
+from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.model import Revoked
+from outbox_core.effects.outcomes import DropReason, TransitionValues
+from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.stores.codec.steps import CONTINUED
+from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update, revoke_update
+from outbox_core.stores.steps import StepWrites
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.common.transactions import Transaction
+
+    Row = Mapping[str, Any]
+
+_FIELDS = ["tenant_id", "state", "outcome", "done_at", "queue", "revoked", "members", "steps", "replaced_by"]
+_UNFINISHED = {"state": {"$in": [state.value for state in UNFINISHED]}}
+_REVOKE_ROUNDS = 3
+"""A task can be replaced, and that replacement take over its id, between a read and a write."""
+
+
+class RelativeWrites(StepWrites):
+    """The methods of `EffectStore` for a task and the tasks that it waits for or was replaced by."""
+
+    _others: Sequence[str]
+
+    @abstractmethod
+    def _update_all(
+        self, query: Mapping[str, Any], update: Sequence[Mapping[str, Any]], transaction: Transaction | None = None
+    ) -> None:
+        """Update the effects that match a filter on `_id`."""
+
+    def relatives(self, task_ids: Sequence[str], transaction: Transaction | None = None) -> Sequence[Row]:
+        keys = [task_key(tenant, task_id) for tenant in (self._tenant, *self._others) for task_id in task_ids]
+        return self._read({"_id": {"$in": keys}, "tenant_id": self._tenants}, _FIELDS, transaction)
+
+    def revoke(self, task_ids: Sequence[str], *, terminate: bool = False) -> Sequence[Revoked]:
+        rows = self.relatives(task_ids)
+        written: set[str] = set()
+        for _ in range(_REVOKE_ROUNDS):
+            remaining = [row for row in rows if _is_open(row) and not (row.get("revoked") and row["_id"] in written)]
+            if not remaining:
+                break
+            self._mark_revoked(remaining, terminate=terminate)
+            written.update(row["_id"] for row in remaining)
+            rows = self.relatives(task_ids)  # A revoked task starts no others, so this shows all of them.
+        return [_revoked(row) for row in rows if row["_id"] in written and row.get("revoked")]
+
+    def _mark_revoked(self, rows: Sequence[Row], *, terminate: bool) -> None:
+        by_queue: dict[str, list[str]] = defaultdict(list)
+        for row in rows:
+            if not is_continued(row):
+                by_queue[broker_queue(stored_text(row, "queue"))].append(row["_id"])
+        for queue, ids in by_queue.items():
+            self._update_all({**self._with_ids(ids), **_UNFINISHED}, revoke_update(queue, terminate=terminate))
+        if continued := [row["_id"] for row in rows if is_continued(row)]:
+            ended = {"revoked": True, "outcome": DropReason.REVOKED.value, "done_at": NOW, "updated_at": NOW}
+            self._update_all({**self._with_ids(continued), **CONTINUED}, [{"$set": ended}])
+
+    def rerun(self, transaction: Transaction, effect_ids: Sequence[str], replaced_ids: Sequence[str], why: str) -> None:
+        if effect_ids:
+            update = edge_update(states.RERUN, TransitionValues(why=why))
+            self._update_all(edge_filter(states.RERUN, self._tenants, effect_ids), update, transaction)
+        if replaced_ids:
+            continued = {"outcome": DropReason.REPLACED.value, "revoked": "$$REMOVE", "done_at": "$$REMOVE"}
+            query = {**self._with_ids(replaced_ids), "state": State.DONE.value}
+            self._update_all(query, [{"$set": continued}], transaction)
+
+    def _with_ids(self, effect_ids: Sequence[str]) -> dict[str, Any]:
+        return {"_id": {"$in": list(effect_ids)}, "tenant_id": self._tenants}
+
+
+def _is_open(row: Row) -> bool:
+    return row.get("state") in UNFINISHED or is_continued(row)
+
+
+def _revoked(row: Row) -> Revoked:
+    queue = broker_queue(stored_text(row, "queue"))
+    claimed = row["state"] == State.CLAIMED
+    task_id = split_key(row["_id"])[-1]
+    return Revoked(row["tenant_id"], task_id, queue, claimed, tuple(dependent_tasks(row)), "replaced_by" in row)

@@ -1,0 +1,57 @@
+"""Number the uses of a step's name, unless another run could meet them in another order."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.effects.event_loop import current_body, in_event_loop
+from outbox_core.errors import InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+
+class OverlapError(InvalidInputError):
+    """Steps overlap in a way that cannot be resumed. This fails the task, even if a wait has suspended it."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Use:
+    """`branch` is the asyncio task or the thread that used a name, and `beside` are the asyncio tasks of that time."""
+
+    number: int
+    branch: object
+    beside: Container[object]
+
+
+class StepNumbers:
+    """Uses are in a fixed order if they are in one branch, or if one branch began after the other's use."""
+
+    def __init__(self) -> None:
+        self._body = current_body.get() or threading.current_thread()
+        self._uses: dict[str, _Use] = {}
+
+    def take(self, name: str) -> int:
+        """Return the number of this use. Raises OverlapError."""
+        task = asyncio.current_task() if in_event_loop() else None
+        branch = task or threading.current_thread()
+        last = self._uses.get(name)
+        if last is not None and not self._follows(branch, last):
+            raise OverlapError(
+                f"step {name!r} is used by branches that run at the same time, so their results could be swapped; "
+                "put the item's id in the name"
+            )
+        beside = asyncio.all_tasks() if task and task is not self._body else ()
+        self._uses[name] = _Use(1 if last is None else last.number + 1, branch, beside)
+        return self._uses[name].number
+
+    def _follows(self, branch: Any, last: _Use) -> bool:
+        if not isinstance(branch, asyncio.Task):
+            return branch is last.branch is self._body  # A pool gives an item to whichever thread is free.
+        if branch is last.branch or last.branch is self._body:
+            return True
+        has_ended = isinstance(last.branch, asyncio.Task) and last.branch.done()
+        return has_ended and (branch is self._body or branch not in last.beside)

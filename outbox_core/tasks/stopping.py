@@ -1,0 +1,56 @@
+"""Revoke tasks together with the tasks that they wait for, and those that have replaced them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from outbox_core.common.ids import task_key
+from outbox_core.effects.hints import hint_queue
+from outbox_core.effects.pauses import ALL_TENANTS
+from outbox_core.tasks.merged import merged_into
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.effects.model import Revoked
+    from outbox_core.runtime import Runtime
+    from outbox_core.store import Store
+
+_KEYS_PER_REVOKE = 10_000
+
+
+def revoke_tasks(
+    store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, *, terminate: bool = False
+) -> list[Revoked]:
+    """Revoke tasks of one tenant or of any, and return those that were unfinished.
+
+    `terminate` also applies to their replacements, but not to the tasks that they wait for.
+    """
+    revoked = _revoke(store, runtime, task_ids, tenant_id, terminate=terminate)
+    seen = {(task.tenant_id, task.task_id) for task in revoked}
+    remaining = [(task, terminate) for task in revoked]
+    while remaining:
+        task, terminates = remaining.pop()
+        terminates = terminates and task.replaced
+        if new := [task_id for task_id in task.dependents if (task.tenant_id, task_id) not in seen]:
+            seen.update((task.tenant_id, task_id) for task_id in new)
+            found = _revoke(store, runtime, new, task.tenant_id, terminate=terminates)
+            remaining += [(one, terminates) for one in found]
+    return revoked
+
+
+def _revoke(
+    store: Store, runtime: Runtime, task_ids: Sequence[str], tenant_id: str | None, *, terminate: bool = False
+) -> list[Revoked]:
+    # First, for the steps of a chain that are not stored yet.
+    store.maintenance.remember_revoked([task_key(tenant_id or ALL_TENANTS, task_id) for task_id in task_ids])
+    tenants = store.maintenance.unfinished_tenants() if tenant_id is None else [tenant_id]
+    size = max(1, _KEYS_PER_REVOKE // len(task_ids))
+    groups = (store.group(tenants[start : start + size]) for start in range(0, len(tenants), size))
+    revoked = [task for group in groups for task in group.effects.revoke(task_ids, terminate=terminate)]
+    others = list(set(task_ids).difference(task.task_id for task in revoked))
+    for merged in set(merged_into(store.results, others, tenant_id).values()):
+        revoked += store.tenant(merged.tenant_id).effects.revoke([merged.task_id], terminate=terminate)
+    for task in revoked:
+        hint_queue(runtime, task.tenant_id, task.queue)
+    return revoked

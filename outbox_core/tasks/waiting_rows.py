@@ -1,0 +1,59 @@
+"""Keep direct calls and signals behind the rows that were committed in SQL transactions and wait for the relay."""
+
+from __future__ import annotations
+
+import logging
+import math
+from typing import TYPE_CHECKING
+
+from outbox_core.errors import TransientError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from outbox_core.runtime import Runtime
+    from outbox_core.tasks.sql_rows import SqlCalls
+
+_PAUSE_S = 5.0
+"""After a failure, PostgreSQL is not asked for this long, so that an outage does not delay every call."""
+
+_log = logging.getLogger("outbox.relay")
+
+
+class WaitingRows:
+    """Ask PostgreSQL before MongoDB, because a row is deleted only after it is in MongoDB."""
+
+    def __init__(self) -> None:
+        self._ask_at = -math.inf
+        self.error: TransientError | None = None
+        """Why the last answer is not known."""
+
+    def exist(self, calls: SqlCalls, runtime: Runtime, texts: Sequence[str]) -> bool | None:
+        """Return whether a committed row has one of the texts, or None if that is not known."""
+        if runtime.clock.monotonic() < self._ask_at:
+            return None
+        try:
+            found = calls.contains(texts)
+        except TransientError as error:
+            self._note_failure(runtime, error)
+            return None
+        self.error = None
+        return found
+
+    def add(self, calls: SqlCalls, runtime: Runtime, payloads: Sequence[str]) -> bool:
+        """Add rows, and return whether that has succeeded. If they are also stored directly, their ids count once."""
+        try:
+            calls.insert_and_commit(payloads)
+        except TransientError as error:
+            self._note_failure(runtime, error)
+            return False
+        return True
+
+    def warn(self, runtime: Runtime, consequence: str) -> None:
+        """Log what follows from the last failure, at most once an hour."""
+        if runtime.log_throttle.is_time(f"{consequence} {type(self.error)}", runtime.clock.monotonic()):
+            _log.warning("%s, because PostgreSQL cannot be used: %s", consequence, self.error)
+
+    def _note_failure(self, runtime: Runtime, error: TransientError) -> None:
+        self.error = error
+        self._ask_at = runtime.clock.monotonic() + _PAUSE_S
