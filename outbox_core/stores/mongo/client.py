@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import socket
 import sys
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -15,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from bson.codec_options import CodecOptions, DatetimeConversion
 from pymongo import MongoClient
+from pymongo.errors import AutoReconnect
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import Primary
 from pymongo.uri_parser import parse_uri, split_options
@@ -25,6 +27,7 @@ from outbox_core.errors import ConfigurationError
 from outbox_core.stores.mongo.errors import NothingListensError, translated
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from types import FrameType
 
     from pymongo.database import Database
@@ -62,7 +65,7 @@ _answered: set[tuple[str, int]] = set()
 
 
 class _Client(MongoClient[dict[str, Any]]):
-    """Extends two private methods, because the driver has no public hooks. Without them, it behaves as the driver."""
+    """Extends private methods, because the driver has no public hooks. Without them, it behaves as the driver."""
 
     default_address: tuple[str, int] | None = None
     _inherited: tuple[object, ...] = ()
@@ -72,6 +75,14 @@ class _Client(MongoClient[dict[str, Any]]):
         if self.default_address is not None and self.default_address not in _answered:
             _require_listener(self.default_address)
         return super()._get_topology()
+
+    @contextmanager
+    def _checkout(self, server: Any, session: Any) -> Iterator[Any]:  # type: ignore[override]  # noqa: ANN401 - as above
+        """Drop the connections that were opened while a member was starting. The driver never gives them sessions."""
+        with super()._checkout(server, session) as connection:
+            if server.description.is_writable and not getattr(connection, "supports_sessions", True):
+                raise AutoReconnect("the connection was opened before the server was ready")
+            yield connection
 
     def _after_fork(self) -> None:
         """Keep the parent's topology alive: gevent's monkey patch fails on the dead weak proxies to it."""

@@ -49,6 +49,9 @@ _PERMANENT_REJECTIONS = frozenset(
     }
 )
 _TRANSACTION_LABEL = "TransientTransactionError"
+_NO_SESSIONS = "Sessions are not supported"
+"""The driver says this of a connection that it opened while the server was starting."""
+
 _DESCRIBED_SERVER = re.compile(r"<ServerDescription \('([^']+)', (\d+)\)")
 
 DRIVER_ERRORS = (PyMongoError, BSONError, OverflowError)
@@ -83,7 +86,7 @@ def as_outbox_error(error: BaseException) -> OutboxError:
         return ContentionError(text)
     if isinstance(error, BSONError | OverflowError | DocumentTooLarge):
         return UnstorableRowError(f"MongoDB cannot store this: {_brief(error)}")
-    if isinstance(error, InvalidURI | DriverConfigurationError):
+    if isinstance(error, InvalidURI | DriverConfigurationError) and _NO_SESSIONS not in text:
         return ConfigurationError(f"MongoDB: {_brief(error)}")
     if isinstance(error, ServerSelectionTimeoutError):
         return _unreachable(error)

@@ -205,3 +205,27 @@ def test_a_commit_is_sent_again_whatever_it_was_refused_with_since_it_may_have_h
         run_in_transaction(store, mongo_harness.runtime(), body)
     assert bodies == [1]
     assert store.log.find(["a"]) == {"a": 1}
+
+
+def without_sessions(client):
+    """Make the idle connections like those that the driver opens while a member is starting."""
+    client.admin.command("ping")
+    (server,) = client._topology._servers.values()
+    for connection in server.pool.conns:
+        connection.supports_sessions = False
+
+
+def test_a_connection_that_was_opened_while_the_server_started_is_replaced(mongo_server):
+    database = connect(mongo_server.url, "starting", Limits())
+    with database.client as client, client.start_session() as session:
+        without_sessions(client)
+        database["written"].insert_one({}, session=session)
+        assert database["written"].count_documents({}, session=session) == 1
+        client.drop_database("starting")
+
+
+def test_such_a_connection_of_a_callers_client_causes_a_transient_error(mongo_server):
+    with MongoClient(mongo_server.url) as client, client.start_session() as session:
+        without_sessions(client)
+        error = raised_by(lambda: client["starting"]["written"].find_one({}, session=session))
+    assert type(as_outbox_error(error)) is TransientError
