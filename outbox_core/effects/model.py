@@ -7,8 +7,8 @@ state transition that the store writes.
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field
-from datetime import timedelta
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import dead_event_key, launch_key, projection_key, task_key
@@ -21,7 +21,6 @@ from outbox_core.errors import InvariantError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from datetime import datetime
 
     from outbox_core.effects.chords import ChordWrite, Member
     from outbox_core.effects.flow import OrderingKey, Placement
@@ -370,6 +369,11 @@ class NewTask:
     def takes_over(self) -> bool:
         """Whether the call is stored in place of a replaced task with its id."""
         return self.may_exist and (self.follows or self.replaces)
+
+    def continuing(self, replaced: Mapping[str, Any]) -> NewTask:
+        """Return the call as it takes over a stored task's id. A revocation before that task's last run missed it."""
+        claimed_at = replaced.get("claimed_at")
+        return replace(self, called_at=claimed_at if isinstance(claimed_at, datetime) else None)
 
     def failing_canvas(self, task_id: str, error: str) -> NewTask:
         """Return the call of `FAIL_CANVAS` that stands in for this one, under a new id."""

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.chords import Member
     from outbox_core.effects.model import NewTask
+    from outbox_core.effects.outcomes import TransitionValues
     from outbox_core.store import TenantStore
 
     Row = Mapping[str, Any]
@@ -50,7 +51,7 @@ class Rerun:
             self._queues.setdefault(chord_id, queue)
             self.reopen(head.outer, queue)
 
-    def restart(self, chord_id: str, task_ids: Iterable[str], queue: str, why: str) -> None:
+    def restart(self, chord_id: str, task_ids: Iterable[str], queue: str, cause: TransitionValues) -> None:
         """Make a call's chord end once more, after those of its tasks that did not succeed have run again."""
         self._queues.setdefault(chord_id, queue)
         wanted = set(task_ids) - self._seen
@@ -59,15 +60,15 @@ class Rerun:
         rows = [row for row in rows if self._reports_to(stored_members(row.get("members")), chord_id)]
         replaced = [row for row in rows if replacing_tasks(row)]
         failed = [row for row in rows if _has_failed(row) and not replacing_tasks(row)]
-        self._store.effects.rerun(self._transaction, _ids(failed), _ids(replaced), why)
+        self._store.effects.rerun(self._transaction, _ids(failed), _ids(replaced), cause)
         for row in failed:
             self.queues.add(stored_text(row, "queue"))
             self.reopen(stored_members(row.get("members")), queue)
             for call in waiting_calls(row) if row["state"] == State.DONE else ():  # They were revoked with it.
                 if call.chord_id and self._head(call.chord_id):
-                    self.restart(call.chord_id, call.children, queue, why)
+                    self.restart(call.chord_id, call.children, queue, cause)
         if replaced:
-            self.restart(chord_id, [task_id for row in replaced for task_id in replacing_tasks(row)], queue, why)
+            self.restart(chord_id, [task_id for row in replaced for task_id in replacing_tasks(row)], queue, cause)
 
     def _reports_to(self, members: Iterable[Member], chord_id: str) -> bool:
         """A task that only has the id of one of the call's tasks does not."""

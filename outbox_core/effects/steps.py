@@ -42,7 +42,8 @@ class Step:
     It ends with an encoded `value`, the position of the `signal` that it took, or an encoded `error`. An error is kept
     for later runs once the task has `caught` it, or if the function `succeeded` and only its result was refused.
     `until` ends a sleep or a wait. A call without a value has a `call_id`, its chord and the ids of its `children`.
-    `ended_claim` is the run that the call's failure ended, if no step followed it.
+    `ended_claim` is the run that the call's failure ended, if no step followed it. A step that is set
+    aside has the task's `replay` of that time.
     """
 
     name: str
@@ -58,6 +59,7 @@ class Step:
     call_id: str = ""
     chord_id: str = ""
     ended_claim: str = ""
+    replay: str = ""
     children: tuple[str, ...] = ()
 
     @property
@@ -94,21 +96,23 @@ class Signal:
 class Workflow:
     """A task's steps and signals, by position. `received` counts its signals and the results of its calls.
 
-    `failed_calls` are the steps whose tasks a later run starts again. `retries_base` is the number of retries at the
-    last finished step. `replacement` differs for each task that has taken over the id.
+    `set_aside` are failed steps that a later run does not simply repeat: calls, and functions that have succeeded.
+    `retries_base` is the number of retries at the last finished step. `replacement` differs for each task that has
+    taken over the id, and `replay` for each retry by an operator.
     """
 
     steps: dict[int, Step] = field(default_factory=dict)
     signals: dict[int, Signal] = field(default_factory=dict)
     received: int = 0
-    failed_calls: tuple[Step, ...] = ()
+    set_aside: tuple[Step, ...] = ()
     retries_base: int = 0
     replacement: str = ""
+    replay: str = ""
 
-    def calls_to_restart(self) -> list[Step]:
-        """Return the failed calls that have not been started again."""
+    def still_set_aside(self) -> list[Step]:
+        """Return the steps that were set aside, and have not been stored again."""
         stored = {(step.name, step.number) for step in self.steps.values()}
-        return [step for step in self.failed_calls if (step.name, step.number) not in stored]
+        return [step for step in self.set_aside if (step.name, step.number) not in stored]
 
     def unread_signals(self) -> list[Signal]:
         """Return the signals that no wait has taken, oldest first."""
@@ -160,10 +164,10 @@ class Wait:
 
 @dataclass(frozen=True)
 class FailedSteps:
-    """The positions of the steps that a run's outcome removes, and the task's `failed_calls` from then on."""
+    """The positions of the steps that a run's outcome removes, and the task's `set_aside` from then on."""
 
     positions: tuple[int, ...]
-    calls: tuple[Step, ...]
+    set_aside: tuple[Step, ...]
 
 
 class RevokedError(ClaimLostError):

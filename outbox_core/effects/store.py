@@ -24,7 +24,7 @@ if TYPE_CHECKING:
         Revoked,
         Unblocked,
     )
-    from outbox_core.effects.outcomes import Settlement
+    from outbox_core.effects.outcomes import Settlement, TransitionValues
     from outbox_core.effects.steps import Caller, Recipient, Signal, Step
 
 
@@ -189,7 +189,9 @@ class EffectStore(EffectWriter, Protocol):
     def relatives(self, task_ids: Sequence[str], transaction: Transaction | None = None) -> Sequence[Mapping[str, Any]]:
         """Return the stored fields that link tasks to their chords, their calls and their replacements."""
 
-    def rerun(self, transaction: Transaction, effect_ids: Sequence[str], replaced_ids: Sequence[str], why: str) -> None:
+    def rerun(
+        self, transaction: Transaction, effect_ids: Sequence[str], replaced_ids: Sequence[str], cause: TransitionValues
+    ) -> None:
         """Make tasks that have ended due again, and let replaced ones wait for their ids to be taken over again."""
 
     def merge_at_once(self, call: NewTask) -> Enqueued | None:

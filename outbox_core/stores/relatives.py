@@ -69,9 +69,11 @@ class RelativeWrites(StepWrites):
             ended = {"revoked": True, "outcome": DropReason.REVOKED.value, "done_at": NOW, "updated_at": NOW}
             self._update_all({**self._with_ids(continued), **CONTINUED}, [{"$set": ended}])
 
-    def rerun(self, transaction: Transaction, effect_ids: Sequence[str], replaced_ids: Sequence[str], why: str) -> None:
+    def rerun(
+        self, transaction: Transaction, effect_ids: Sequence[str], replaced_ids: Sequence[str], cause: TransitionValues
+    ) -> None:
         if effect_ids:
-            update = edge_update(states.RERUN, TransitionValues(why=why))
+            update = edge_update(states.RERUN, cause)
             self._update_all(edge_filter(states.RERUN, self._tenants, effect_ids), update, transaction)
         if replaced_ids:
             continued = {"outcome": DropReason.REPLACED.value, "revoked": "$$REMOVE", "done_at": "$$REMOVE"}

@@ -117,8 +117,9 @@ class StepWrites(ABC):
         if task is None:
             return None
         received = task.get("received", 0)
-        if type(received) is not int or ("received" in task and received <= 0):  # Updates compare the stored value.
-            raise InvalidInputError(f"the stored task {task_id} is malformed: received is not a positive number")
+        is_count = type(received) is int and (received > 0 or "received" not in task)  # Updates compare it.
+        if task.get("is_damaged") or not is_count:
+            raise InvalidInputError(f"the stored task {task_id} is malformed: its signals cannot be read")
         has_signal = task["has_signal"]
         if signal_id and task.get("replacement") and not has_signal:
             query = {"_id": {"$in": [signal_receipt_key(task["_id"], signal_id)]}}

@@ -12,17 +12,20 @@ from abc import abstractmethod
 from collections import defaultdict
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
+from outbox_core.common.system import retry_transient
 from outbox_core.effects.ending import is_continued, replacing_tasks
 from outbox_core.effects.model import Enqueued
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.unique import expires_of, merged_fields, receipt_key
+from outbox_core.errors import TransientError
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
 from outbox_core.stores.codec.results import RESULTS, value_document
@@ -32,6 +35,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
+    from outbox_core.common.limits import Limits
+    from outbox_core.common.system import Clock
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.model import NewTask, Unique
 
@@ -55,6 +60,9 @@ _AT_ONCE_TRIES = 3
 
 class UniqueWrites(RelativeWrites):
     """The part of `enqueue` that merges calls. On MongoDB it needs a transaction."""
+
+    _clock: Clock
+    _limits: Limits
 
     @abstractmethod
     def _find_in(
@@ -198,9 +206,18 @@ class UniqueWrites(RelativeWrites):
             query = {**self._with_ids([task["_id"]]), "state": task["state"], "claims": 0, "revoked": {"$ne": True}}
             if "message" in fields and expires_of(call, now):  # Its expiry depends on the stored one.
                 query["message"] = task["message"]
-            if self._update(query, _concurrent_update(fields, unique)):
+            if self._merge_once(query, _concurrent_update(fields, call), call.task_id):
                 return Enqueued(now, merged={call.task_id: task["event_id"]})
         return None
+
+    def _merge_once(self, query: Document, update: Sequence[Document], call_id: str) -> bool:
+        """After a lost response, the task shows whether it has taken the call."""
+        try:
+            return self._update(query, update)
+        except TransientError:
+            read = partial(self._find, EFFECTS, self._with_ids(query["_id"]["$in"]), ["merged_ids"], hint=_BY_ID)
+            tasks = retry_transient(self._clock, self._clock.monotonic() + self._limits.gap_grace.total_seconds(), read)
+            return any(call_id in task.get("merged_ids", ()) for task in tasks)
 
     def newer_call(self, task_id: str, key: str) -> str | None:
         task = self._newest(key, ["event_id", "debounce_key", "message", "revoked", "outcome"])
@@ -229,9 +246,12 @@ def _by_key(tasks: Iterable[Document]) -> dict[str, list[Document]]:
     return by_key
 
 
-def _concurrent_update(fields: Document, unique: Unique) -> list[Document]:
+def _concurrent_update(fields: Document, call: NewTask) -> list[Document]:
     """Return an update that sets `merged_fields`, without undoing those of a call that was merged meanwhile."""
     values: dict[str, Any] = {name: {"$literal": value} for name, value in fields.items()}
+    unique = _unique(call)
+    earlier = {"$ifNull": ["$merged_ids", []]}
+    values["merged_ids"] = {"$slice": [{"$concatArrays": [earlier, [{"$literal": call.task_id}]]}, -_RECEIPTS]}
     values["merged_calls"] = {"$add": [{"$ifNull": ["$merged_calls", 0]}, 1]}
     if "not_before" in fields and unique.debounce != timedelta(0):
         values["not_before"] = {"$max" if unique.debounce else "$min": ["$not_before", fields["not_before"]]}

@@ -173,7 +173,7 @@ def _enqueue_unique(
 
     stored = None
     if len(tasks) == 1 and not tasks[0].may_exist:
-        with suppress(TransientError):  # If it was applied, the call is merged twice, or runs twice.
+        with suppress(TransientError):  # The transaction is retried.
             stored = tenant.effects.merge_at_once(tasks[0])
     stored = stored or retry_transaction(tenant, runtime, write)
     resolve_results(tasks, stored.merged)

@@ -90,7 +90,7 @@ def _build(
         embedded["chord"] = options["chord"]
     key = _ordering_key(task, args, kwargs, options)
     if key and key.name in held_keys(options):
-        raise InvalidInputError("a task that waits for this call holds its ordering key, so it could never run")
+        raise InvalidInputError("a task that waits for this call holds this ordering key, so the call could never run")
     merging = task.outbox_unique.for_call(options, chosen_id=chosen_id)
     unique = merging.unique(task.name, args, kwargs, key) if merging else None
     if args and isinstance(args[0], ChordResults):

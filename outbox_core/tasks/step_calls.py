@@ -12,6 +12,7 @@ from celery.canvas import Signature, chord, chunks, group, maybe_signature
 from outbox_core.common.ids import task_key
 from outbox_core.effects.chords import stored_members, task_ids
 from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.reruns import Rerun
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import require_room
@@ -64,14 +65,17 @@ def start_call(task: Any, run: ClaimedTask, step: Step, signature: Any) -> Step:
     return replace(step, call_id=call_id, chord_id=result.parent.id, children=children)
 
 
-def restart_call(run: ClaimedTask, step: Step, transaction: OutboxTransaction) -> Step:
-    """Run those tasks of a failed call again that did not succeed, and return the step that waits for them."""
+def restart_call(run: ClaimedTask, step: Step, transaction: OutboxTransaction, replay: str) -> Step:
+    """Run those tasks of a failed call again that did not succeed, and return the step that waits for them.
+
+    `replay` is the operation with which an operator has retried the caller, if any.
+    """
     stored = run.store.effects.chord(step.chord_id)
     if stored is None:
         raise InvalidInputError(f"step {step.label!r}: the results of its tasks have expired; retry with --from-start")
     rerun = Rerun(run.store, run.entropy, transaction.transaction)
-    why = f"its caller {run.effect.event_id} was retried"
-    rerun.restart(step.chord_id, [*step.children, *task_ids(stored.shape)], run.effect.queue, why)
+    cause = TransitionValues(why=f"its caller {run.effect.event_id} was retried", operation=replay)
+    rerun.restart(step.chord_id, [*step.children, *task_ids(stored.shape)], run.effect.queue, cause)
     rerun.finish()
     for queue in rerun.queues:
         transaction.on_commit(partial(run.announce, queue))
@@ -105,7 +109,7 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
     if caller is None:
         return False
     workflow = caller.workflow
-    new = [(max(workflow.steps, default=-1) + 1, step) for step in workflow.calls_to_restart()]
+    new = [(max(workflow.steps, default=-1) + 1, step) for step in workflow.still_set_aside()]
     found = [(position, step) for position, step in (*workflow.steps.items(), *new) if step.call_id == call_id]
     if not found:
         return False
@@ -145,7 +149,8 @@ def _continue_caller(run: ClaimedTask, caller: Caller, position: int, step: Step
     if not run.store.effects.end_call(caller, position, step, transaction, idle=True):
         raise _changed(caller.task_id)
     effect_id = task_key(run.effect.tenant_id, caller.task_id)
-    run.store.effects.rerun(transaction, [effect_id], [], f"its call {step.label!r} has succeeded")
+    cause = TransitionValues(why=f"its call {step.label!r} has succeeded")
+    run.store.effects.rerun(transaction, [effect_id], [], cause)
     rerun = Rerun(run.store, run.entropy, transaction)
     rerun.reopen(stored_members(caller.members), caller.queue)
     rerun.finish()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from contextvars import copy_context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -196,7 +197,7 @@ class AsyncSteps(_Steps):
 
     async def _in_thread(self, function: Callable[..., Any], *args: Any) -> Any:
         """A thread cannot be cancelled, so it finishes and stores its step even if nothing awaits it any more."""
-        thread = asyncio.ensure_future(asyncio.to_thread(function, *args))
+        thread = asyncio.get_running_loop().run_in_executor(None, copy_context().run, function, *args)
         thread.add_done_callback(self._log.keep_open())
         return await asyncio.shield(thread)
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from celery.exceptions import Reject, Retry, SoftTimeLimitExceeded
+from celery.exceptions import SoftTimeLimitExceeded
 
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
@@ -26,7 +26,7 @@ from outbox_core.effects.steps import (
     require_room,
     wait_target,
 )
-from outbox_core.errors import ClaimLostError, InvalidInputError, RetryLater, TransientError
+from outbox_core.errors import ClaimLostError, InvalidInputError, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks import framework
 from outbox_core.tasks.signalling import undelivered_signals
@@ -57,12 +57,14 @@ class StoredStepLog(StepLog):
         identity = run.effect.effect_id
         if self._workflow.replacement:
             identity = join_key(identity, self._workflow.replacement)
-        super().__init__(task, identity, self._workflow.steps.values())
+        set_aside = self._workflow.still_set_aside()
+        kept = [step for step in set_aside if step.succeeded and step.replay == self._workflow.replay]
+        super().__init__(task, identity, [*self._workflow.steps.values(), *kept])
         self.run = run
         self.retries_base = self._workflow.retries_base
         self._is_leaving = is_leaving
         self._transaction = transaction
-        self._failed_calls = {(step.name, step.number): step for step in self._workflow.calls_to_restart()}
+        self._set_aside = {(step.name, step.number): step for step in set_aside}
         self.stopped: Suspended | Postponed | None = None
         self.lost: ClaimLostError | None = None
         self._positions = {(step.name, step.number): at for at, step in self._workflow.steps.items()}
@@ -115,7 +117,7 @@ class StoredStepLog(StepLog):
 
     def _note_stored(self, step: Step) -> None:
         super()._record(step)
-        self._failed_calls.pop((step.name, step.number), None)
+        self._set_aside.pop((step.name, step.number), None)
         if step.is_progress:
             self.retries_base = self.run.call.retries
 
@@ -124,11 +126,12 @@ class StoredStepLog(StepLog):
         if is_empty(signature):
             return self.record(self.with_value(step, []))
 
-        failed = self._failed_calls.get((step.name, step.number))
+        failed = self._set_aside.get((step.name, step.number))
 
         def body(transaction: OutboxTransaction) -> Step:
-            if failed is not None:
-                return restart_call(self.run, failed, transaction)
+            if failed is not None and failed.chord_id:
+                replay = "" if failed.replay == self._workflow.replay else self._workflow.replay
+                return restart_call(self.run, failed, transaction, replay)
             waiting = start_call(self.task, self.run, step, signature)
             require_room(waiting, self._size)
             return waiting
@@ -182,15 +185,17 @@ class StoredStepLog(StepLog):
         """
         causes = list(self._causes(ending, set()))
         failed = [step for step in dict.fromkeys([*self._raised, *causes]) if self.is_stored(step)]
-        if isinstance(ending, Retry | RetryLater | Reject):
-            failed = [step for step in failed if not step.succeeded]
         for step in failed:
-            if step.chord_id:
+            aside = replace(step, caught=False, replay=self._workflow.replay)
+            if step.succeeded:
+                self._set_aside[step.name, step.number] = aside
+            elif step.chord_id:
                 claim_id = self.run.claim_id if step in self._raised and step in causes else ""
-                self._failed_calls[step.name, step.number] = replace(step, error="", caught=False, ended_claim=claim_id)
-        positions = tuple(self._positions[step.name, step.number] for step in failed)
-        if positions:
-            self.run.remove_steps(FailedSteps(positions, tuple(self._failed_calls.values())))
+                self._set_aside[step.name, step.number] = replace(aside, error="", ended_claim=claim_id)
+        keys = [(step.name, step.number) for step in failed]
+        if keys:
+            positions = tuple(self._positions[key] for key in keys if key in self._positions)
+            self.run.remove_steps(FailedSteps(positions, tuple(self._set_aside.values())))
 
     def _causes(self, error: object, seen: set[int]) -> Iterator[Step]:
         """Yield the failed steps that an exception stands for. What preceded one of them has been handled."""

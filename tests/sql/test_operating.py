@@ -21,7 +21,8 @@ from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
 
 RELAY_GRANTS = "GRANT USAGE ON SCHEMA outbox TO app; GRANT SELECT, DELETE ON outbox.calls TO app"
-UNDO_MIGRATION = "DROP TABLE outbox.calls; DELETE FROM outbox.migrations WHERE name = '0003_calls'"
+UNDO_MIGRATION = """DROP TABLE outbox.calls; DROP FUNCTION outbox.has_call, outbox.call_keys;
+DELETE FROM outbox.migrations WHERE name >= '0003'"""
 
 
 class Site:
@@ -157,10 +158,10 @@ def test_consumers_need_neither_the_table_of_calls_nor_privileges_on_it(site, ch
 def test_the_schema_command_reports_a_migration_that_it_may_not_apply(site):
     site.sql(f"GRANT USAGE ON SCHEMA outbox TO app; {UNDO_MIGRATION}")
     alone = {"mongo_url": None, "mongo_db": None}
-    assert site.cli("schema --check --json", 1, **alone)["pending"] == ["0003_calls"]
+    assert site.cli("schema --check --json", 1, **alone)["pending"] == ["0003_calls", "0004_call_keys"]
     assert "permission denied" in site.cli("schema", 2, **alone)
     assert "calls" in site.cli("schema --sql", **alone)
-    assert site.cli("schema --json", postgres_url=site.owner, **alone)["applied"] == ["0003_calls"]
+    assert site.cli("schema --json", postgres_url=site.owner, **alone)["applied"] == ["0003_calls", "0004_call_keys"]
 
 
 def test_the_doctor_names_the_grants_that_each_role_needs(site):

@@ -92,7 +92,7 @@ def test_a_signal_is_not_written_over_one_that_arrived_after_the_read(flows):
     result = flows._task("flow", lambda self: self.step.wait_for("item")).delay()
     read = effects.recipient(result.id)
     outbox.signal(result.id, "item", "first")
-    assert not effects.deliver(read, 0, Signal("other", "item", '"second"'))
+    assert not effects.deliver(read, Signal("other", "item", '"second"'))
     flows.work()
     assert flows.result(result) == "first"
 
@@ -148,7 +148,10 @@ def test_damaged_steps_or_signals_dead_letter_only_their_task(app, mongo_harness
     for result in (before, damaged, after):
         app.outbox.signal(result.id, "go", 1)
     mongo_harness.change("trigger_effects", flows.effect_id(damaged.id), **DAMAGE[damage])
-    with pytest.raises(InvalidInputError, match="is malformed"):
+    if isinstance(DAMAGE[damage].get("signals", DAMAGE[damage].get("received")), str):
+        with pytest.raises(InvalidInputError, match="is malformed"):
+            app.outbox.signal(damaged.id, "go")
+    else:  # A sender reads neither steps nor the values of signals.
         app.outbox.signal(damaged.id, "go")
     flows.work()
     assert (flows.result(before), flows.result(after)) == (1, 1)

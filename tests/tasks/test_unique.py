@@ -1,6 +1,7 @@
 """Unique and debounced calls, on both stores and with a real worker."""
 
 import asyncio
+import contextvars
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -13,7 +14,7 @@ from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import PyMongoError
 
 from outbox_core import install
-from outbox_core.errors import ConfigurationError, InvalidInputError, UnclearCommitError
+from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError, UnclearCommitError
 from outbox_core.events.transaction import OutboxTransaction, open_transaction
 from outbox_core.testing import OutboxTest
 from tests.tasks.test_canvas import OPERATOR
@@ -125,7 +126,7 @@ def test_only_finished_extends_the_window_to_a_run_and_its_retry(site, until, me
 
     def retry_later(task, _key, number):
         if number == 1:
-            during.append(task.apply_async(("a", 2), countdown=600))
+            during.append(contextvars.Context().run(task.apply_async, ("a", 2), countdown=600))  # Not its own call.
             site.outbox.revoke(*[one.id for one in during if not one.duplicate])
             raise task.retry(countdown=600)
 
@@ -305,10 +306,20 @@ def test_a_write_that_is_repeated_after_a_lost_response_adds_no_run(site, monkey
         raise UnclearCommitError("lost")
 
     first = sync.delay("a", 1)
-    for args, duplicate in [(("a", 2), True), (("b", 3), False)]:
-        monkeypatch.setattr(OutboxTransaction, "commit", lose_response)
-        result = sync.delay(*args)
-        assert (result.duplicate, result.id == first.id) == (duplicate, duplicate)
+    store = type(site.outbox.tenant("default").effects)
+    update = store._update
+
+    def lose_update(*args):
+        monkeypatch.undo()
+        update(*args)
+        site.work()
+        raise TransientError("lost")
+
+    monkeypatch.setattr(store, "_update", lose_update)
+    result = sync.delay("a", 2)
+    assert (result.duplicate, result.id) == (True, first.id)
+    monkeypatch.setattr(OutboxTransaction, "commit", lose_response)
+    assert sync.delay("b", 3).duplicate is False
     monkeypatch.setattr(OutboxTransaction, "commit", lose_response)
     with site.outbox.batch():
         results = [sync.delay("c", number) for number in (4, 5)]

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.steps import FailedSteps
 
-WORKFLOW_FIELDS = ("steps", "signals", "received", "failed_calls", "retries_base", "replacement")
+WORKFLOW_FIELDS = ("steps", "signals", "received", "set_aside", "retries_base", "replacement", "replay")
 CONTINUED = {"state": State.DONE.value, "outcome": DropReason.REPLACED.value, "done_at": None}
 """A filter for the tasks whose ids the last task of a canvas will take over."""
 
@@ -57,7 +57,7 @@ def step_update(position: int, step: Step, retries: int, lease_ends: datetime | 
 def failed_steps_fields(failed: FailedSteps) -> dict[str, Any]:
     """Return the fields of a pipeline that removes failed steps."""
     fields: dict[str, Any] = {f"steps.{position}": "$$REMOVE" for position in failed.positions}
-    fields["failed_calls"] = {"$literal": list(map(_step_document, failed.calls))} if failed.calls else "$$REMOVE"
+    fields["set_aside"] = {"$literal": list(map(_step_document, failed.set_aside))} if failed.set_aside else "$$REMOVE"
     return fields
 
 

@@ -125,6 +125,8 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
     if edge.attempts is Attempts.RESET:
         fields |= {"retries": "$$REMOVE", "revoked": "$$REMOVE", "result": "$$REMOVE", "unique_key": "$$REMOVE"}
         fields |= {"terminated_claim": "$$REMOVE", "spared": "$$REMOVE", "retries_base": "$$REMOVE"}
+    if edge in (REPLAY, RERUN) and values.operation:
+        fields["replay"] = {"$cond": ["$set_aside", {"$literal": values.operation}, "$$REMOVE"]}
     if edge is RERUN:  # It is a new call, from which `expires` counts.
         fields |= {"outcome": "$$REMOVE", "created_at": NOW}
     if edge.remembered:
@@ -143,7 +145,7 @@ def _given(values: TransitionValues) -> dict[str, Any]:
     if values.result:
         fields["result"] = {"$literal": values.result}
     if values.from_start:
-        fields |= {"steps": "$$REMOVE", "waits_for": "$$REMOVE", "failed_calls": "$$REMOVE"}
+        fields |= {"steps": "$$REMOVE", "waits_for": "$$REMOVE", "set_aside": "$$REMOVE"}
     if values.failed_steps is not None:
         fields |= failed_steps_fields(values.failed_steps)
     if values.replaced_by:  # The id is kept until the last of them takes it over.

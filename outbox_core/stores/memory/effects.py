@@ -7,7 +7,7 @@ from copy import deepcopy
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import join_key, require_own
+from outbox_core.common.ids import join_key, require_own, task_key
 from outbox_core.common.limits import CLAIM_ARRIVAL, MAX_STOPPED_WORKERS
 from outbox_core.common.payload import stored_text
 from outbox_core.effects import states
@@ -108,22 +108,23 @@ class MemoryEffectStore(BaseEffectStore):
             tasks, merged = self._merge(tasks, now, transaction)
             revocations = self._revocations(tasks)
             for task in without_needless_checks(tasks):
-                document = storable_document(task_document(task, now, revocations, self._position(task, opened)))
-                old = self._own(EFFECTS, document["_id"], opened)
-                if old is None or (task.takes_over and old.get("outcome") == DropReason.REPLACED):
+                old = self._own(EFFECTS, task_key(self._tenant, task.task_id), opened)
+                call = task.continuing(old) if old else task
+                document = storable_document(task_document(call, now, revocations, self._position(task, opened)))
+                if old is None:
+                    self._database.put(EFFECTS, document, opened)
+                elif task.takes_over and old.get("outcome") == DropReason.REPLACED:
                     self._pass_on_flag(old, opened)
-                    self._database.put(
-                        EFFECTS, self._continued(old, document, transaction) if old else document, opened
-                    )
+                    self._database.put(EFFECTS, self._continued(old, document, transaction), opened)
                 else:
                     duplicates.add(task.task_id)
         if parts := self._parts_of_duplicates(tasks, duplicates):
             self.enqueue(parts, transaction)
         return Enqueued(now, frozenset(duplicates), merged)
 
-    def _pass_on_flag(self, replaced: Document | None, opened: MemoryTransaction | None) -> None:
+    def _pass_on_flag(self, replaced: Document, opened: MemoryTransaction | None) -> None:
         """Move a replaced task's `key_changed` flag to the next effect of its key."""
-        if replaced is not None and replaced.get("key_changed"):
+        if replaced.get("key_changed"):
             query = {"tenant_id": self._tenant, "ordering_key": replaced["ordering_key"], "state": State.BLOCKED.value}
             for blocked in self._select(query)[:1]:
                 self._database.put(EFFECTS, {**blocked, "key_changed": True}, opened)

@@ -14,7 +14,8 @@ from outbox_core.effects.chords import CHECK, ChordStarted, ChordState
 from outbox_core.effects.dead_letters import DeadFilter, LetterPosition, OperatorRequest
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.leases import Held
-from outbox_core.effects.model import NewTask
+from outbox_core.effects.model import NewTask, Unique
+from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import Signal, Step, StepKind
@@ -246,13 +247,25 @@ ATTACKS: dict[str, Attack] = {
         [None, None],
     ),
     "effects.deliver": (
-        lambda acme, v: [
-            acme.effects.deliver(v.harness.other.effects.recipient("t"), 0, item)
-            for item in (Signal("id", "go", "1"), _STEP)
-        ],
-        [False, False],
+        lambda acme, v: acme.effects.deliver(v.harness.other.effects.recipient("t"), Signal("id", "go", "1")),
+        False,
     ),
-    "effects.count_unfinished": (lambda acme, _: acme.effects.count_unfinished("h"), 0),
+    "effects.caller": (lambda acme, _: acme.effects.caller("t"), None),
+    "effects.end_call": (lambda acme, v: acme.effects.end_call(v.harness.other.effects.caller("t"), 0, _STEP), False),
+    "effects.unread_signals": (lambda acme, _: acme.effects.unread_signals(["t"]), {}),
+    "effects.relatives": (lambda acme, _: acme.effects.relatives(["t"]), []),
+    "effects.rerun": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.rerun(t, [_HELD], [_HELD], TransitionValues())),
+        None,
+    ),
+    "effects.chord_head": (lambda acme, _: acme.effects.chord_head("theirs"), None),
+    "effects.merge_at_once": (lambda acme, _: acme.effects.merge_at_once(replace(_TASK, unique=Unique(key="k"))), None),
+    "effects.newer_call": (lambda acme, _: acme.effects.newer_call("t", "k"), None),
+    "effects.count_in_key": (lambda acme, _: acme.effects.count_in_key("k"), 0),
+    "effects.cancel_replaced": (
+        lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel_replaced(t, ["other|#task|t"], said())),
+        frozenset(),
+    ),
     "effects.revoke": (lambda acme, _: acme.effects.revoke([_TASK.task_id]), []),
     "effects.cancel": (
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.cancel(t, "other|#task|t", said())),

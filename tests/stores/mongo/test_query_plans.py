@@ -10,6 +10,7 @@ import pytest
 from bson.datetime_ms import DatetimeMS
 from pymongo.read_concern import ReadConcern
 
+from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.steps import Signal, Step, StepKind
 from outbox_core.events.subscribing import add_subscription
@@ -107,14 +108,18 @@ def test_steps_and_signals_examine_only_their_own_rows(mongo_harness):
     effects = mongo_harness.acme.effects
     effects.enqueue([NewTask(tenant_id=ACME, task_id="flow", bot_id="task", message="{}")])
     held = claim(mongo_harness.acme, 1, LEASE)
-    names = ["signal:a:1", "signal:a:2", *(f"signal:b:{number}" for number in range(200))]
-    effects.enqueue([NewTask(tenant_id=ACME, task_id=name, bot_id="task", message="{}") for name in names])
+    keys = [OrderingKey(name, blocks=False) for name in "aa" + "b" * 200]
+    calls = [
+        NewTask(tenant_id=ACME, task_id=f"t{n}", bot_id="task", message="{}", key=key) for n, key in enumerate(keys)
+    ]
+    effects.enqueue(calls)
+    effects.unblock()
     found = []
     with profiled(mongo_harness.database, found):
         effects.record_step(held, 0, Step(name="step", kind=StepKind.RUN, at=held.effects[0].created_at, value="1"))
-        assert effects.deliver(effects.recipient("flow"), 0, Signal("id", "go", "1"))
-        assert effects.count_unfinished("signal:a:") == 2
-    assert [op["docsExamined"] for op in found] == [1, 1, 1, 2]
+        assert effects.deliver(effects.recipient("flow"), Signal("id", "go", "1"))
+        assert effects.count_in_key("a") == 2
+    assert [op["docsExamined"] for op in found] == [1, 1, 1, 1, 1]
     assert max(op["keysExamined"] for op in found) <= 3
 
 

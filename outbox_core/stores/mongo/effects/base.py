@@ -88,6 +88,7 @@ class EffectCollections(BaseEffectStore):
         size = {"$strLenBytes": {"$convert": {"input": "$$this.v.value", "to": "string", "onError": "", "onNull": ""}}}
         fields = {
             **dict.fromkeys(INBOX_FIELDS, True),
+            "is_damaged": {"$not": {"$in": [{"$type": "$signals"}, ["object", "missing"]]}},
             "signal_count": {"$size": signals},
             "signal_bytes": {"$sum": {"$map": {"input": signals, "in": size}}},
             "has_signal": {"$in": [{"$literal": signal_id}, {"$map": {"input": signals, "in": "$$this.v.signal_id"}}]},

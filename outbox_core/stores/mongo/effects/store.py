@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateMany, UpdateOne
 
-from outbox_core.common.ids import require_own
+from outbox_core.common.ids import require_own, task_key
 from outbox_core.common.payload import json_bytes
 from outbox_core.effects.chords import without_needless_checks
 from outbox_core.effects.model import Enqueued
@@ -28,7 +28,7 @@ from outbox_core.stores.mongo.inserts import insert_all, insert_in_order, insert
 from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from pymongo.client_session import ClientSession
@@ -75,8 +75,8 @@ class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
         revocations = self._revocations(tasks)
         positions = task_positions(database, tasks, session)
         documents = [task_document(task, now, revocations, at) for task, at in zip(tasks, positions, strict=True)]
-        successors = [document for task, document in zip(tasks, documents, strict=True) if task.takes_over]
-        taken_over = self._take_over(effects, successors, transaction) if successors else set()
+        successors = [(task, at) for task, at in zip(tasks, positions, strict=True) if task.takes_over]
+        taken_over = self._take_over(effects, successors, now, revocations, transaction) if successors else set()
         if session is not None and any(task.may_exist for task in tasks):
             inserted = insert_missing(effects, documents, session)
             return {task.task_id for index, task in enumerate(tasks) if index not in inserted} - taken_over
@@ -90,13 +90,18 @@ class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
         return {tasks[rejection.index].task_id for rejection in rejections} - taken_over
 
     def _take_over(
-        self, effects: Collection[dict[str, Any]], documents: Sequence[dict[str, Any]], transaction: Transaction | None
+        self,
+        effects: Collection[dict[str, Any]],
+        successors: Sequence[tuple[NewTask, int]],
+        now: datetime,
+        revocations: Mapping[str, datetime],
+        transaction: Transaction | None,
     ) -> set[str]:
-        """Store documents in place of the replaced tasks that have their ids, and return those task ids."""
+        """Store calls, each with its position, in place of the replaced tasks that have their ids. Returns those."""
         session = session_of(transaction)
-        by_id = {document["_id"]: document for document in documents}
+        by_id = {task_key(task.tenant_id, task.task_id): (task, position) for task, position in successors}
         replaced = {"tenant_id": self._tenants, "outcome": DropReason.REPLACED.value}
-        fields = ["tenant_id", "ordering_key", "key_changed", "claim_id", "unique_key", *WORKFLOW_FIELDS]
+        fields = ["tenant_id", "ordering_key", "key_changed", "claim_id", "claimed_at", "unique_key", *WORKFLOW_FIELDS]
         with translated():
             found = list(effects.find({"_id": {"$in": list(by_id)}, **replaced}, fields, session=session, hint=BY_ID))
             for old in found:
@@ -104,9 +109,11 @@ class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
                 if old.get("key_changed"):  # The next effect of its key carries the flag instead.
                     blocked = {**own, "ordering_key": old.get("ordering_key"), "state": State.BLOCKED.value}
                     effects.update_one(blocked, {"$set": {"key_changed": True}}, session=session, hint="ordered")
-                successor = self._continued(old, by_id[old["_id"]], transaction)
+                task, position = by_id[old["_id"]]
+                document = task_document(task.continuing(old), now, revocations, position)
+                successor = self._continued(old, document, transaction)
                 effects.replace_one({**replaced, **own, "_id": old["_id"]}, successor, session=session)
-        return {by_id[old["_id"]]["event_id"] for old in found}
+        return {by_id[old["_id"]][0].task_id for old in found}
 
     def check(self, effect: NewEffect) -> None:
         require_own(self._tenant, effect.tenant_id, "an effect")

@@ -1,0 +1,192 @@
+"""The tasks that run generated programs. They write all that they do and see to a ledger, outside the outbox."""
+
+import asyncio
+import inspect
+import json
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from types import SimpleNamespace
+from uuid import uuid4
+
+from celery import chain, chord, group
+from celery.exceptions import Ignore
+
+from tests.workflows.programs import MAX_RETRIES
+
+
+class Ledger:
+    """`on_step` is called in each step that does not overlap another, once it has had its effect."""
+
+    def __init__(self, now=time.time):
+        self.now = now
+        self.entries = []
+        self.on_step = lambda: None
+
+    def write(self, kind, **fields):
+        self.entries.append({"kind": kind, "at": self.now(), **fields})
+
+    def read(self):
+        return self.entries
+
+    def count(self, kind, **fields):
+        return sum(entry["kind"] == kind and fields.items() <= entry.items() for entry in self.read())
+
+
+class FileLedger(Ledger):
+    """A ledger that several processes append to."""
+
+    def __init__(self, path):
+        super().__init__()
+        self.path = path
+        path.touch()
+
+    def write(self, kind, **fields):
+        with self.path.open("a") as file:
+            file.write(json.dumps({"kind": kind, "at": self.now(), "pid": os.getpid(), **fields}) + "\n")
+
+    def read(self):
+        return [json.loads(line) for line in self.path.read_text().split("\n")[:-1]]
+
+
+class ServiceError(Exception):
+    """Like the errors of HTTP clients, it has a part that no serializer takes."""
+
+    def __init__(self, name):
+        super().__init__(f"{name} has failed")
+        self.response = SimpleNamespace(status_code=503, headers={"Retry-After": name})
+
+
+class WrappedError(Exception):
+    pass
+
+
+def register(app, ledger_of):
+    """`ledger_of` returns the ledger of the program that a node's or call's name belongs to."""
+
+    def on_failure(_task, error, _task_id, args, *_):
+        ledger_of(args[0]["name"]).write("failed", node=args[0]["name"], error=type(error).__name__)
+
+    def run(self, node):
+        with suppress(StopIteration):  # Nothing in it waits.
+            _Run(self, node, ledger_of(node["name"])).body().send(None)
+        return node["name"]
+
+    async def run_async(self, node):
+        await _Run(self, node, ledger_of(node["name"])).body()
+        return node["name"]
+
+    def keyed(_self, call):
+        ledger = ledger_of(call["name"])
+        ledger.write("keyed", call=call["name"], key=call["kind"])
+        if ledger.count("keyed", call=call["name"]) <= call["fails"]:
+            raise ServiceError(call["name"])
+        ledger.write("applied", call=call["name"], key=call["kind"])
+
+    def key(call):
+        return call["name"].partition("-")[0]
+
+    shared = {"bind": True, "shared": False, "default_retry_delay": 0.2, "max_retries": MAX_RETRIES}
+    retrying = {**shared, "autoretry_for": (Exception,)}
+    for name, function in (("node", run), ("async_node", run_async)):
+        app.task(function, name=name, on_failure=on_failure, **shared)
+        app.task(function, name=f"retrying_{name}", on_failure=on_failure, **retrying)
+    app.task(keyed, name="ordered", ordering_key=key, **retrying)
+    app.task(keyed, name="unique", unique_key=key, **retrying)
+    app.task(keyed, name="debounced", unique_key=key, debounce=0.3, **{**retrying, "default_retry_delay": 3})
+
+
+def signature_of(app, canvas):
+    if "chain" in canvas:
+        return chain([signature_of(app, one) for one in canvas["chain"]], app=app)
+    if "group" in canvas:
+        return group([signature_of(app, one) for one in canvas["group"]], app=app)
+    if "chord" in canvas:
+        return chord([signature_of(app, one) for one in canvas["chord"]], signature_of(app, canvas["body"]), app=app)
+    task = app.tasks["retrying_" * canvas["retries"] + "async_" * canvas["async"] + "node"]
+    return task.si(canvas).set(task_id=canvas["name"]) if canvas["own_id"] else task.si(canvas)
+
+
+async def _awaited(value):
+    return await value if inspect.isawaitable(value) else value
+
+
+class _Run:
+    def __init__(self, task, node, ledger):
+        self.task = task
+        self.step = task.step
+        self.node = node
+        self.ledger = ledger
+        self.identity = {"node": node["name"], "run": uuid4().hex}
+
+    def note(self, kind, **fields):
+        self.ledger.write(kind, **self.identity, **fields)
+
+    @property
+    def is_healed(self):
+        return bool(self.ledger.count("healed"))
+
+    async def body(self):
+        self.note("run", task_id=self.task.request.id)
+        if self.node["ignores"] and not self.is_healed:
+            raise Ignore
+        for operation in self.node["operations"]:
+            await self.handled(operation)
+        if "replacement" in self.node:
+            self.task.replace(signature_of(self.task.app, self.node["replacement"]))
+        self.note("finished")
+
+    async def handled(self, operation):
+        name = operation["name"]
+        try:
+            value = await getattr(self, "do_" + operation["kind"])(operation)
+        except Exception as error:
+            if operation["handling"] == "wrap":
+                raise WrappedError(name) from error
+            if operation["handling"] == "none":
+                raise
+            await _awaited(self.step.run(f"{name} handled", self.work, {"name": f"{name} handled", "fails": 0}))
+            if operation["handling"] == "undo":
+                raise
+            response = getattr(error, "response", None)
+            value = [type(error).__name__, response and [response.status_code, response.headers["Retry-After"]]]
+            self.note("saw", operation=name, value=value, caught=True)
+        else:
+            self.note("saw", operation=name, value=value, caught=False)
+
+    def work(self, step, *, alone=True):
+        name = step["name"]
+        self.note("began", step=name, key=self.step.idempotency_key)
+        fails = not self.is_healed and self.ledger.count("began", step=name) <= step["fails"]
+        unstorable = step.get("unstorable") and not self.is_healed
+        if not fails:
+            self.note("done", step=name, unstorable=bool(unstorable))
+        if alone:
+            self.ledger.on_step()
+        if fails:
+            raise ServiceError(name)
+        return object() if unstorable else name
+
+    async def do_step(self, operation):
+        # Every task uses the same names, so only the task tells their idempotency keys apart.
+        position = self.node["operations"].index(operation)
+        return await _awaited(self.step.run(f"step {position}", self.work, operation))
+
+    async def do_overlap(self, operation):
+        def run(step):
+            return self.step.run(step["name"], self.work, step, alone=False)
+
+        if self.node["async"]:
+            return await asyncio.gather(*map(run, operation["steps"]))
+        with ThreadPoolExecutor(2) as pool:
+            return list(pool.map(run, operation["steps"]))
+
+    async def do_sleep(self, operation):
+        return await _awaited(self.step.sleep(operation["name"], operation["seconds"]))
+
+    async def do_wait(self, operation):
+        return await _awaited(self.step.wait_for("go", operation["timeout"]))
+
+    async def do_call(self, operation):
+        return await _awaited(self.step.call(operation["name"], signature_of(self.task.app, operation["canvas"])))

@@ -1,0 +1,194 @@
+"""Judge the ledger of a program by the rules for workflows. It imports nothing from the product.
+
+The driver's own entries say what it did: `crash`, `shutdown`, `stopped`, `retried`, `signal`, `called` and `healed`.
+Its last entry, `end`, has the states of the program's tasks and the warnings that were logged.
+"""
+
+from collections import defaultdict
+from itertools import pairwise
+
+from tests.workflows.programs import MAX_RETRIES, nodes_of
+
+_UNFINISHED = {"waiting", "scheduled", "running", "retrying", "suspended", "paused"}
+
+
+def violations(program, entries, *, exact):
+    """Return the broken rules. With `exact`, one task ran at a time, on a clock that the driver moved."""
+    judge = _Judge(program, entries, exact)
+    checks = [getattr(judge, name) for name in dir(judge) if name.startswith("rule_")]
+    return [f"rule {check.__name__.split('_')[1]}: {text}" for check in checks for text in check()]
+
+
+class _Judge:
+    def __init__(self, program, entries, exact):
+        self.program = program
+        self.entries = [{**entry, "index": index} for index, entry in enumerate(entries)]
+        self.exact = exact
+        self.nodes = [*nodes_of(program["root"]), *nodes_of(program["after"])]
+        self.operations = {operation["name"]: operation for node in self.nodes for operation in node["operations"]}
+        self.end = entries[-1]
+        self.stop = next(iter(self.of("stopped")), None)
+
+    def of(self, *kinds, **fields):
+        return [entry for entry in self.entries if entry["kind"] in kinds and fields.items() <= entry.items()]
+
+    def by(self, kind, field):
+        grouped = defaultdict(list)
+        for entry in self.of(kind):
+            grouped[entry[field]].append(entry)
+        return grouped
+
+    def between(self, first, second, *kinds):
+        return [entry for entry in self.of(*kinds) if first["index"] < entry["index"] < second["index"]]
+
+    def rule_1_finished_work_is_not_repeated(self):
+        for step, done in self.by("done", "step").items():
+            for first, second in pairwise(done):
+                crashes = self.between(first, second, "crash")
+                if self.exact:  # A crash excuses only the step that it interrupts.
+                    crashes = [one for one in crashes if not self.between(first, one, "began")]
+                elif not crashes:
+                    crashes = [one for one in self.of("crash") if abs(one["at"] - first["at"]) < 1]
+                if not crashes and not (first["unstorable"] and self.between(first, second, "retried")):
+                    yield f"{step} had its effect twice"
+
+    def rule_1_a_task_keeps_its_id(self):
+        for node, runs in self.by("run", "node").items():
+            if len({run["task_id"] for run in runs}) > 1:
+                yield f"{node} ran under several ids"
+
+    def rule_1_a_finished_step_renews_the_retries(self):
+        for node in self.nodes:
+            mild = all(
+                one["kind"] in {"sleep", "wait"}
+                or (one["kind"] == "step" and one["fails"] <= MAX_RETRIES and not one["unstorable"])
+                for one in node["operations"]
+            )
+            if node["retries"] and mild and self.of("failed", node=node["name"]):
+                yield f"{node['name']} ran out of retries"
+
+    def rule_1_an_undone_task_waits_for_an_operator(self):
+        root = self.program["root"]["name"]
+        for failure in self.of("failed", node=root):
+            last_run = [run for run in self.of("run", node=root) if run["index"] < failure["index"]][-1]
+            undone = [one for one in self.of("done", run=last_run["run"]) if one["step"].endswith(" handled")]
+            undone = [one for one in undone if self.operations[one["step"].split()[0]]["handling"] == "undo"]
+            later = [run for run in self.of("run", node=root) if run["index"] > failure["index"]]
+            if undone and later and root not in [one["task_id"] for one in self.between(last_run, later[0], "retried")]:
+                yield f"{root} went on by itself after it had undone its work"
+
+    def rule_1_retries_finish_the_program(self):
+        if self.stop is None and self.end["states"].get(self.program["root"]["name"]) != "succeeded":
+            yield f"the root is {self.end['states'].get(self.program['root']['name'])} after every retry"
+        after = self.program["after"]
+        if self.stop is None and after and not self.of("run", node=after["name"]):
+            yield "the chain did not go on"
+
+    def rule_2_each_step_has_its_own_result(self):
+        for seen in self.of("saw", caught=False):
+            operation = self.operations[seen["operation"]]
+            if operation["kind"] not in {"sleep", "wait"} and seen["value"] != _result(operation):
+                yield f"{seen['operation']} returned {seen['value']}"
+
+    def rule_3_a_resumed_run_sees_the_same(self):
+        for operation, seen in self.by("saw", "operation").items():
+            if any(one["value"] != seen[0]["value"] for one in seen):
+                yield f"{operation} was seen as {[one['value'] for one in seen]}"
+        for entry in self.of("failed"):
+            if entry["error"] in {"AttributeError", "TypeError", "KeyError"}:
+                yield f"{entry['node']} raised {entry['error']}"
+        for seen in self.of("saw", caught=True):
+            if self.operations[seen["operation"]]["kind"] == "sleep":
+                yield f"{seen['operation']} raised"
+
+    def rule_4_each_step_has_one_key_of_its_own(self):
+        for step, began in self.by("began", "step").items():
+            if len({one["key"] for one in began}) > 1:
+                yield f"{step} had several keys"
+        for began in self.by("began", "key").values():
+            if len(steps := {one["step"] for one in began}) > 1:
+                yield f"{sorted(steps)} shared a key"
+
+    def taken_signals(self):
+        waits = [seen for seen in self.of("saw", caught=False) if self.operations[seen["operation"]]["kind"] == "wait"]
+        return list({seen["operation"]: seen["value"] for seen in waits}.values())
+
+    def rule_4_a_signal_is_taken_once_and_in_order(self):
+        sent = list(dict.fromkeys(signal["value"] for signal in self.of("signal")))
+        taken = self.taken_signals()
+        if taken != sent[: len(taken)]:
+            yield f"the signals {sent} were taken as {taken}"
+
+    def rule_5_stopped_means_stopped(self):
+        if self.stop is None:
+            return
+        runs = {run["run"]: run for run in self.of("run")}
+        later_runs = [run for run in runs.values() if run["index"] > self.stop["index"]]
+        for run in later_runs if self.exact else ():
+            if run["task_id"] not in self.stop["running"]:  # A worker had not claimed it.
+                yield f"{run['node']} ran after the {self.stop['how']}"
+        later = defaultdict(set)
+        for began in self.of("began"):
+            if began["index"] > self.stop["index"]:
+                later[runs[began["run"]]["task_id"]].add(_operation_of(self.operations, began["step"]))
+        for task_id, operations in later.items():
+            was_about_to_start = not self.exact or task_id in [run["task_id"] for run in later_runs]
+            if len(operations) > was_about_to_start:
+                yield f"{task_id} began {sorted(operations)} after the {self.stop['how']}"
+
+    def rule_6_nothing_waits_for_ever(self):
+        for task_id, state in self.end["states"].items():
+            if state in _UNFINISHED:
+                yield f"{task_id} is still {state}"
+
+    def rule_6_no_signal_vanishes(self):
+        unread = {signal["value"] for signal in self.of("signal", sql=False)} - set(self.taken_signals())
+        root = self.program["root"]["name"]
+        if unread and self.stop is None and not any(root in line and "signal" in line for line in self.end["warnings"]):
+            yield f"nothing was said about the signals {sorted(unread)}"
+
+    def rule_7_ordered_calls_run_in_order(self):
+        called = [call["call"] for call in self.of("called", key="ordered")]
+        applied = list(dict.fromkeys(one["call"] for one in self.of("applied", key="ordered")))
+        if applied != called:
+            yield f"{called} ran as {applied}"
+
+    def rule_8_merging_delays_and_loses_no_call(self):
+        for call in self.of("called", key="unique"):
+            runs = [run for run in self.of("keyed", key="unique") if run["index"] > call["index"]]
+            if not runs:
+                yield f"no run followed {call['call']}"
+            elif self.exact and not self.of("crash") and runs[0]["at"] > call["at"] + call["countdown"] + 1:
+                yield f"{call['call']} started {runs[0]['at'] - call['at']} s after it was called"
+        called = [call["call"] for call in self.of("called", key="debounced")]
+        applied = [one["call"] for one in self.of("applied", key="debounced")]
+        if applied[-1:] != called[-1:]:
+            yield f"the debounced calls {called} were applied as {applied}"
+
+    def rule_9_a_shutdown_suspends_at_the_next_step(self):
+        for shutdown in self.of("shutdown") if self.exact else ():
+            earlier = {run["run"] for run in self.of("run") if run["index"] < shutdown["index"]}
+            for began in self.of("began"):
+                if began["index"] > shutdown["index"] and began["run"] in earlier:
+                    yield f"{began['step']} began on a worker that was shutting down"
+
+
+def _operation_of(operations, step):
+    owners = (name for name, one in operations.items() if step in [part["name"] for part in one.get("steps", ())])
+    return next(owners, step)
+
+
+def _result(operation):
+    if operation["kind"] == "step":
+        return operation["name"]
+    if operation["kind"] == "overlap":
+        return [step["name"] for step in operation["steps"]]
+    return _canvas_result(operation["canvas"])
+
+
+def _canvas_result(canvas):
+    if "group" in canvas:
+        return [_canvas_result(member) for member in canvas["group"]]
+    if "name" in canvas and "replacement" not in canvas:
+        return canvas["name"]
+    return _canvas_result(canvas.get("replacement") or canvas.get("body") or canvas["chain"][-1])

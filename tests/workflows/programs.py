@@ -1,0 +1,111 @@
+"""Generate small programs from a seed. A program is plain data, and the tasks in `interpreter` run it.
+
+A node is one task: a list of operations, and perhaps a replacement. A canvas is a node, or a chain, group or chord of
+canvases. Every node and every operation has a name that is unique in its program.
+"""
+
+import random
+from itertools import count
+
+MAX_RETRIES = 2
+HANDLING = ("none", "none", "catch", "wrap", "undo")
+"""What a task does with an operation's exception: nothing, go on, raise another, or run a step and raise it again."""
+
+
+def generate(seed):
+    return _Generator(seed).program()
+
+
+class _Generator:
+    def __init__(self, seed):
+        self.dice = random.Random(seed)  # noqa: S311 - no secret
+        self.seed = seed
+        self.numbers = count(1)
+        self.budget = self.dice.randint(2, 7)
+
+    def name(self, kind):
+        return f"p{self.seed}-{kind}{next(self.numbers)}"
+
+    def chance(self, probability):
+        return self.dice.random() < probability
+
+    def program(self):
+        root = self.node(0, is_root=True)
+        after = self.node(2) if self.chance(0.3) else None
+        calls = [self.keyed_call() for _ in range(self.dice.choice((0, 0, 3, 6)))]
+        actions = [*calls, *(self.action() for _ in range(self.dice.randint(0, 5)))]
+        self.dice.shuffle(actions)
+        return {"seed": self.seed, "root": root, "after": after, "actions": actions}
+
+    def node(self, depth, *, is_root=False):
+        """Only a root, and what replaces it, waits for signals."""
+        self.budget -= 1
+        node = {
+            "name": self.name("n"),
+            "async": self.chance(0.25),
+            "retries": self.chance(0.5),
+            "own_id": not is_root and self.chance(0.3),
+            "ignores": depth > 0 and not is_root and self.chance(0.05),
+            "operations": [self.operation(depth, is_root) for _ in range(self.dice.randint(1, 4 if is_root else 2))],
+        }
+        if self.budget > 0 and self.chance(0.3):
+            last = {**self.node(depth, is_root=is_root), "own_id": False}
+            node["replacement"] = {"chain": [self.node(2), last]} if self.chance(0.4) else last
+        return node
+
+    def operation(self, depth, is_root):
+        kinds = ["step"] * 5 + ["overlap", "sleep"] + ["wait"] * 2 * is_root
+        kinds += ["call"] * 4 if depth < 2 and self.budget > 0 else []
+        kind = self.dice.choice(kinds)
+        operation = {"kind": kind, "name": self.name(kind), "handling": self.dice.choice(HANDLING)}
+        if kind == "step":
+            operation |= {"fails": self.dice.choice((0, 0, 0, 1, 2, 4)), "unstorable": self.chance(0.06)}
+        elif kind == "overlap":
+            steps = [{"name": self.name("part"), "fails": self.dice.choice((0, 0, 1))} for _ in range(2)]
+            operation |= {"steps": steps, "handling": "none"}
+        elif kind == "sleep":
+            operation["seconds"] = self.dice.choice((-5, 0.2, 1))
+        elif kind == "wait":
+            operation |= {"timeout": self.dice.choice((None, 1)), "handling": "catch"}
+        else:
+            operation["canvas"] = self.canvas(depth + 1)
+        return operation
+
+    def canvas(self, depth, kinds=("chain", "group", "chord")):
+        if self.budget < 2 or not kinds or self.chance(0.4):
+            return self.node(depth)
+        kind = self.dice.choice(kinds)
+        if kind == "chain":
+            return {"chain": [self.node(depth), self.node(depth)]}
+        inner = ("chain", "chord") if len(kinds) == 3 else ()
+        members = [self.canvas(depth, inner), self.canvas(depth, inner)]
+        return {"group": members} if kind == "group" else {"chord": members, "body": self.node(depth)}
+
+    def keyed_call(self):
+        return {
+            "kind": self.dice.choice(("ordered", "unique", "debounced")),
+            "name": self.name("c"),
+            "sql": self.chance(0.4),
+            "countdown": self.dice.choice((0, 0, 0, 8)),
+            "fails": self.dice.choice((0, 0, 1)),
+            "after": self.dice.randint(0, 3),
+        }
+
+    def action(self):
+        """`after` counts the steps that begin, or the pauses of the driver, since the previous action."""
+        kinds = ("signal", "signal", "retry", "retry", "crash", "shutdown", "revoke", "cancel", "terminate")
+        return {"kind": self.dice.choice(kinds), "after": self.dice.randint(0, 4), "draw": self.dice.random()}
+
+
+def nodes_of(canvas):
+    """Yield the nodes of a canvas, with those that they call or are replaced by."""
+    if canvas is None:
+        return
+    if "name" not in canvas:
+        for member in [*canvas.get("chain", canvas.get("group", canvas.get("chord"))), canvas.get("body")]:
+            yield from nodes_of(member)
+        return
+    yield canvas
+    for operation in canvas["operations"]:
+        yield from nodes_of(operation.get("canvas"))
+    yield from nodes_of(canvas.get("replacement"))
