@@ -23,9 +23,10 @@ if TYPE_CHECKING:
 
 REVOKE_CHILDREN = "outbox.revoke"
 STORE_REVOKED = "outbox.store_revoked"
+END_REPLACED = "outbox.end_replaced"
 STORE_RESULT = "outbox.store_result"
 
-_REPORTING = frozenset({REVOKE_CHILDREN, STORE_REVOKED, STORE_RESULT})
+_REPORTING = frozenset({REVOKE_CHILDREN, END_REPLACED, STORE_REVOKED, STORE_RESULT})
 _WITHOUT_PART = frozenset({DropReason.REVOKED, DropReason.EXPIRED, DropReason.IGNORED})
 
 
@@ -41,7 +42,7 @@ def calls_after_outcome(
 ) -> list[NewTask]:
     """Return the calls for a claimed task that was revoked, expired, raised Ignore or could not be run."""
     call = effect.call
-    if call is None or not (call.members or call.workflow):
+    if call is None or not (call.members or call.workflow or call.continues):
         return []
     if settled.edge.target is not State.FAILED and settled.outcome not in _WITHOUT_PART:
         return []
@@ -49,6 +50,8 @@ def calls_after_outcome(
     reported = {(part.chord_id, part.task_id) for part in parts}
     members = [member for member in call.members if member not in reported]
     calls = failed_parts(entropy, effect.tenant_id, effect.queue, members, settled.outcome or settled.error)
+    if settled.outcome in _WITHOUT_PART:
+        calls += _own_call(END_REPLACED, entropy, effect.tenant_id, effect.queue, call.continues)
     if call.workflow and settled.outcome == DropReason.REVOKED:
         children = [
             task_id for step in call.workflow.steps.values() if not step.has_result for task_id in step.children
@@ -76,7 +79,8 @@ def calls_after_operator(entropy: Entropy, effect: Mapping[str, Any], reason: st
     tenant_id = effect["tenant_id"]
     queue = stored_text(effect, "queue")
     parts = failed_parts(entropy, tenant_id, queue, stored_members(effect.get("members")), reason)
-    return [*parts, *revoking(entropy, tenant_id, queue, dependent_tasks(effect))]
+    replaced = _own_call(END_REPLACED, entropy, tenant_id, queue, _stored_ids(effect.get("continues")))
+    return [*parts, *replaced, *revoking(entropy, tenant_id, queue, dependent_tasks(effect))]
 
 
 def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequence[Sequence[str]]) -> NewTask:
@@ -95,6 +99,15 @@ def replacing_ids(task_id: str, follow_ons: Sequence[NewTask]) -> tuple[str, ...
     if task_id in first or task_id not in later:
         return ()
     return tuple(one for one in dict.fromkeys([*first, *later]) if one != task_id)
+
+
+def continuing(follow_ons: Sequence[NewTask], replaced_ids: Sequence[str]) -> list[NewTask]:
+    """Tell each call which of these replaced tasks wait for the rest of its chain."""
+    calls = []
+    for task in follow_ons:
+        later = task.place.later if task.place else ()
+        calls.append(replace(task, continues=tuple(task_id for task_id in replaced_ids if task_id in later)))
+    return calls
 
 
 def is_continued(effect: Mapping[str, Any]) -> bool:
@@ -127,12 +140,13 @@ def _stored_ids(value: object) -> list[str]:
 
 def revoking(entropy: Entropy, tenant_id: str, queue: str, children: Sequence[str]) -> list[NewTask]:
     """Return the call that revokes the tasks that depend on one that has ended, if there are any."""
-    if not children:
+    return _own_call(REVOKE_CHILDREN, entropy, tenant_id, queue, children)
+
+
+def _own_call(name: str, entropy: Entropy, tenant_id: str, queue: str, task_ids: Sequence[str]) -> list[NewTask]:
+    if not task_ids:
         return []
-    message = plain_message(*children)
-    task_id = entropy.token()
+    message = plain_message(*task_ids)
     return [
-        NewTask(
-            tenant_id=tenant_id, task_id=task_id, bot_id=REVOKE_CHILDREN, message=message, queue=broker_queue(queue)
-        )
+        NewTask(tenant_id=tenant_id, task_id=entropy.token(), bot_id=name, message=message, queue=broker_queue(queue))
     ]

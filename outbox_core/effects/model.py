@@ -335,7 +335,8 @@ class NewTask:
     a task that was.
 
     `members` are the chords' members that cannot succeed unless this call does. See `chords` for `chord_write`.
-    `launch_id` is the effect of the subscription that made the call.
+    `launch_id` is the effect of the subscription that made the call. `continues` are the replaced tasks whose ids a
+    later task of its chain takes over.
     """
 
     tenant_id: str
@@ -352,6 +353,7 @@ class NewTask:
     relayed: bool = False
     called_at: datetime | None = None
     revoked: bool = False
+    continues: tuple[str, ...] = ()
     members: tuple[Member, ...] = ()
     chord_write: ChordWrite | None = None
     key: OrderingKey | None = None
@@ -373,7 +375,9 @@ class NewTask:
     def continuing(self, replaced: Mapping[str, Any]) -> NewTask:
         """Return the call as it takes over a stored task's id. A revocation before that task's last run missed it."""
         claimed_at = replaced.get("claimed_at")
-        return replace(self, called_at=claimed_at if isinstance(claimed_at, datetime) else None)
+        if not isinstance(claimed_at, datetime):
+            return self
+        return replace(self, called_at=claimed_at + timedelta(milliseconds=1))
 
     def failing_canvas(self, task_id: str, error: str) -> NewTask:
         """Return the call of `FAIL_CANVAS` that stands in for this one, under a new id."""
@@ -406,6 +410,7 @@ class StoredCall:
     """The stored `place` field, which a replacement inherits."""
 
     debounce_key: str = ""
+    continues: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,7 @@ class DropReason(StrEnum):
 
 
 CANCELLED_OUTCOMES = (CANCELLED, DISCARDED, DropReason.REVOKED.value, DropReason.EXPIRED.value)
+UNSUCCESSFUL_OUTCOMES = (*CANCELLED_OUTCOMES, DropReason.IGNORED.value)
 
 
 @dataclass(frozen=True, kw_only=True)

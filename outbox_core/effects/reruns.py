@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import ChordReopened, check_call, stored_members
 from outbox_core.effects.ending import replacing_tasks, waiting_calls
-from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, DropReason
+from outbox_core.effects.outcomes import UNSUCCESSFUL_OUTCOMES
 from outbox_core.effects.states import State
 
 if TYPE_CHECKING:
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from outbox_core.store import TenantStore
 
     Row = Mapping[str, Any]
-
-_WITHOUT_RESULT = (*CANCELLED_OUTCOMES, DropReason.IGNORED.value)
 
 
 class Rerun:
@@ -91,7 +89,7 @@ class Rerun:
 
 
 def _has_failed(row: Row) -> bool:
-    return row["state"] == State.FAILED or (row["state"] == State.DONE and row.get("outcome") in _WITHOUT_RESULT)
+    return row["state"] == State.FAILED or (row["state"] == State.DONE and row.get("outcome") in UNSUCCESSFUL_OUTCOMES)
 
 
 def _ids(rows: Iterable[Row]) -> list[str]:

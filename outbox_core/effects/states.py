@@ -137,7 +137,7 @@ PAUSE = Edge(name="pause", sources=_CLAIMED, target=State.PAUSED, not_before=Not
 PAUSE_DUE = Edge(name="lay_down", sources=_PENDING, target=State.PAUSED, fence=Fence.NONE, promise="O09")
 RESUME = Edge(name="resume", sources=_PAUSED, target=State.PENDING, fence=Fence.NONE, promise="O09")
 REPLAY = Edge(name="replay", sources=_FAILED, target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, runs_alone=Flag.CLEAR, done_at=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="O01")  # noqa: E501
-RERUN = Edge(name="rerun", sources=(State.FAILED, State.DONE), target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, runs_alone=Flag.CLEAR, done_at=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="T12")  # noqa: E501
+RERUN = Edge(name="rerun", sources=(State.FAILED, State.DONE), target=State.PENDING, fence=Fence.NONE, attempts=Attempts.RESET, not_before=NotBefore.NOW, runs_alone=Flag.CLEAR, done_at=Flag.CLEAR, waiting=Flag.CLEAR, remembered=True, promise="T16")  # noqa: E501
 REMATCH = Edge(name="rematch", sources=_FAILED, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O01")  # noqa: E501
 DISCARD = Edge(name="discard", sources=_FAILED, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O01")  # noqa: E501
 CANCEL = Edge(name="cancel", sources=_PENDING + _PAUSED + _BLOCKED, target=State.DONE, fence=Fence.NONE, done_at=Flag.SET, remembered=True, promise="O12")  # noqa: E501

@@ -194,6 +194,9 @@ class EffectStore(EffectWriter, Protocol):
     ) -> None:
         """Make tasks that have ended due again, and let replaced ones wait for their ids to be taken over again."""
 
+    def end_replaced(self, task_ids: Sequence[str]) -> Sequence[str]:
+        """End those of these replaced tasks whose canvas has no unfinished task, and return their ids."""
+
     def merge_at_once(self, call: NewTask) -> Enqueued | None:
         """Merge a unique call without a transaction, or return None if its key has no task that was never claimed."""
 

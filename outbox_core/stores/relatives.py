@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.ids import split_key, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects import states
-from outbox_core.effects.ending import dependent_tasks, is_continued
+from outbox_core.effects.ending import dependent_tasks, is_continued, replacing_tasks
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import Revoked
-from outbox_core.effects.outcomes import DropReason, TransitionValues
+from outbox_core.effects.outcomes import UNSUCCESSFUL_OUTCOMES, DropReason, TransitionValues
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.stores.codec.steps import CONTINUED
 from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update, revoke_update
@@ -25,7 +25,18 @@ if TYPE_CHECKING:
 
     Row = Mapping[str, Any]
 
-_FIELDS = ["tenant_id", "state", "outcome", "done_at", "queue", "revoked", "members", "steps", "replaced_by"]
+_FIELDS = [
+    "tenant_id",
+    "state",
+    "outcome",
+    "done_at",
+    "queue",
+    "revoked",
+    "members",
+    "steps",
+    "replaced_by",
+    "continues",
+]
 _UNFINISHED = {"state": {"$in": [state.value for state in UNFINISHED]}}
 _REVOKE_ROUNDS = 3
 """A task can be replaced, and that replacement take over its id, between a read and a write."""
@@ -69,12 +80,30 @@ class RelativeWrites(StepWrites):
             ended = {"revoked": True, "outcome": DropReason.REVOKED.value, "done_at": NOW, "updated_at": NOW}
             self._update_all({**self._with_ids(continued), **CONTINUED}, [{"$set": ended}])
 
+    def end_replaced(self, task_ids: Sequence[str]) -> Sequence[str]:
+        rows = self.relatives(task_ids)
+        # A retry of their caller may have started the chain again.
+        stopped = [row for row in rows if is_continued(row) and not self._has_unfinished(row)]
+        self._mark_revoked(stopped, terminate=False)
+        return [split_key(row["_id"])[-1] for row in stopped]
+
+    def _has_unfinished(self, task: Row, transaction: Transaction | None = None) -> bool:
+        """Return whether a task is unfinished, or one of those that have replaced it."""
+        level: Sequence[Row] = [task]
+        seen: set[str] = set()
+        while level and not any(one["state"] in UNFINISHED for one in level):
+            ids = {task_id for one in level if is_continued(one) for task_id in replacing_tasks(one)} - seen
+            seen |= ids
+            level = self.relatives(sorted(ids), transaction) if ids else ()
+        return bool(level)
+
     def rerun(
         self, transaction: Transaction, effect_ids: Sequence[str], replaced_ids: Sequence[str], cause: TransitionValues
     ) -> None:
         if effect_ids:
             update = edge_update(states.RERUN, cause)
-            self._update_all(edge_filter(states.RERUN, self._tenants, effect_ids), update, transaction)
+            query = edge_filter(states.RERUN, self._tenants, effect_ids)
+            self._update_all({**query, "outcome": {"$in": [None, *UNSUCCESSFUL_OUTCOMES]}}, update, transaction)
         if replaced_ids:
             continued = {"outcome": DropReason.REPLACED.value, "revoked": "$$REMOVE", "done_at": "$$REMOVE"}
             query = {**self._with_ids(replaced_ids), "state": State.DONE.value}

@@ -20,7 +20,6 @@ from outbox_core.common.ids import join_key, task_key
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.payload import stored_text
 from outbox_core.common.system import retry_transient
-from outbox_core.effects.ending import is_continued, replacing_tasks
 from outbox_core.effects.model import Enqueued
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
 from outbox_core.effects.states import UNFINISHED, State
@@ -164,7 +163,8 @@ class UniqueWrites(RelativeWrites):
         newest = {key: task_id for key in keys if (task_id := _newest_task(keys[key]))}
         ids = [task_key(by_key[key][0].tenant_id, task_id) for key, task_id in newest.items()]
         found = self._find_in(transaction, EFFECTS, self._with_ids(ids), _FIELDS) if ids else ()
-        unfinished = _by_key(task for task in found if self._takes_calls(task, transaction))
+        with_key = (task for task in found if task.get("unique_key") and not task.get("revoked"))
+        unfinished = _by_key(task for task in with_key if self._has_unfinished(task, transaction))
         searched = [
             _unique(calls[0]).key
             for key, calls in by_key.items()
@@ -179,18 +179,6 @@ class UniqueWrites(RelativeWrites):
             }
             unfinished |= _by_key(self._find_in(transaction, EFFECTS, query, _FIELDS))
         return unfinished
-
-    def _takes_calls(self, task: Document, transaction: Transaction | None) -> bool:
-        """A task that a canvas has replaced does so for as long as that canvas can still finish."""
-        if not task.get("unique_key") or task.get("revoked"):
-            return False
-        level: Sequence[Document] = [task]
-        seen: set[str] = set()
-        while level and not any(one["state"] in UNFINISHED for one in level):
-            ids = {task_id for one in level if is_continued(one) for task_id in replacing_tasks(one)} - seen
-            seen |= ids
-            level = self.relatives(sorted(ids), transaction) if ids else ()
-        return bool(level)
 
     def merge_at_once(self, call: NewTask) -> Enqueued | None:
         """Transactions on one key abort each other. These writes are only made in turn."""

@@ -20,7 +20,7 @@ from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, Time
 from outbox_core.common.limits import RUN_TTL
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.chords import ChordKept, check_call
-from outbox_core.effects.ending import replacing_ids
+from outbox_core.effects.ending import continuing, replacing_ids
 from outbox_core.effects.event_loop import current_body
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import Delivered, Dropped, DropReason, Failed, Hung, Postponed, Retried, Suspended
@@ -390,9 +390,11 @@ class Attempt:
         return self._steps.stopped
 
     def _success(self) -> Outcome:
-        if not self._replacing:
-            return Delivered()
-        return Dropped(DropReason.REPLACED, replaced_by=replacing_ids(self.run.effect.event_id, self.run.follow_ons))
+        run = self.run
+        replaced_by = replacing_ids(run.effect.event_id, run.follow_ons) if self._replacing else ()
+        if replaced_ids := [*run.call.continues, *([run.effect.event_id] if replaced_by else ())]:
+            run.follow_ons[:] = continuing(run.follow_ons, replaced_ids)
+        return Dropped(DropReason.REPLACED, replaced_by=replaced_by) if self._replacing else Delivered()
 
     def _call_follow_ons(self) -> None:
         """Call the links, the chain's next step and the chord, instead of the tracer, which would after the commit."""

@@ -7,6 +7,7 @@ Operators see them in listings under these names:
 - `outbox.publish` publishes an ordinary task after a commit, and retries while the broker is down.
 - `outbox.signal` delivers a signal that was sent in a transaction.
 - `outbox.revoke` revokes the tasks that a revoked or cancelled one was waiting for.
+- `outbox.end_replaced` ends a task that a chain has replaced, if that chain stops before its last task.
 - `outbox.store_result`, `outbox.store_revoked` and `outbox.copy_result` store the results of a task that will not run,
   of cancelled tasks, and of relayed calls that were merged.
 - `outbox.relay` holds a row of a SQL transaction that the relay could not store.
@@ -31,11 +32,13 @@ from kombu.exceptions import OperationalError
 
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
 from outbox_core.effects.chords import CHECK, END, ChordEnded, ChordState, check_call, end_task_id, task_ids
-from outbox_core.effects.ending import REVOKE_CHILDREN, STORE_RESULT, STORE_REVOKED
+from outbox_core.effects.ending import END_REPLACED, REVOKE_CHILDREN, STORE_RESULT, STORE_REVOKED, storing_revoked
 from outbox_core.effects.event_loop import run_coroutine
+from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import FAIL_CANVAS, id_taken
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.effects.running import assigned
+from outbox_core.effects.settling import report_unread_signals
 from outbox_core.effects.steps import DELIVER, Signal
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.backend import EXACT_ERROR
@@ -99,6 +102,7 @@ def register_builtins(app: Any) -> None:
     app.task(name=STORE_RESULT, serializer="json", autoretry_for=(TransientError,), **quiet)(_store_result)
     app.task(name=DELIVER, autoretry_for=(TransientError,), **plain)(_deliver)
     app.task(name=REVOKE_CHILDREN, autoretry_for=(TransientError,), **plain)(_revoke_children)
+    app.task(name=END_REPLACED, autoretry_for=(TransientError,), **plain)(_end_replaced)
     app.task(name=STORE_REVOKED, autoretry_for=(Exception,), **plain)(_store_revoked)
     app.task(name=RELAY, **plain)(_relay)
     app.task(name=COPY_RESULT, autoretry_for=(Exception,), retry_backoff_max=30, **plain)(_copy_result)
@@ -278,6 +282,18 @@ def _revoke_children(self: _OwnTask, *task_ids: str) -> None:
     """Revoke the tasks that a revoked or cancelled one was waiting for."""
     run = self.attempt.run
     self.app.outbox.revoke(*task_ids, tenant=run.effect.tenant_id)
+
+
+def _end_replaced(self: _OwnTask, *task_ids: str) -> None:
+    """End the replaced tasks whose ids nothing will take over any more."""
+    run = self.attempt.run
+    ended = run.store.effects.end_replaced(task_ids)
+    if ended:
+        report_unread_signals(run.store, ended)
+        results = [[task_id, "", ""] for task_id in ended]
+        run.follow_ons.append(
+            storing_revoked(run.entropy, run.effect.tenant_id, broker_queue(run.effect.queue), results)
+        )
 
 
 def _store_revoked(self: _OwnTask, *tasks: list[str]) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import partial, reduce
+from operator import or_
 from typing import TYPE_CHECKING, Any
 
 from celery.canvas import Signature, chord, chunks, group, maybe_signature
@@ -87,9 +88,20 @@ def _without_chunks(signature: Any) -> Any:
     if isinstance(signature, chunks):
         return signature.group().set(**signature.options)
     copy = signature.clone()
-    if copy.subtask_type in {"chain", "group"}:
-        copy.tasks = [_without_chunks(maybe_signature(one, app=copy.app)) for one in copy.tasks]
+    if copy.subtask_type not in {"chain", "group"}:
+        return copy
+    parts = [maybe_signature(one, app=copy.app) for one in copy.tasks]
+    if copy.subtask_type == "group":
+        copy.tasks = [member for one in parts for member in _members(one)]
+    elif any(isinstance(one, chunks) for one in parts):
+        return reduce(or_, map(_without_chunks, parts)).set(**copy.options)
     return copy
+
+
+def _members(signature: Any) -> list[Any]:
+    """Celery would reverse the members of a group inside a group."""
+    expanded = _without_chunks(signature)
+    return list(expanded.tasks) if isinstance(signature, chunks) else [expanded]
 
 
 def _task_ids(result: Any) -> Iterator[str]:

@@ -200,6 +200,8 @@ class _Encoder:
         pairs = list(value.items()) if callable(getattr(type(value), "items", None)) else None
         if pairs is not None and len(pairs) <= _MAX_ITEMS:
             node["secret"] = [str(key).lower() for key, _ in pairs if _is_secret(key)]
+            if node["secret"]:
+                node["repr"] = node["str"] = f"<{type(value).__name__}>"
             kept = [pair for pair in pairs if not _is_secret(pair[0])]
             node["items"] = [[self._node(one, _MAX_DEPTH) for one in pair] for pair in kept]
             node["ignores_case"] = all(isinstance(key, str) and key.swapcase() in value for key, _ in pairs)
@@ -225,7 +227,7 @@ def _readable(value: object) -> dict[str, Any]:
 
 
 def _is_secret(name: object) -> bool:
-    return redact_value(None, name) == REDACTED or str(name).lower() == "set-cookie"
+    return redact_value(None, name) == REDACTED
 
 
 class _Decoder:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import task_key
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import ALL_TENANTS
+from outbox_core.effects.settling import report_unread_signals
 from outbox_core.tasks.merged import merged_into
 
 if TYPE_CHECKING:
@@ -53,4 +54,6 @@ def _revoke(
         revoked += store.tenant(merged.tenant_id).effects.revoke([merged.task_id], terminate=terminate)
     for task in revoked:
         hint_queue(runtime, task.tenant_id, task.queue)
+        if task.replaced:  # No worker drops it.
+            report_unread_signals(store.tenant(task.tenant_id), [task.task_id])
     return revoked

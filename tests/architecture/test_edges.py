@@ -45,7 +45,9 @@ NAMED_EDGES = {
     "outbox_core/common/payload.py": (1, "converting a bot's result: the bot has succeeded"),
     "outbox_core/dev/celery_programs.py": (1, "importing the application: the command ends with one line"),
     "outbox_core/effects/event_loop.py": (1, "a coroutine's error is passed to the thread that waits for it"),
-    "outbox_core/tasks/handler.py": (4, "a task's routers, decoders and result backend"),
+    "outbox_core/tasks/handler.py": (5, "a task's routers, decoders and result backend"),
+    "outbox_core/tasks/revoking.py": (1, "each result backend has its own errors"),
+    "outbox_core/tasks/step_errors.py": (4, "the properties and methods of an exception's parts"),
     "outbox_core/tasks/attempt.py": (3, "a task's handlers, and a body that raises after a step has ended its run"),
     "outbox_core/tasks/backend.py": (3, "each result backend has its own errors"),
     "outbox_core/tasks/builtins.py": (2, "the router and base class of a chord's body, and the result backend"),
@@ -68,6 +70,7 @@ NAMED_EDGES = {
 
 READ_THE_DRIVERS_ERRORS = {
     "errors.py": "the one place that says what is transient",
+    "client.py": "raises the error on which the driver drops its connections to a server",
     "inserts.py": "a bulk error's answer to each document: a duplicate is told from a failure",
     "group.py": "a bulk error's count of moved cursors: a damaged one does not hold back the others",
     "effects/settling.py": "as inserts: a run record that a newer claim has written",
@@ -187,6 +190,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
     }
     assert set(port_methods(Maintenance)) == {
         "now",  # The server's clock belongs to no tenant.
+        "estimated_now",  # As above.
         "tick_due",  # The ticks belong to no tenant.
         "undrained_tenants",  # Tenants' names alone.
         "due_tenants",  # As above.

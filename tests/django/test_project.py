@@ -97,13 +97,26 @@ def test_pytest_django_without_migrations(shop):
 
 
 def test_migrations(shop):
-    printed = shop.manage("sqlmigrate", "effect_outbox", "0001")
+    printed = shop.manage("sqlmigrate", "effect_outbox", "0002")
     assert all(name in printed for name in MIGRATIONS), "add a Django migration for the new SQL file"
     shop.manage("makemigrations", "--check", "--dry-run")
     shop.manage("migrate")
     assert shop.sql("SELECT name FROM outbox.migrations ORDER BY name") == list(MIGRATIONS)
     shop.manage("migrate", "effect_outbox", "zero")
     shop.sql(printed)
+
+
+def test_a_data_migration_can_call_a_task_before_the_apps_own_migrations(shop, tmp_path):
+    (tmp_path / "early_migrations").mkdir()
+    (tmp_path / "early_migrations/__init__.py").touch()
+    (tmp_path / "early_migrations/0001_call.py").write_text(
+        "import jobs\nfrom django.db import migrations\n"
+        "class Migration(migrations.Migration):\n"
+        "    operations = [migrations.RunPython(lambda *_: jobs.note.delay(1))]\n"
+    )
+    path = os.pathsep.join([shop.environment["PYTHONPATH"], str(tmp_path)])
+    shop.manage("migrate", "orders", settings="MIGRATION_MODULES = {'orders': 'early_migrations'}", PYTHONPATH=path)
+    assert shop.sql("SELECT count(*) FROM outbox.calls") == [1]
 
 
 def test_migrate_after_outbox_schema_on_another_alias(shop):

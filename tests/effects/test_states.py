@@ -47,7 +47,7 @@ def comes_back(edge: Edge) -> set[NotBefore]:
     match edge:
         case lifecycle.RESUME:
             return {NotBefore.KEEP}  # A paused row has its own still.
-        case lifecycle.REPLAY | lifecycle.RUN_NOW:
+        case lifecycle.REPLAY | lifecycle.RERUN | lifecycle.RUN_NOW:
             return {NotBefore.NOW}
         case lifecycle.SUSPEND:
             return {NotBefore.WAIT}
@@ -104,8 +104,8 @@ def test_each_edge_has_a_name_of_its_own_and_stands_in_the_list() -> None:
         lambda e: e.fence is not Fence.MINT or (e.target is State.CLAIMED and e.not_before is NotBefore.LEASE),
         lambda e: e.target is not State.CLAIMED or e.not_before is NotBefore.LEASE or e.sources == (State.CLAIMED,),
         lambda e: (e.done_at is Flag.SET) == (e.target is State.DONE),
-        lambda e: e.done_at is not Flag.CLEAR or e in BY_OPERATORS,
-        lambda e: State.DONE not in e.sources,
+        lambda e: e.done_at is not Flag.CLEAR or e in BY_OPERATORS or e is lifecycle.RERUN,
+        lambda e: State.DONE not in e.sources or e in (lifecycle.RERUN, lifecycle.CANCEL_REPLACED),
         lambda e: e.target not in SETTLED or not e.sources or e.not_before is NotBefore.KEEP,
         lambda e: not (e.target is State.PENDING and e.sources) or e.not_before in comes_back(e),
         lambda e: e.target is not State.PAUSED or e.not_before is lies_down(e),
@@ -121,7 +121,7 @@ def test_each_edge_has_a_name_of_its_own_and_stands_in_the_list() -> None:
             )
         ),
         lambda e: e not in BY_OPERATORS or not {*e.sources} & {*LIVE},
-        lambda e: e.attempts is not Attempts.RESET or not e.sources or e is lifecycle.REPLAY,
+        lambda e: e.attempts is not Attempts.RESET or not e.sources or e in (lifecycle.REPLAY, lifecycle.RERUN),
         lambda e: e.remembered or e.target is not State.FAILED or not e.sources,
         lambda e: e.remembered or e.attempts is not Attempts.SPEND,
         lambda e: e.promise[0] in "EFOT",
@@ -131,15 +131,15 @@ def test_each_edge_has_a_name_of_its_own_and_stands_in_the_list() -> None:
         "a fresh claim has a lease",
         "whatever becomes claimed has a lease",
         "done rows alone get a done time",
-        "none but an operator takes one away",
-        "done is final",
+        "only an operator or a retried caller takes one away",
+        "done is final, except for a stopped task of a retried caller and for a replaced task",
         "a settled row keeps its due time",
         "a row that comes back has a due time",
         "a paused row keeps the due time that it had",
         "a reclaim spends a try and runs alone",
         "what a worker has in hand moves by its fence alone, unless it is malformed, restored or expired",
         "an operator moves nothing that a worker may hold",
-        "a replay alone gives a fresh budget",
+        "a replay or a rerun alone gives a fresh budget",
         "whatever is parked is remembered",
         "whatever spends a try is remembered",
         "each edge serves a promise",

@@ -1,5 +1,6 @@
 """Unique and debounced calls from a SQL transaction, and the results of those that are merged."""
 
+import contextvars
 import json
 
 import pytest
@@ -37,7 +38,9 @@ def test_a_merged_call_that_is_moved_again_after_its_run_starts_no_other(flows, 
 def test_a_debounced_call_that_is_moved_again_leaves_a_newer_one_alone(flows, connection):
     first, _ = calls(flows, connection, 0, 1, debounce=60)
     crash_after_storing(flows)
-    flows.value.apply_async((2,), unique_key="k", debounce=60)
+    with flows.app.outbox.tenant("default").transactions.begin() as opened:  # A direct call would join the rows.
+        flows.value.apply_async((2,), unique_key="k", debounce=60, session=opened.session)
+        opened.commit()
     before = flows.row(first)
     with committed(flows, connection):
         flows.value.apply_async((3,), unique_key="other", debounce=60)
@@ -89,7 +92,7 @@ def test_a_call_that_is_merged_into_a_running_task_gets_its_result(flows, connec
     def slow(_task):
         if not merged:
             with connection.transaction():
-                merged.append(task.apply_async(session=connection))
+                merged.append(contextvars.Context().run(task.apply_async, session=connection))  # Not its own call.
             assert flows.relay.move() == 1
         return "done"
 

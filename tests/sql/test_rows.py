@@ -23,7 +23,7 @@ FULL = replace(
     due=datetime(2030, 1, 1, tzinfo=UTC),
     replaces=True,
     members=(Member("c", "t"),),
-    chord_write=ChordStarted("c", "body", ["t", ["u"]], Place(root="r")),
+    chord_write=ChordStarted("c", "body", ["t", ["u"]], Place(root="r"), (Member("outer", "body"),)),
     key=OrderingKey("#task|k", blocks=False),
     unique=Unique(
         key="u",
@@ -31,6 +31,7 @@ FULL = replace(
         debounce=timedelta(seconds=1),
         debounce_max=timedelta(seconds=2),
         copies_result=True,
+        caller="running",
     ),
     place=Place(root="r", parent="p", later=("a", "b")),
     trace={"traceparent": "00-1-2-01"},
@@ -39,6 +40,9 @@ NOT_CARRIED = {
     "may_exist",  # Any row may be moved twice.
     "follows",  # A follow-on is stored with an outcome, in MongoDB.
     "launch_id",  # So is a subscription's call.
+    "revoked",  # Only a follow-on has these two.
+    "continues",
+    "called_at",  # The relay works it out from the row's age.
 }
 
 
@@ -68,7 +72,7 @@ CALL = '"tenant_id":"acme","task_id":"t","bot_id":"add","message":"{}"'
             '"replaces":true,"members":[["c","t"]],"key":["#task|k",false],"place":{"root":"r"},"trace":{"a":"b"},'
             '"chord":{"id":"c","body":"body","shape":["t",["u"]],"place":{"root":"r"}},'
             '"unique":{"key":"u","until_finished":true,"debounce":1.0,"debounce_max":2.0,"copies_result":true}}]}',
-            [FULL],
+            [replace(FULL, chord_write=replace(FULL.chord_write, outer=()), unique=replace(FULL.unique, caller=""))],
         ),
         (
             '{"format":1,"signal":["t","s","note","1",null,"acme"]}',

@@ -1,5 +1,6 @@
 """The result backend "outbox", on both stores and with real workers."""
 
+import contextvars
 import os
 import signal
 from contextlib import ExitStack
@@ -52,11 +53,12 @@ def test_the_result_is_in_the_row_and_appears_only_with_the_outcome(shop, transa
 
     def on_success(task, _value, task_id, *_):
         seen.append(task.AsyncResult(task_id).state)
+        seen.append(contextvars.Context().run(lambda: task.AsyncResult(task_id).state))  # As any other process sees it.
 
     result = shop._task("report", report, transactional=transactional, on_success=on_success).delay()
     assert result.state == states.PENDING
     shop.work()
-    assert seen[1:] == [{"done": 3}, states.SUCCESS if transactional else "PROGRESS"]
+    assert seen[1:] == [{"done": 3}, states.SUCCESS, states.SUCCESS if transactional else "PROGRESS"]
     assert seen[0] == states.STARTED
     assert result.get(1) == {"total": 7}
     assert result.date_done is not None

@@ -132,7 +132,7 @@ class KitDriver(Driver):
         finally:
             self.in_step = False
 
-    def in_sql(self, *, wanted):
+    def in_sql(self, **_options):
         return nullcontext()
 
     def work(self):

@@ -7,6 +7,7 @@ import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 from types import SimpleNamespace
 from uuid import uuid4
 
@@ -97,6 +98,10 @@ def register(app, ledger_of):
     app.task(keyed, name="debounced", unique_key=key, debounce=0.3, **{**retrying, "default_retry_delay": 3})
 
 
+def register_with_files(app, folder):
+    register(app, lambda name: FileLedger(Path(folder, name.partition("-")[0] + ".ledger")))
+
+
 def signature_of(app, canvas):
     if "chain" in canvas:
         return chain([signature_of(app, one) for one in canvas["chain"]], app=app)
@@ -130,6 +135,7 @@ class _Run:
     async def body(self):
         self.note("run", task_id=self.task.request.id)
         if self.node["ignores"] and not self.is_healed:
+            self.note("ignored")
             raise Ignore
         for operation in self.node["operations"]:
             await self.handled(operation)

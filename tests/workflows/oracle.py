@@ -78,10 +78,13 @@ class _Judge:
                 yield f"{root} went on by itself after it had undone its work"
 
     def rule_1_retries_finish_the_program(self):
-        if self.stop is None and self.end["states"].get(self.program["root"]["name"]) != "succeeded":
-            yield f"the root is {self.end['states'].get(self.program['root']['name'])} after every retry"
+        replacing = [node for node in _replacements(self.program["root"]) if self.of("ignored", node=node["name"])]
+        expected = "cancelled" if replacing else "succeeded"
+        state = self.end["states"].get(self.program["root"]["name"])
+        if self.stop is None and state != expected:
+            yield f"the root is {state} after every retry"
         after = self.program["after"]
-        if self.stop is None and after and not self.of("run", node=after["name"]):
+        if self.stop is None and after and not replacing and not self.of("run", node=after["name"]):
             yield "the chain did not go on"
 
     def rule_2_each_step_has_its_own_result(self):
@@ -171,6 +174,14 @@ class _Judge:
             for began in self.of("began"):
                 if began["index"] > shutdown["index"] and began["run"] in earlier:
                     yield f"{began['step']} began on a worker that was shutting down"
+
+
+def _replacements(node):
+    """Yield the nodes that continue a node, without those that they call."""
+    replacement = node.get("replacement")
+    for one in replacement.get("chain", [replacement]) if replacement else ():
+        yield one
+        yield from _replacements(one)
 
 
 def _operation_of(operations, step):

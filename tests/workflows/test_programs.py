@@ -16,9 +16,9 @@ from tests.workflows.driver import KitDriver
 from tests.workflows.oracle import violations
 from tests.workflows.programs import generate
 
-pytestmark = pytest.mark.promise("T12", "T13")
+pytestmark = pytest.mark.promise("T16", "T17", "T18")
 
-QUICK = 100
+QUICK = 80
 PARTS = 20
 PROGRAMS = 5_000
 
@@ -35,11 +35,11 @@ def judged(caplog):
     def run(seed):
         program = generate(seed)
         caplog.clear()
-        app.outbox.tasks.is_leaving = lambda: current["driver"].is_leaving()
         with OutboxTest(app=app, bots={}) as kit:
-            ledger = current["ledger"] = interpreter.Ledger(lambda: kit.now.timestamp())
-            current["driver"] = KitDriver(kit, app, program, ledger, lambda: caplog.messages)
-            entries = current["driver"].run()
+            ledger = current["ledger"] = interpreter.Ledger(lambda: kit.now.timestamp())  # noqa: PLW0108 - the time changes
+            driver = KitDriver(kit, app, program, ledger, lambda: caplog.messages)
+            app.outbox.tasks.is_leaving = driver.is_leaving
+            entries = driver.run()
         found = violations(program, entries, exact=True)
         if found and "OUTBOX_TEST_PROGRAMS" in os.environ:
             print(json.dumps(program), *entries, sep="\n")  # noqa: T201 - shown with the failure

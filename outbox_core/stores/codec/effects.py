@@ -63,6 +63,7 @@ class EffectDocument(StoredDocument):
     members: Any = None
     place: Any = None
     debounce_key: Text = ""
+    continues: list[str] | None = None
     runs_alone: Any = False
 
 
@@ -82,10 +83,8 @@ def decode_effect(document: dict[str, Any]) -> Effect:
     listed = fields.pop("members")
     members = stored_members(listed) if listed else ()
     place = fields.pop("place")
-    debounce_key = fields.pop("debounce_key")
-    fields["call"] = (
-        StoredCall(*call, members, decode_workflow(document), place, debounce_key) if kind == TASK else None
-    )
+    extra = (place, fields.pop("debounce_key"), tuple(fields.pop("continues") or ()))
+    fields["call"] = StoredCall(*call, members, decode_workflow(document), *extra) if kind == TASK else None
     fields["owner"] = owner
     fields["kind"] = kind
     fields["attributes"] = fields["attributes"].to_domain()
@@ -181,6 +180,8 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
             document["debounce_key"] = task.unique.key
     if task.place:
         document |= task.place.fields()
+    if task.continues:
+        document["continues"] = list(task.continues)
     if task.members:
         document["members"] = [list(member) for member in task.members]
     if task.is_revoked(revocations):

@@ -39,6 +39,8 @@ _CONTAINS = """SELECT OUTBOX.has_call(ARRAY(
 _SCAN = """SELECT id FROM OUTBOX.calls, unnest(%(texts)s::text[]) AS wanted
 WHERE strpos(payload, wanted) > 0 LIMIT 1"""
 
+_MISSING = (errors.UndefinedFunction, errors.UndefinedTable, errors.InvalidSchemaName)
+
 _COUNTED = 100_000
 
 # Beyond the counted rows, the range of ids stands for their number. Rollbacks make it too high.
@@ -83,7 +85,7 @@ class PostgresCalls:
         try:
             return bool(self._query(_CONTAINS, texts=list(texts))[0]["found"])
         except TransientError as error:
-            if not isinstance(error.__cause__, errors.UndefinedFunction | errors.InvalidSchemaName):
+            if not isinstance(error.__cause__, _MISSING):
                 raise
         table = table_access(self._query, "calls").get("calls")  # The index has not been created yet.
         return table is not None and table.used and bool(self._query(_SCAN, texts=list(texts)))

@@ -14,6 +14,7 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from jobs import broken, counting, echo, note, seen
 from orders.models import Order
 
+from outbox_core import InvalidInputError
 from outbox_core.testing import OutboxTest
 
 FRAMEWORK = jobs.task.__module__.removesuffix(".base")
@@ -42,6 +43,28 @@ class WithKit:
     def ran(self):
         self.kit.run_to_the_end()
         return seen
+
+    def test_a_call_outside_the_transaction_survives_its_rollback(self):
+        with rolled_back():
+            note.delay("lost")
+            with app.outbox.outside_transaction():
+                note.delay("kept")
+        assert self.ran() == ["kept"]
+
+    def test_waiting_for_an_uncommitted_call_raises(self):
+        with transaction.atomic():
+            result = echo.delay(1)
+            with pytest.raises(InvalidInputError, match="before the transaction that called it commits"):
+                result.get(5)
+        self.kit.run_to_the_end()
+        with transaction.atomic():
+            assert result.get(5) == 1
+
+    def test_a_step_may_open_a_block_but_not_be_inside_one(self):
+        for inside in (False, True):
+            jobs.booking.delay(inside)
+        assert self.ran() == [False]
+        self.kit.assert_dead(jobs.booking.name, says="inside a transaction")
 
     def test_only_committed_calls_run(self):
         note.delay("outside")

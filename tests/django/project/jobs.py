@@ -1,3 +1,5 @@
+from contextlib import nullcontext
+
 from celery import shared_task
 from django.db import transaction
 from orders.models import Order
@@ -85,3 +87,9 @@ async def counting(context):
 @task(backend="dummy")
 def elsewhere():
     return ["moved"]
+
+
+@shared_task(bind=True)
+def booking(self, inside):
+    with transaction.atomic() if inside else nullcontext():
+        self.step.run("record", transaction.atomic(lambda: seen.append(inside)))

@@ -21,6 +21,7 @@ from outbox_core.tasks.builtins import register_builtins
 from outbox_core.tasks.handler import AppTasks
 from outbox_core.tasks.sending import extend_sending
 from outbox_core.tasks.signalling import SignalMethods
+from outbox_core.tasks.waiting_rows import WaitingRows
 from tests.simulation.crash.plays import CLAIM, Play, shared_claims
 
 FLOW = "flow"
@@ -33,11 +34,13 @@ class _ActorOutbox(TaskMethods, SignalMethods):
     store = property(lambda _: _actor.get().faulty)
     runtime = property(lambda _: _actor.get().runtime)
     _has_store = True
-    _has_sql_calls = False
+    _waiting_rows = WaitingRows()
     _in_thread = _sql_calls = None
 
-    def _stored_in_sql(self, _within, _payloads):
+    def _stored_in_sql(self, *_):
         return False
+
+    _rows_wait = _stored_behind_rows = _stored_in_sql
 
 
 app = Celery("crash-steps", broker="memory://", task_cls=DurableTask, set_as_current=False)

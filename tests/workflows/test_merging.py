@@ -1,0 +1,68 @@
+"""Merging never delays or loses a call, and its cost does not grow."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from outbox_core.events.transaction import OutboxTransaction
+from tests.stores.mongo.test_query_plans import profiled
+from tests.tasks.flows import Flows
+
+pytestmark = pytest.mark.promise("T14")
+
+
+@pytest.mark.parametrize("batched", [False, True])
+def test_a_call_for_now_does_not_wait_for_a_scheduled_one(flows, batched):
+    sync = flows._task("sync", flows._value, unique_key="k")
+    sync.apply_async((1,), countdown=86_400)
+    with flows.app.outbox.batch():
+        for _ in range(1 + batched):
+            sync.delay(2)
+    flows.work()
+    assert (flows.ran("value"), flows.unfinished()) == ([1], {})
+
+
+def test_a_tasks_call_to_itself_is_a_new_task(flows):
+    def crawl(self, page):
+        flows.do(page)
+        if page < 2:
+            self.delay(page + 1)
+
+    flows.flow(crawl, unique_key="site", unique_until="finished").delay(0)
+    flows.work()
+    assert flows.ran("value") == [0, 1, 2]
+
+
+def test_the_retry_of_a_debounced_task_has_the_newest_arguments(timed, kit):
+    reindex = timed._task("reindex", timed._value, debounce=1, autoretry_for=(OSError,), default_retry_delay=60)
+    timed.broken.add("old")
+    reindex.delay("old")
+    kit.run_for(2)
+    timed.broken.clear()
+    reindex.delay("new")
+    kit.run_to_the_end()
+    assert timed.ran("value") == ["new", "new"]
+
+
+def test_senders_on_one_debounced_key_need_no_transaction(app, monkeypatch):
+    flows = Flows(app)
+    reindex = flows._task("reindex", flows._value, debounce=60)
+    first = reindex.delay(0)
+    monkeypatch.delattr(OutboxTransaction, "commit")
+    with ThreadPoolExecutor(8) as pool:
+        assert {result.id for result in pool.map(reindex.delay, range(80))} == {first.id}
+    assert flows.row(first)["merged_calls"] == 80
+
+
+@pytest.mark.parametrize("until", ["started", "finished"])
+def test_a_call_does_not_read_its_keys_other_tasks(app, mongo_harness, until):
+    flows = Flows(app)
+    sync = flows._task("sync", flows._value, unique_key="k", autoretry_for=(OSError,), default_retry_delay=3_600)
+    flows.broken.add("down")
+    for _ in range(12):
+        sync.delay("down")
+        flows.work()
+    found = []
+    with profiled(mongo_harness.database, found):
+        sync.apply_async(("down",), unique_until=until)
+    assert max(operation.get("docsExamined", 0) for operation in found) == 1
