@@ -85,23 +85,28 @@ def restart_call(run: ClaimedTask, step: Step, transaction: OutboxTransaction, r
 
 def _without_chunks(signature: Any) -> Any:
     """Return a copy in which `chunks` is the group that it stands for. Celery cannot make it a member of a chord."""
-    if isinstance(signature, chunks):
-        return signature.group().set(**signature.options)
+    if _is_chunks(signature):
+        return chunks.from_dict(signature, app=signature.app).group().set(**signature.options)
     copy = signature.clone()
     if copy.subtask_type not in {"chain", "group"}:
         return copy
     parts = [maybe_signature(one, app=copy.app) for one in copy.tasks]
     if copy.subtask_type == "group":
         copy.tasks = [member for one in parts for member in _members(one)]
-    elif any(isinstance(one, chunks) for one in parts):
+    elif any(map(_is_chunks, parts)):
         return reduce(or_, map(_without_chunks, parts)).set(**copy.options)
     return copy
+
+
+def _is_chunks(signature: Any) -> bool:
+    """A copy of one is a plain signature."""
+    return bool(signature["task"] == "celery.chunks")
 
 
 def _members(signature: Any) -> list[Any]:
     """Celery would reverse the members of a group inside a group."""
     expanded = _without_chunks(signature)
-    return list(expanded.tasks) if isinstance(signature, chunks) else [expanded]
+    return list(expanded.tasks) if _is_chunks(signature) else [expanded]
 
 
 def _task_ids(result: Any) -> Iterator[str]:

@@ -260,7 +260,7 @@ def test_a_call_returns_the_result_of_any_signature_and_starts_it_once_each_time
     assert all(flows.runs.count(run) == 2 for run in flows.runs)
 
 
-def test_a_childs_failure_is_raised_in_the_parent_and_a_replay_starts_a_new_child(flows):
+def test_a_childs_failure_is_raised_in_the_parent_and_a_replay_runs_the_child_again(flows):
     def parent(self):
         with suppress(OSError):
             self.step.call("optional", flows.value.s("gift"))

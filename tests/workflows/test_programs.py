@@ -16,7 +16,7 @@ from tests.workflows.driver import KitDriver
 from tests.workflows.oracle import violations
 from tests.workflows.programs import generate
 
-pytestmark = pytest.mark.promise("T16", "T17", "T18")
+pytestmark = pytest.mark.promise("T14", "T16", "T17", "T18")
 
 QUICK = 80
 PARTS = 20

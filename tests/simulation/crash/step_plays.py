@@ -13,9 +13,11 @@ from celery import Celery, group
 
 from outbox_core import DurableTask, StepTimeoutError
 from outbox_core.boards.model import Card
+from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.flow import NO_FLOW
 from outbox_core.effects.running import assigned
 from outbox_core.events.transaction import run_in_transaction
+from outbox_core.operations.tasks.changes import TaskAction, TaskChanger
 from outbox_core.tasks.api import TaskMethods
 from outbox_core.tasks.builtins import register_builtins
 from outbox_core.tasks.handler import AppTasks
@@ -47,7 +49,7 @@ app = Celery("crash-steps", broker="memory://", task_cls=DurableTask, set_as_cur
 app.outbox = _ActorOutbox()
 extend_sending(app)
 register_builtins(app)
-_TASKS = AppTasks(app)
+_TASKS = app.outbox.tasks = AppTasks(app)
 
 
 def _tasks(actor):
@@ -170,6 +172,32 @@ def sleeper(self):
     self.step.wait_for("never")
 
 
+@app.task(bind=True, shared=False, autoretry_for=(OSError,), default_retry_delay=0)
+def retries_its_call(self):
+    results = self.step.call("children", group(child.s("x"), mends.s()))
+    _note("saw", ("results", tuple(results)))
+
+
+@_task
+def mends(_self):
+    if not _row(_actor.get().scene)["retries"]:
+        raise OSError("down")
+    _work("y")
+    return "y"
+
+
+@_task
+def becomes_a_chain(self):
+    self.replace(sleeper.si().set(task_id="head") | child.si("never"))
+
+
+@app.task(bind=True, shared=False, debounce=0, autoretry_for=(OSError,), default_retry_delay=0)
+def reindex(self, text):
+    if text == "old" and not self.request.retries:
+        raise OSError("down")
+    _note("indexed", text)
+
+
 def _require_over(name):
     scene = _actor.get().scene
     if _steps(scene)[name]["until"] > scene.harness.now():
@@ -251,6 +279,33 @@ def _revoke(scene, actor):
         app.outbox.revoke(FLOW, tenant=scene.tenant)
 
 
+def _revoke_head(scene, actor):
+    with assigned(_actor, actor):
+        app.outbox.revoke("head", tenant=scene.tenant)
+
+
+def _cancel(scene, actor):
+    request = OperatorRequest(by="operator", why="a test", operation="cancel")
+    store = SimpleNamespace(
+        **{name: getattr(actor.faulty, name) for name in ("tenant", "group", "maintenance", "results")}
+    )
+    store.workers = SimpleNamespace(all=list)
+    TaskChanger(store, actor.runtime, TaskAction.CANCEL, request).change_unfinished(actor.store, [_row(scene)])
+
+
+def _reindex(*texts):
+    def act(scene, actor):
+        with assigned(_actor, actor):
+            for text in texts:
+                reindex.apply_async((text,), tenant=scene.tenant)
+
+    return act
+
+
+def _retrying_and_newer(scene):
+    _then(_reindex("old"), _run, _reindex("newer"))(scene, scene.actor("earlier"))
+
+
 def _then(*acts):
     def act(scene, actor):
         for one in acts:
@@ -301,6 +356,17 @@ def _both_revoked(scene):
         yield f"the parent and its child ended as {ended}"
 
 
+def _both_stopped(scene):
+    ended = [row.get("outcome") for row in scene.raw("trigger_effects") if not row["bot_id"].startswith("outbox.")]
+    if len(ended) != 2 or not set(ended) <= {"revoked", "cancelled"}:
+        yield f"the replaced task and its replacement ended as {ended}"
+
+
+def _newest_is_last(scene):
+    if _noted(scene, "indexed")[-1:] != ["newest"] or "old" in _noted(scene, "indexed"):
+        yield f"the texts were indexed as {_noted(scene, 'indexed')}"
+
+
 def _play(name, prepare, check, act=_run, promise="T12", **more):
     claims = CLAIM if act is _run else ""
     fixed = {"rules": lambda _: (), "tasks": _tasks, "promises": (promise,), "claims": claims}
@@ -314,6 +380,7 @@ def _unblock(_scene, actor):
 _SIGNALS = {"signals": ("one", "two")}
 _CHILDREN = _finishes("x", "y", claim=2, children=2, results=("x", "y"))
 _SENT = {"promise": "T13", "sent_again": True, "must_be_sent": True}
+_STOPPED = {**_SENT, "promise": "T18"}
 _TIMED = {"promise": "T13", "recover": _pass_time}
 OF_STEPS = (
     _play("steps", _stored(three_steps), _finishes("a", "b", "c")),
@@ -349,5 +416,27 @@ OF_STEPS = (
         _both_revoked,
         _then(_revoke, _rounds(3)),
         **_SENT,
+    ),
+    _play(
+        "retry of a failed call",
+        _stored(retries_its_call, _rounds(5)),
+        _finishes("y", children=1, results=("x", "y")),
+        _rounds(5),
+        "T16",
+    ),
+    _play("cancelling a replaced task", _stored(becomes_a_chain, _rounds(2)), _both_stopped, _cancel, **_STOPPED),
+    _play(
+        "revocation of a replacement",
+        _stored(becomes_a_chain, _rounds(2)),
+        _both_stopped,
+        _then(_revoke_head, _rounds(3)),
+        **_STOPPED,
+    ),
+    _play(
+        "debounced call during a retry",
+        _retrying_and_newer,
+        _newest_is_last,
+        _then(_reindex("newest"), _run),
+        **{**_SENT, "promise": "T14"},
     ),
 )
