@@ -60,16 +60,16 @@ class Django(Framework):
     def has_open_block(self) -> bool:  # noqa: D102 - see Framework
         return any(map(self._in_own_block, connections.all(initialized_only=True)))
 
-    def transaction_check(self, session: object) -> Callable[[], bool] | None:  # noqa: D102 - see Framework
+    def transaction_check(self, session: object, is_missing: Callable[[], bool]) -> Callable[[], bool]:  # noqa: D102 - see Framework
         connection = connections[self.alias]
         if not connection.in_atomic_block or id(session) != id(connection):
-            return None
-        return partial(self._is_open, connection.run_on_commit)
+            return is_missing
+        return partial(self._is_open, connection.run_on_commit, is_missing)
 
-    def _is_open(self, hooks: object) -> bool:
-        """Each transaction has a new list of hooks."""
+    def _is_open(self, hooks: object, is_missing: Callable[[], bool]) -> bool:
+        """Each transaction has a new list of hooks. The rollback of a savepoint makes one too."""
         connection = connections[self.alias]
-        return connection.run_on_commit is hooks and self._in_own_block(connection)
+        return self._in_own_block(connection) and (connection.run_on_commit is hooks or is_missing())
 
     def _in_own_block(self, connection: Any) -> bool:
         """The blocks that enclose a test never commit, so they do not count."""

@@ -10,7 +10,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import ChordStarted, Member, MemberAdded, Part, failed_parts, stored_members
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import NewTask
-from outbox_core.effects.outcomes import DropReason
+from outbox_core.effects.outcomes import CANCELLED, DISCARDED, DropReason
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import plain_message
 
@@ -114,6 +114,11 @@ def is_continued(effect: Mapping[str, Any]) -> bool:
     """Return whether a stored task was replaced by a canvas that has not reached its last task."""
     is_replaced = effect.get("state") == State.DONE and effect.get("outcome") == DropReason.REPLACED
     return is_replaced and effect.get("done_at") is None
+
+
+def was_stopped(effect: Mapping[str, Any]) -> bool:
+    """Return whether a stored task was revoked, cancelled or discarded."""
+    return bool(effect.get("revoked")) or effect.get("outcome") in (DropReason.REVOKED, CANCELLED, DISCARDED)
 
 
 def dependent_tasks(effect: Mapping[str, Any]) -> list[str]:

@@ -332,7 +332,7 @@ class NewTask:
     delay. `may_exist` is false if the id was generated for this call. A task that `follows` another may have been
     revoked before it is stored. It takes over the id of a task that called `replace`, as does one that `replaces`.
     One that was `relayed` from a SQL transaction may have been revoked since `called_at`. One that is `revoked` follows
-    a task that was.
+    a task that was. A retry has `new_arguments` if the task has chosen others than those of its run.
 
     `members` are the chords' members that cannot succeed unless this call does. See `chords` for `chord_write`.
     `launch_id` is the effect of the subscription that made the call. `continues` are the replaced tasks whose ids a
@@ -353,6 +353,7 @@ class NewTask:
     relayed: bool = False
     called_at: datetime | None = None
     revoked: bool = False
+    new_arguments: bool = False
     continues: tuple[str, ...] = ()
     members: tuple[Member, ...] = ()
     chord_write: ChordWrite | None = None

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import ChordReopened, check_call, stored_members
-from outbox_core.effects.ending import replacing_tasks, waiting_calls
+from outbox_core.effects.ending import replacing_tasks, waiting_calls, was_stopped
 from outbox_core.effects.outcomes import UNSUCCESSFUL_OUTCOMES
 from outbox_core.effects.states import State
 
@@ -38,6 +38,8 @@ class Rerun:
         self._seen: set[str] = set()
         self.queues: set[str] = set()
         """The stored queues of the tasks that were made due."""
+        self.found_remaining = False
+        """Whether `restart` has found a task that has not succeeded."""
 
     def reopen(self, members: Iterable[Member], queue: str) -> None:
         """Make chords wait for these members, and the chords around them for their bodies."""
@@ -50,14 +52,19 @@ class Rerun:
             self.reopen(head.outer, queue)
 
     def restart(self, chord_id: str, task_ids: Iterable[str], queue: str, cause: TransitionValues) -> None:
-        """Make a call's chord end once more, after those of its tasks that did not succeed have run again."""
+        """Make a call's chord end once more, after those of its tasks that did not succeed have run again.
+
+        Only an operator's retry includes the tasks that were revoked or cancelled.
+        """
         self._queues.setdefault(chord_id, queue)
         wanted = set(task_ids) - self._seen
         self._seen |= wanted
         rows = self._store.effects.relatives(sorted(wanted), self._transaction) if wanted else []
         rows = [row for row in rows if self._reports_to(stored_members(row.get("members")), chord_id)]
+        self.found_remaining |= any(row["state"] != State.DONE or has_failed(row) for row in rows)
+        rows = [row for row in rows if cause.operation or not was_stopped(row)]
         replaced = [row for row in rows if replacing_tasks(row)]
-        failed = [row for row in rows if _has_failed(row) and not replacing_tasks(row)]
+        failed = [row for row in rows if has_failed(row) and not replacing_tasks(row)]
         self._store.effects.rerun(self._transaction, _ids(failed), _ids(replaced), cause)
         for row in failed:
             self.queues.add(stored_text(row, "queue"))
@@ -88,7 +95,8 @@ class Rerun:
         return calls
 
 
-def _has_failed(row: Row) -> bool:
+def has_failed(row: Row) -> bool:
+    """Return whether a stored task has ended without succeeding."""
     return row["state"] == State.FAILED or (row["state"] == State.DONE and row.get("outcome") in UNSUCCESSFUL_OUTCOMES)
 
 

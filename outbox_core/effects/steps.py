@@ -41,9 +41,9 @@ class Step:
 
     It ends with an encoded `value`, the position of the `signal` that it took, or an encoded `error`. An error is kept
     for later runs once the task has `caught` it, or if the function `succeeded` and only its result was refused.
-    `until` ends a sleep or a wait. A call without a value has a `call_id`, its chord and the ids of its `children`.
-    `ended_claim` is the run that the call's failure ended, if no step followed it. A step that is set
-    aside has the task's `replay` of that time.
+    `until` ends a sleep or a wait. A call without a value has a `call_id`, its chord, the ids of its `children` and the
+    `digests` of their arguments. `ended_claim` is the run that the call's failure ended, if no step followed it. A step
+    that is set aside has the task's `replay` of that time.
     """
 
     name: str
@@ -61,6 +61,7 @@ class Step:
     ended_claim: str = ""
     replay: str = ""
     children: tuple[str, ...] = ()
+    digests: tuple[str, ...] = ()
 
     @property
     def label(self) -> str:
@@ -147,6 +148,7 @@ class Caller:
     queue: str
     claim_id: str | None
     members: object
+    revoked: bool
     workflow: Workflow
 
 

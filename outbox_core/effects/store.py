@@ -201,7 +201,7 @@ class EffectStore(EffectWriter, Protocol):
         """Merge a unique call without a transaction, or return None if its key has no task that was never claimed."""
 
     def newer_call(self, task_id: str, key: str) -> str | None:
-        """Return the message of a debounced key's newest task, unless that is this task or was stopped."""
+        """Return the message of a debounced key's newest later task that has run or soon will, and is not stopped."""
 
     def count_in_key(self, key: str) -> int:
         """Count the effects that hold an ordering key or wait for it, up to about MAX_SIGNALS."""

@@ -33,7 +33,10 @@ _FIELDS = [
     "queue",
     "revoked",
     "members",
+    "place",
     "steps",
+    "set_aside",
+    "replacement",
     "replaced_by",
     "continues",
 ]
@@ -67,7 +70,8 @@ class RelativeWrites(StepWrites):
             self._mark_revoked(remaining, terminate=terminate)
             written.update(row["_id"] for row in remaining)
             rows = self.relatives(task_ids)  # A revoked task starts no others, so this shows all of them.
-        return [_revoked(row) for row in rows if row["_id"] in written and row.get("revoked")]
+        # An earlier call may have been interrupted before it reached a replaced task's canvas.
+        return [_revoked(row) for row in rows if row.get("revoked") and (row["_id"] in written or "replaced_by" in row)]
 
     def _mark_revoked(self, rows: Sequence[Row], *, terminate: bool) -> None:
         by_queue: dict[str, list[str]] = defaultdict(list)
@@ -91,7 +95,7 @@ class RelativeWrites(StepWrites):
         """Return whether a task is unfinished, or one of those that have replaced it."""
         level: Sequence[Row] = [task]
         seen: set[str] = set()
-        while level and not any(one["state"] in UNFINISHED for one in level):
+        while level and not any(one.get("state") in UNFINISHED for one in level):
             ids = {task_id for one in level if is_continued(one) for task_id in replacing_tasks(one)} - seen
             seen |= ids
             level = self.relatives(sorted(ids), transaction) if ids else ()

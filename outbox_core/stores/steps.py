@@ -142,7 +142,7 @@ class StepWrites(ABC):
         return self._update(query, delivery_update(recipient.queue, recipient.received, recipient.signals, signal))
 
     def caller(self, task_id: str) -> Caller | None:
-        found = self._read(self._task(task_id), ["state", "queue", "claim_id", "members", *WORKFLOW_FIELDS])
+        found = self._read(self._task(task_id), ["state", "queue", "claim_id", "members", "revoked", *WORKFLOW_FIELDS])
         if not found:
             return None
         task = found[0]
@@ -150,8 +150,15 @@ class StepWrites(ABC):
             workflow = decode_workflow(task) or Workflow()
         except ValueError as error:
             raise InvalidInputError(f"the stored task {task_id} is malformed: {why_invalid(error)}") from None
-        state = stored_text(task, "state")
-        return Caller(task_id, state, stored_text(task, "queue"), task.get("claim_id"), task.get("members"), workflow)
+        return Caller(
+            task_id=task_id,
+            state=stored_text(task, "state"),
+            queue=stored_text(task, "queue"),
+            claim_id=task.get("claim_id"),
+            members=task.get("members"),
+            revoked=bool(task.get("revoked")),
+            workflow=workflow,
+        )
 
     def end_call(
         self, caller: Caller, position: int, step: Step, transaction: Transaction | None = None, *, idle: bool = False

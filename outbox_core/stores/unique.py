@@ -14,6 +14,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from hashlib import sha256
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.common.ids import join_key, task_key
@@ -55,6 +56,8 @@ _FIELDS = [
 ]  # fmt: skip
 _BY_ID = [("_id", 1)]
 _AT_ONCE_TRIES = 3
+_STARTS_SOON = timedelta(minutes=1)
+"""A newer task that is due within this time could finish before an older one's retry does."""
 
 
 class UniqueWrites(RelativeWrites):
@@ -208,18 +211,25 @@ class UniqueWrites(RelativeWrites):
             return any(call_id in task.get("merged_ids", ()) for task in tasks)
 
     def newer_call(self, task_id: str, key: str) -> str | None:
-        task = self._newest(key, ["event_id", "debounce_key", "message", "revoked", "outcome"])
-        if task is None or task["event_id"] == task_id or task.get("debounce_key") != key:
-            return None
-        return (
-            None if task.get("revoked") or task.get("outcome") in CANCELLED_OUTCOMES else stored_text(task, "message")
-        )
+        newest_first = dict.fromkeys(pair[1] for pair in reversed(self._receipts_of(key)))
+        ids = [task_key(self._tenant, one) for one in takewhile(lambda one: one != task_id, newest_first)]
+        fields = ["debounce_key", "message", "revoked", "outcome", "claims", "not_before"]
+        tasks = {task["_id"]: task for task in self._read(self._with_ids(ids), fields)} if ids else {}
+        soon = self._now() + _STARTS_SOON
+        for task in filter(None, map(tasks.get, ids)):
+            is_stopped = task.get("revoked") or task.get("outcome") in CANCELLED_OUTCOMES
+            if task.get("debounce_key") == key and not is_stopped and (task.get("claims") or task["not_before"] < soon):
+                return stored_text(task, "message")
+        return None
 
     def _newest(self, key: str, fields: Sequence[str]) -> Document | None:
+        receipts = self._receipts_of(key)
+        return next(iter(self._read(self._task(receipts[-1][1]), fields)), None) if receipts else None
+
+    def _receipts_of(self, key: str) -> list[list[str]]:
         query = {"_id": {"$in": [join_key(self._tenant, key)]}, "tenant_id": self._tenant}
         keys = self._find(UNIQUE_KEYS, query, ["receipts"], hint=_BY_ID)
-        task_id = _newest_task(keys[0]) if keys else ""
-        return next(iter(self._read(self._task(task_id), fields)), None) if task_id else None
+        return _stored_receipts(keys[0]) if keys else []
 
 
 def _newest_task(key: Document) -> str:

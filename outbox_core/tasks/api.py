@@ -101,7 +101,7 @@ class TaskMethods(OutboxBase):
         task = next((task for task in tasks if task.chord_write is None), None)
         if task is None:
             return lambda: False
-        return framework.current().transaction_check(session) or partial(self._is_missing, task.tenant_id, task.task_id)
+        return framework.current().transaction_check(session, partial(self._is_missing, task.tenant_id, task.task_id))
 
     def _is_missing(self, tenant_id: str, task_id: str) -> bool:
         if not self._has_store or self._rows_wait(texts_about(task_id, tenant_id)) is not False:

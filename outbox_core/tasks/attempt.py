@@ -71,6 +71,8 @@ class Attempt:
         self.run = run
         self._worker = worker
         self._earlier_retries = 0
+        self._arguments = ""
+        self._new_arguments = False
         self._retry: NewTask | None = None
         self._result: object = None
         self._outcome: Outcome | None = None
@@ -125,7 +127,7 @@ class Attempt:
         self._chord_results = (ChordResults(chord_id), results)
         return results
 
-    def prepare_retry(self, task: DurableTask, args: Any, options: dict[str, Any]) -> Any:
+    def prepare_retry(self, task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
         """If a call is this task's retry, give it the effect's tenant, and count its expiry from its creation.
 
         Returns its arguments, with a chord's results as the reference that they came from.
@@ -135,6 +137,8 @@ class Attempt:
             return args
         options["tenant"] = effect.tenant_id
         options["retries"] = (options.get("retries") or 0) + self._earlier_retries
+        if self.run.call.debounce_key:
+            self._new_arguments = repr((list(args or ()), kwargs or {})) != self._arguments
         stored = read_message(self.run.call.message)
         for name in stored.keys() & {"argsrepr", "kwargsrepr"}:  # Celery drops them, which would reveal what they hide.
             options.setdefault(name, stored[name])
@@ -173,7 +177,8 @@ class Attempt:
         if self._settled or call.tenant_id != effect.tenant_id:
             return False
         if (call.task_id, call.bot_id) == (effect.event_id, effect.bot_id) and not self._replacing:
-            self._retry = replace(call, key=None)  # The effect keeps its key and position.
+            # The effect keeps its key and position.
+            self._retry = replace(call, key=None, new_arguments=self._new_arguments)
         elif self.is_ending and not self._in_other_transaction():
             self.run.follow_ons.append(replace(call, follows=True))
         else:
@@ -195,6 +200,8 @@ class Attempt:
 
     def trace(self, tracer: Callable[..., Any], request: dict[str, Any]) -> Outcome:
         """Run the task. Raises if its transaction was fenced out or its commit is unclear."""
+        if self.run.call.debounce_key:
+            self._arguments = repr((request["args"], request["kwargs"]))
         try:
             extend_backend(self.task.backend)
             with assigned(current_attempt, self), assigned(around_body, (self.task, self._around_body)):
@@ -373,7 +380,7 @@ class Attempt:
             reraise_shutdown(error)
             if self._steps is None:
                 raise
-            self._steps.close()
+            self._steps.close(cancel=isinstance(error, BotOverstayedError | SoftTimeLimitExceeded))
             if isinstance(error, OverlapError):
                 raise
             if self._steps.stopped is None:

@@ -32,7 +32,15 @@ from kombu.exceptions import OperationalError
 
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
 from outbox_core.effects.chords import CHECK, END, ChordEnded, ChordState, check_call, end_task_id, task_ids
-from outbox_core.effects.ending import END_REPLACED, REVOKE_CHILDREN, STORE_RESULT, STORE_REVOKED, storing_revoked
+from outbox_core.effects.ending import (
+    END_REPLACED,
+    REVOKE_CHILDREN,
+    STORE_RESULT,
+    STORE_REVOKED,
+    replacing_tasks,
+    storing_revoked,
+    was_stopped,
+)
 from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import FAIL_CANVAS, id_taken
@@ -50,7 +58,7 @@ from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running import UNKNOWN
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.signalling import deliver_signal
-from outbox_core.tasks.signatures import chord_mark
+from outbox_core.tasks.signatures import chord_mark, walk
 from outbox_core.tasks.step_calls import RESUME, end_call
 from outbox_core.tasks.step_errors import decode_error
 from outbox_core.tasks.step_values import decode_value
@@ -145,7 +153,7 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
     if body.task == RESUME:
         outcome = _results(self.app, chord, chord.shape) if failed is None else _cause(self.app, failed)
         keep = DONE_TTL if end_call(self.app, run, body, chord_id, outcome) else RUN_TTL
-    elif failed is not None and head.failed:  # Its error links have been called.
+    elif failed is not None and (head.failed or _replaces_stopped_task(run.store, body)):  # No error links are due.
         with self.attempt.following():
             self.app.backend.fail_members(body, _dependency_error(self.app, failed))
     elif failed is not None:
@@ -157,6 +165,12 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
         _call_body(self, body, results, parts[-1] if parts else None)
     ended = ChordEnded(chord_id, succeeded, keep, head.round)
     run.follow_ons.append(check_call(run.entropy, run.effect.tenant_id, run.effect.queue, ended))
+
+
+def _replaces_stopped_task(store: TenantStore, body: Any) -> bool:
+    """Return whether a chord's body leads to the id of a replaced task that was revoked or cancelled."""
+    ids = [task_id for one in walk(body) if (task_id := one["options"].get("task_id"))]
+    return any(replacing_tasks(row) and was_stopped(row) for row in store.effects.relatives(ids))
 
 
 def _call_body(task: _OwnTask, body: Any, results: object, last: Part | None) -> None:

@@ -40,9 +40,9 @@ class Framework:
         """Return whether this thread is in a transaction on any of the framework's databases."""
         return False
 
-    def transaction_check(self, session: object) -> Callable[[], bool] | None:  # noqa: ARG002 - for subclasses
-        """If the session is this thread's connection, return a check that its present transaction is still open."""
-        return None
+    def transaction_check(self, session: object, is_missing: Callable[[], bool]) -> Callable[[], bool]:  # noqa: ARG002 - for subclasses
+        """Return a check that a call in the session's present transaction is uncommitted. `is_missing` looks for it."""
+        return is_missing
 
     def joined(self, session: object) -> AbstractContextManager[object]:
         """Yield `session` or, if that is None, the framework's connection in a new transaction, if it can be used."""

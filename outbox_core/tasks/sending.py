@@ -124,7 +124,7 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
     _inherit(app, options)
     attempt = current_attempt.get()
     if attempt:
-        args = attempt.prepare_retry(task, args, options)
+        args = attempt.prepare_retry(task, args, kwargs, options)
     tenant = options.get("tenant")
     if tenant is None:
         tenant = current_tenant.get()

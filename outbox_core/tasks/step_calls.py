@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial, reduce
+from hashlib import sha256
 from operator import or_
 from typing import TYPE_CHECKING, Any
 
 from celery.canvas import Signature, chord, chunks, group, maybe_signature
 
 from outbox_core.common.ids import task_key
-from outbox_core.effects.chords import stored_members, task_ids
+from outbox_core.effects.chords import stored_members
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.reruns import Rerun
@@ -35,6 +37,8 @@ if TYPE_CHECKING:
 RESUME = "outbox.resume"
 """The name of the chord's body. No task has it: the chord's end calls `end_call` instead."""
 
+_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
+
 
 def require_durable(app: Any, signature: object) -> None:
     """Raise InvalidInputError unless this is a signature with a durable task, or an empty group."""
@@ -54,6 +58,7 @@ def start_call(task: Any, run: ClaimedTask, step: Step, signature: Any) -> Step:
     effect = run.effect
     call_id = run.entropy.token()
     signature = _without_chunks(signature)
+    digests = tuple(_digests(signature))
     is_group = isinstance(signature, group)
     header = signature if is_group else [signature]
     request = (calling_task(task.app) or task).request
@@ -63,24 +68,23 @@ def start_call(task: Any, run: ClaimedTask, step: Step, signature: Any) -> Step:
     with collected(task.app, broker_queue(effect.queue), follows=True):
         result = chord(header, body, app=task.app).apply_async()
     children = tuple(dict.fromkeys(_task_ids(result.parent)))
-    return replace(step, call_id=call_id, chord_id=result.parent.id, children=children)
+    return replace(step, call_id=call_id, chord_id=result.parent.id, children=children, digests=digests)
 
 
-def restart_call(run: ClaimedTask, step: Step, transaction: OutboxTransaction, replay: str) -> Step:
-    """Run those tasks of a failed call again that did not succeed, and return the step that waits for them.
+def digests_of(signature: Any) -> tuple[str, ...]:
+    """Return a hash of the name and arguments of each task in a signature, in order."""
+    return tuple(_digests(_without_chunks(signature)))
 
-    `replay` is the operation with which an operator has retried the caller, if any.
-    """
-    stored = run.store.effects.chord(step.chord_id)
-    if stored is None:
-        raise InvalidInputError(f"step {step.label!r}: the results of its tasks have expired; retry with --from-start")
-    rerun = Rerun(run.store, run.entropy, transaction.transaction)
-    cause = TransitionValues(why=f"its caller {run.effect.event_id} was retried", operation=replay)
-    rerun.restart(step.chord_id, [*step.children, *task_ids(stored.shape)], run.effect.queue, cause)
-    rerun.finish()
-    for queue in rerun.queues:
-        transaction.on_commit(partial(run.announce, queue))
-    return replace(step, ended_claim="", at=run.now())
+
+def _digests(signature: Any) -> Iterator[str]:
+    if signature.get("subtask_type") not in {"chain", "group", "chord"}:
+        text = repr((signature["task"], list(signature["args"]), sorted(signature["kwargs"].items())))
+        yield sha256(_ADDRESS.sub("", text).encode(errors="replace")).hexdigest()[:12]
+        return
+    for name in ("tasks", "header", "body"):
+        parts = signature["kwargs"].get(name) or ()
+        for part in [parts] if isinstance(parts, dict) else parts:
+            yield from _digests(part)
 
 
 def _without_chunks(signature: Any) -> Any:
@@ -140,7 +144,8 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
     value = outcome if is_group or isinstance(outcome, BaseException) else outcome[0]
     waiting = replace(step, chord_id=chord_id, error="", ended_claim="", at=run.now())
     ended = _ended(app, body.options["serializer"], waiting, value, used)
-    if caller.state == State.FAILED and step.ended_claim == caller.claim_id and ended.value:
+    ended_the_caller = caller.state == State.FAILED and step.ended_claim == caller.claim_id
+    if ended_the_caller and ended.value and not caller.revoked:
         run_in_transaction(run.store, run.runtime, partial(_continue_caller, run, caller, position, ended))
     elif not run.store.effects.end_call(caller, position, ended, idle=has_failed):
         raise _changed(task_id)
@@ -153,7 +158,7 @@ def _ended(app: Any, serializer: str, step: Step, outcome: object, used: int) ->
         return replace(step, error=encode_error(app, serializer, outcome))
     try:
         value = encode_value(app, serializer, step, outcome)
-        ended = replace(step, value=value, call_id="", chord_id="", children=())
+        ended = replace(step, value=value, call_id="", chord_id="", children=(), digests=())
         require_room(ended, used)
     except InvalidInputError as error:
         return replace(step, error=encode_error(app, serializer, error))

@@ -20,6 +20,7 @@ from outbox_core.tasks.step_values import decode_value, encode_value
 from outbox_core.tasks.task import outbox_of
 
 if TYPE_CHECKING:
+    from asyncio import Task
     from collections.abc import Callable, Iterable, Iterator
     from weakref import ref
 
@@ -45,6 +46,7 @@ class StepLog:
         self.task = task
         self.identity = identity
         self.in_progress: list[StepKind | None] = []
+        self.awaiting: dict[object, Task[Any] | None] = {}
         self.unawaited: dict[object, tuple[str, ref[Any]]] = {}
         self._steps = {(step.name, step.number): step for step in stored}
         self._known = set(self._steps)
@@ -97,10 +99,16 @@ class StepLog:
             self.in_progress.remove(kind)
             self._lock.notify_all()
 
-    def close(self) -> None:
-        """Let no further step begin, and wait for those in progress. Their results could not be stored later."""
+    def close(self, *, cancel: bool = False) -> None:
+        """Let no further step begin, and wait for those in progress. Their results could not be stored later.
+
+        With `cancel`, the asyncio tasks that are `awaiting` a step are cancelled first.
+        """
         with self._lock:
             self._closed = True
+            for task in list(self.awaiting.values()):
+                if cancel and task is not None:
+                    task.get_loop().call_soon_threadsafe(task.cancel)
             self._lock.wait_for(lambda: not self.in_progress)
 
     def _begin(self, name: str, number: int, kind: StepKind) -> Step:

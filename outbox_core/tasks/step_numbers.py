@@ -41,8 +41,8 @@ class StepNumbers:
         last = self._uses.get(name)
         if last is not None and not self._follows(branch, last):
             raise OverlapError(
-                f"step {name!r} is used by branches that run at the same time, so their results could be swapped; "
-                "put the item's id in the name"
+                f"step {name!r} is used in other threads, or by branches that run at the same time, so their results "
+                "could be swapped; put the item's id in the name"
             )
         beside = asyncio.all_tasks() if task and task is not self._body else ()
         self._uses[name] = _Use(1 if last is None else last.number + 1, branch, beside)

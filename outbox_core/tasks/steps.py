@@ -159,6 +159,7 @@ class AsyncSteps(_Steps):
 
         async def step() -> Any:
             del log.unawaited[token]
+            log.awaiting[token] = asyncio.current_task()
             try:
                 with log.entered(name, number, kind) as entered:
                     return await work(entered)
@@ -166,6 +167,8 @@ class AsyncSteps(_Steps):
                 while log.in_progress:  # noqa: ASYNC110 - a task group would cancel the overlapping steps
                     await asyncio.sleep(0.01)
                 raise
+            finally:
+                del log.awaiting[token]
 
         coroutine = step()
         log.unawaited[token] = (name, ref(coroutine))

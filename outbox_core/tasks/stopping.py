@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import task_key
+from outbox_core.effects.ending import storing_revoked
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.settling import report_unread_signals
@@ -53,7 +54,10 @@ def _revoke(
     for merged in set(merged_into(store.results, others, tenant_id).values()):
         revoked += store.tenant(merged.tenant_id).effects.revoke([merged.task_id], terminate=terminate)
     for task in revoked:
-        hint_queue(runtime, task.tenant_id, task.queue)
         if task.replaced:  # No worker drops it.
-            report_unread_signals(store.tenant(task.tenant_id), [task.task_id])
+            tenant = store.tenant(task.tenant_id)
+            result = storing_revoked(runtime.entropy, task.tenant_id, task.queue, [[task.task_id, "", ""]])
+            tenant.effects.enqueue([result])
+            report_unread_signals(tenant, [task.task_id])
+        hint_queue(runtime, task.tenant_id, task.queue)
     return revoked

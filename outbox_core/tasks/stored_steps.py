@@ -29,8 +29,9 @@ from outbox_core.effects.steps import (
 from outbox_core.errors import ClaimLostError, InvalidInputError, TransientError
 from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks import framework
+from outbox_core.tasks.call_retries import restart_call
 from outbox_core.tasks.signalling import undelivered_signals
-from outbox_core.tasks.step_calls import is_empty, restart_call, start_call
+from outbox_core.tasks.step_calls import is_empty, start_call
 from outbox_core.tasks.step_log import StepLog, Suspension
 
 if TYPE_CHECKING:
@@ -131,7 +132,8 @@ class StoredStepLog(StepLog):
         def body(transaction: OutboxTransaction) -> Step:
             if failed is not None and failed.chord_id:
                 replay = "" if failed.replay == self._workflow.replay else self._workflow.replay
-                return restart_call(self.run, failed, transaction, replay)
+                if restarted := restart_call(self.run, failed, signature, transaction, replay):
+                    return restarted
             waiting = start_call(self.task, self.run, step, signature)
             require_room(waiting, self._size)
             return waiting

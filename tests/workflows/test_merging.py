@@ -44,6 +44,33 @@ def test_the_retry_of_a_debounced_task_has_the_newest_arguments(timed, kit):
     assert timed.ran("value") == ["new", "new"]
 
 
+@pytest.mark.parametrize("third", ["revoked", "scheduled"])
+def test_a_debounced_retry_passes_over_a_call_that_will_not_run_now(timed, kit, third):
+    reindex = timed._task("reindex", timed._value, debounce=1, autoretry_for=(OSError,), default_retry_delay=60)
+    timed.broken.add(1)
+    for version in (1, 2):
+        reindex.delay(version)
+        kit.run_for(2)
+    result = reindex.apply_async((3,), countdown=86_400 * (third == "scheduled"))
+    if third == "revoked":
+        timed.app.outbox.revoke(result.id)
+    kit.run_for("1h")
+    assert timed.ran("value") == [2, 2]
+
+
+def test_a_debounced_task_keeps_the_arguments_that_it_passes_to_retry(timed, kit):
+    def export(self, job):
+        if timed.do(job) == "start":
+            raise self.retry(args=("collect",), countdown=60)
+
+    task = timed.flow(export, debounce=1)
+    for job in ("start", "newer"):
+        task.delay(job)
+        kit.run_for(2)
+    kit.run_to_the_end()
+    assert timed.ran("value") == ["start", "newer", "collect"]
+
+
 def test_senders_on_one_debounced_key_need_no_transaction(app, monkeypatch):
     flows = Flows(app)
     reindex = flows._task("reindex", flows._value, debounce=60)

@@ -160,3 +160,19 @@ def test_a_call_takes_chunks(flows):
     flows.work()
     assert flows.result(result) == [[[1, 2], [3]]] * 2
     assert flows.result(nested) == [0, [1, 2], [3]]
+
+
+def test_a_time_limit_cancels_a_step_that_the_task_does_not_await_itself(timed):
+    async def hang():
+        try:
+            await asyncio.sleep(20)
+        except asyncio.CancelledError:
+            timed.do("cancelled")
+            raise
+
+    async def detach(self):
+        await asyncio.wait([asyncio.ensure_future(self.step.run("hang", hang))])
+
+    timed.app.task(name="detach", bind=True, time_limit=0.5)(detach).delay()
+    timed.work()
+    assert (timed.ran("value"), timed.unfinished()) == (["cancelled"], {"failed": 1})

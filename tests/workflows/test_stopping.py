@@ -1,10 +1,11 @@
 """Stopped means stopped, `replace` continues a task, and no wait is endless in silence."""
 
 import pytest
-from celery import chord
+from celery import chord, group
 from celery.exceptions import Ignore
 
 from outbox_core import InvalidInputError
+from outbox_core.tasks import stopping
 from tests.workflows.test_retries import change, state
 
 pytestmark = pytest.mark.promise("T18")
@@ -63,6 +64,29 @@ def test_stopping_a_replaced_task_stops_its_canvas(flows, how):
     else:
         change(flows, how, task_id)
     assert (state(flows, task_id), state(flows, "head"), flows.unfinished()) == ("cancelled", "cancelled", {})
+
+
+def test_repeating_an_interrupted_revocation_reaches_the_canvas(flows, monkeypatch):
+    _, task_id = replaced_by_chain(flows)
+    with monkeypatch.context() as patch:
+        patch.delattr(stopping, "storing_revoked")
+        with pytest.raises(NameError):
+            flows.app.outbox.revoke(task_id)
+    assert (state(flows, task_id), state(flows, "head")) == ("cancelled", "suspended")
+    flows.app.outbox.revoke(task_id)
+    flows.work()
+    assert (state(flows, "head"), flows.app.AsyncResult(task_id).state) == ("cancelled", "REVOKED")
+
+
+@pytest.mark.filterwarnings("ignore:task_allow_error_cb_on_chord_header")
+def test_a_revoked_task_that_a_group_has_replaced_calls_no_error_links(flows):
+    later = flows.value.si(1).set(countdown=600)
+    start = flows._task("start", lambda self: self.replace(group(later.clone(), later.clone())))
+    result = start.apply_async(link_error=flows.errback.s())
+    flows.work()
+    flows.app.outbox.revoke(result.id)
+    flows.work()
+    assert (flows.runs, flows.unfinished(), flows.app.AsyncResult(result.id).state) == ([], {}, "REVOKED")
 
 
 def test_a_replaced_task_ends_when_its_canvas_is_cancelled(flows, caplog):

@@ -112,4 +112,6 @@ def _step_document(step: Step) -> dict[str, Any]:
         document["signal"] = step.signal
     if step.children:
         document["children"] = list(step.children)
+    if step.digests:
+        document["digests"] = list(step.digests)
     return document

@@ -157,6 +157,8 @@ def _given(values: TransitionValues) -> dict[str, Any]:
     if values.retry is not None:
         fields |= {name: {"$literal": value} for name, value in call_fields(values.retry).items()}
         fields["queue"] = {"$cond": ["$revoked", "$queue", fields["queue"]]}
+        if values.retry.new_arguments:  # Those of a newer call must not replace them.
+            fields["debounce_key"] = "$$REMOVE"
     if values.placement is not None:
         fields |= {name: {"$literal": value} for name, value in values.placement.fields().items()}
     return fields

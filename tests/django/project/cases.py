@@ -56,6 +56,10 @@ class WithKit:
             result = echo.delay(1)
             with pytest.raises(InvalidInputError, match="before the transaction that called it commits"):
                 result.get(5)
+            with rolled_back():
+                echo.delay(2)
+            with pytest.raises(InvalidInputError, match="before the transaction that called it commits"):
+                result.get(5)
         self.kit.run_to_the_end()
         with transaction.atomic():
             assert result.get(5) == 1

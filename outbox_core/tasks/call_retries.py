@@ -1,0 +1,93 @@
+"""Decide what a retried task does about a `self.step.call` that has failed."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import split_key
+from outbox_core.effects.chords import task_ids
+from outbox_core.effects.outcomes import DropReason, TransitionValues
+from outbox_core.effects.places import stored_place
+from outbox_core.effects.reruns import Rerun, has_failed
+from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.step_calls import digests_of
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.effects.chords import Chord
+    from outbox_core.effects.steps import Step
+    from outbox_core.events.transaction import OutboxTransaction
+    from outbox_core.tasks.running import ClaimedTask
+
+    Row = Mapping[str, Any]
+
+
+def restart_call(run: ClaimedTask, step: Step, signature: Any, opened: OutboxTransaction, replay: str) -> Step | None:
+    """Run those tasks of a failed call again that did not succeed, and return the step that waits for them.
+
+    Returns None if the signature must be started as a new call, which then repeats no finished work. `replay` is the
+    operation with which an operator has retried the caller, if any.
+    """
+    chord = run.store.effects.chord(step.chord_id)
+    if chord is None:
+        raise InvalidInputError(f"step {step.label!r}: the results of its tasks have expired; retry with --from-start")
+    ids = [*step.children, *task_ids(chord.shape)]
+    rows = run.store.effects.relatives(ids, opened.transaction)
+    is_changed = _is_changed(step, chord, digests_of(signature))
+    has_expired = any(row.get("outcome") == DropReason.EXPIRED for row in rows)
+    if (is_changed or has_expired or not rows) and not _has_finished_work(step, chord, rows):
+        return None
+    if is_changed:
+        raise InvalidInputError(
+            f"step {step.label!r} now calls other tasks or arguments, but a part of its earlier call has succeeded; "
+            "retry that call's failed tasks and then this one, or retry with --from-start"
+        )
+    rerun = Rerun(run.store, run.entropy, opened.transaction)
+    cause = TransitionValues(why=f"its caller {run.effect.event_id} was retried", operation=replay)
+    rerun.restart(step.chord_id, ids, run.effect.queue, cause)
+    stored = {split_key(row["_id"])[-1] for row in rows}
+    missing = [part for part in chord.parts.values() if not part.succeeded and part.task_id not in stored]
+    if missing and not rerun.found_remaining:
+        raise InvalidInputError(
+            f"step {step.label!r}: its failed task is not durable or no longer stored, so it cannot run again by "
+            "itself; retry with --from-start"
+        )
+    rerun.finish()
+    for queue in rerun.queues:
+        opened.on_commit(partial(run.announce, queue))
+    return replace(step, ended_claim="", at=run.now())
+
+
+def _is_changed(step: Step, chord: Chord, digests: Sequence[str]) -> bool:
+    """A group is unchanged if it only leaves out members that have succeeded. Earlier releases stored no digests."""
+    if not step.digests:
+        return False
+    needed = step.digests
+    if _has_only_members(step, chord) and len(step.digests) == len(chord.shape):
+        succeeded = {part.task_id for part in chord.parts.values() if part.succeeded}
+        needed = tuple(digest for digest, one in zip(step.digests, chord.shape, strict=True) if one not in succeeded)
+    return not Counter(needed) <= Counter(digests) <= Counter(step.digests)
+
+
+def _has_finished_work(step: Step, chord: Chord, rows: Sequence[Row]) -> bool:
+    """The rows of the tasks that have succeeded may have expired."""
+    if any(part.succeeded for part in chord.parts.values()):
+        return True
+    if not rows:
+        return not _has_only_members(step, chord)
+    return any(not has_failed(row) or _has_progressed(row) for row in rows)
+
+
+def _has_progressed(row: Row) -> bool:
+    place = stored_place(row.get("place"))
+    follows_another = place is not None and bool(place.after)
+    return follows_another or any(row.get(name) for name in ("steps", "set_aside", "replacement", "replaced_by"))
+
+
+def _has_only_members(step: Step, chord: Chord) -> bool:
+    """Return whether the call is one task or a group of tasks, without chains and chords."""
+    return len(step.children) == len(chord.shape) and all(isinstance(one, str) for one in chord.shape)
