@@ -135,8 +135,15 @@ class Handler:
             current_exchange.set(None)  # The task may run others, as `OutboxTest` does.
             request.update(exchange.headers)
         attempt = Attempt(self.task, run, self._worker)
-        if run.call.debounce_key and run.effect.claims > 1 and not (run.call.workflow and run.call.workflow.steps):
-            request.update(self._latest_arguments(run))
+        if run.call.debounce_key and run.effect.claims > 1:
+            workflow = run.call.workflow
+            if not (workflow and workflow.steps):
+                request.update(self._latest_arguments(run))
+            elif run.call.retries > workflow.retries_base and self._latest_arguments(run):
+                _logger.warning(
+                    "task %s[%s]: a newer debounced call supersedes its retry", self.task.name, request["id"]
+                )
+                return self._drop(Context(request), DropReason.REVOKED)
         if RESULTS_OF in request:
             try:
                 request["args"][0] = attempt.load_results(request.pop(RESULTS_OF))

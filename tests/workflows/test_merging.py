@@ -71,6 +71,22 @@ def test_a_debounced_task_keeps_the_arguments_that_it_passes_to_retry(timed, kit
     assert timed.ran("value") == ["start", "newer", "collect"]
 
 
+@pytest.mark.parametrize(("fails", "written"), [(True, ["new"]), (False, ["old", "new"])])
+def test_a_newer_debounced_call_supersedes_a_retry_with_steps_but_not_a_sleep(timed, kit, fails, written):
+    def save(self, version):
+        self.step.sleep("load", 0 if fails else 60)
+        self.step.run("write", timed.do, version)
+
+    task = timed.flow(save, debounce=1, autoretry_for=(OSError,), default_retry_delay=60)
+    timed.broken.update(["old"] * fails)
+    task.delay("old")
+    kit.run_for(2)
+    timed.broken.clear()
+    task.delay("new")
+    kit.run_to_the_end()
+    assert (timed.ran("value"), timed.unfinished()) == (written, {})
+
+
 def test_senders_on_one_debounced_key_need_no_transaction(app, monkeypatch):
     flows = Flows(app)
     reindex = flows._task("reindex", flows._value, debounce=60)
