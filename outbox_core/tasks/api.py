@@ -164,18 +164,28 @@ def _enqueue_unique(
 ) -> frozenset[str] | None:
     """Store the calls in a transaction of their own. The store recognizes one that is repeated."""
     tries = 0
+    is_new = len(tasks) == 1 and not tasks[0].may_exist
+    merged: Enqueued | None = None
+
+    def merge_at_once() -> Enqueued | None:
+        nonlocal merged
+        if is_new and merged is None:
+            with suppress(TransientError):  # The transaction is retried.
+                merged = tenant.effects.merge_at_once(tasks[0])
+        return merged
 
     def write(opened: OutboxTransaction) -> Enqueued:
-        nonlocal tries
+        nonlocal tries, is_new
         tries += 1
+        # Once another sender has stored the task, the calls that are merged at once would abort every transaction.
+        if tries > 1 and (stored := merge_at_once()):
+            return stored
         calls = tasks if tries == 1 else [replace(task, may_exist=True) for task in tasks]
-        return effects.enqueue(calls, opened.transaction)
+        stored = effects.enqueue(calls, opened.transaction)
+        is_new = False  # The commit may be unclear.
+        return stored
 
-    stored = None
-    if len(tasks) == 1 and not tasks[0].may_exist:
-        with suppress(TransientError):  # The transaction is retried.
-            stored = tenant.effects.merge_at_once(tasks[0])
-    stored = stored or retry_transaction(tenant, runtime, write)
+    stored = merge_at_once() or retry_transaction(tenant, runtime, write)
     resolve_results(tasks, stored.merged)
     hint_tasks(runtime, tasks, stored.at)
     return None if tries > 1 and stored.duplicates else stored.duplicates

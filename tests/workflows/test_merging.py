@@ -4,6 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from outbox_core.errors import ContentionError
 from outbox_core.events.transaction import OutboxTransaction
 from tests.stores.mongo.test_query_plans import profiled
 from tests.tasks.flows import Flows
@@ -95,6 +96,25 @@ def test_senders_on_one_debounced_key_need_no_transaction(app, monkeypatch):
     with ThreadPoolExecutor(8) as pool:
         assert {result.id for result in pool.map(reindex.delay, range(80))} == {first.id}
     assert flows.row(first)["merged_calls"] == 80
+
+
+def test_a_sender_that_loses_the_race_for_the_first_task_needs_no_further_transaction(app, monkeypatch):
+    flows = Flows(app)
+    reindex = flows._task("reindex", flows._value, debounce=60)
+    effects = type(app.outbox.tenant("default").effects)
+    enqueue = effects.enqueue
+    first = []
+
+    def conflict(*_):
+        monkeypatch.setattr(effects, "enqueue", enqueue)
+        with ThreadPoolExecutor(1) as pool:
+            first.append(pool.submit(reindex.delay, 1).result())
+        monkeypatch.setattr(effects, "enqueue", None)
+        raise ContentionError("another transaction has written the key")
+
+    monkeypatch.setattr(effects, "enqueue", conflict)
+    assert reindex.delay(2).id == first[0].id
+    assert flows.row(first[0])["merged_calls"] == 1
 
 
 @pytest.mark.parametrize("until", ["started", "finished"])
