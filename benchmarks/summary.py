@@ -104,6 +104,7 @@ _TUNED = f"{_DJANGO}-tuned"
 _TASKS = (
     _beside_celery("100 ms tasks, 32 processes, tasks/s", "tasks-32", HIGHER),
     _beside_celery("100 ms tasks, 4 workers of 8 processes, tasks/s", "tasks-4x8", HIGHER),
+    _beside_celery("The same in a batch, tasks/s", "backlog-4x8", HIGHER),
     _beside_celery("No-op tasks, tasks/s", "tasks-single", HIGHER),
     _beside_celery("No-op tasks in a batch, tasks/s", "tasks-batch", HIGHER),
     _beside_celery("Call to start, 8 idle processes, ms", "start-idle", LOWER),

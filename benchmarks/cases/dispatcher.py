@@ -55,6 +55,9 @@ def _seconds_to_finish(system: Pool, workload: Workload) -> float:
 TASKS = (
     Workload("tasks-32", "100 ms tasks, 32 processes: jobs/s", (32,), rate, 0.1, 2_000),
     Workload("tasks-4x8", "100 ms tasks, 4 workers of 8: jobs/s", (8, 8, 8, 8), rate, 0.1, 2_000),
+    Workload(
+        "backlog-4x8", "100 ms tasks in a batch, 4 workers of 8: jobs/s", (8, 8, 8, 8), rate, 0.1, 2_000, bulk=True
+    ),
     Workload("tasks-single", "no-op tasks one by one, 2 processes: jobs/s", (2,), rate, jobs=2_000),
     Workload("tasks-tenants", "no-op tasks, 500 tenants, 2 processes: jobs/s", (2,), rate, jobs=2_000, tenants=500),
     replace(BATCH, name="tasks-batch"),
