@@ -122,7 +122,8 @@ class UniqueWrites(RelativeWrites):
                     task_changes.append(_changes(stored, calls, now))
             merged |= {call.task_id: task_id for call in calls if call.task_id != task_id}
             receipts = [*receipts, [write_id, task_id]][-_RECEIPTS:]
-            key_changes.append({"_id": key, "tenant_id": calls[0].tenant_id, "receipts": receipts, "at": now})
+            fields = {"receipts": receipts, "newest": task_id, "at": now}
+            key_changes.append({"_id": key, "tenant_id": calls[0].tenant_id, **fields})
         self._set_in(transaction, UNIQUE_KEYS, key_changes)
         self._set_in(transaction, EFFECTS, task_changes)
         self._set_in(transaction, RUNS, _launch_results(tasks, merged))
@@ -187,7 +188,7 @@ class UniqueWrites(RelativeWrites):
         """Transactions on one key abort each other. These writes are only made in turn."""
         unique = _unique(call)
         for _ in range(_AT_ONCE_TRIES):
-            task = self._newest(unique.key, _FIELDS)
+            task = self._newest(unique.key)
             if task is None or task.get("claims") or task.get("unique_key") != unique.key or task.get("revoked"):
                 return None
             if task["state"] not in UNFINISHED or not _waits(task):
@@ -211,7 +212,7 @@ class UniqueWrites(RelativeWrites):
             return any(call_id in task.get("merged_ids", ()) for task in tasks)
 
     def newer_call(self, task_id: str, key: str) -> str | None:
-        newest_first = dict.fromkeys(pair[1] for pair in reversed(self._receipts_of(key)))
+        newest_first = dict.fromkeys(pair[1] for pair in reversed(_stored_receipts(self._key(key, "receipts"))))
         ids = [task_key(self._tenant, one) for one in takewhile(lambda one: one != task_id, newest_first)]
         fields = ["debounce_key", "message", "revoked", "outcome", "claims", "not_before"]
         tasks = {task["_id"]: task for task in self._read(self._with_ids(ids), fields)} if ids else {}
@@ -222,14 +223,14 @@ class UniqueWrites(RelativeWrites):
                 return stored_text(task, "message")
         return None
 
-    def _newest(self, key: str, fields: Sequence[str]) -> Document | None:
-        receipts = self._receipts_of(key)
-        return next(iter(self._read(self._task(receipts[-1][1]), fields)), None) if receipts else None
+    def _newest(self, key: str) -> Document | None:
+        """Earlier releases do not write `newest`. The task that it then names has started, and takes no call."""
+        task_id = stored_text(self._key(key, "newest"), "newest")
+        return next(iter(self._read(self._task(task_id), _FIELDS)), None) if task_id else None
 
-    def _receipts_of(self, key: str) -> list[list[str]]:
+    def _key(self, key: str, field: str) -> Document:
         query = {"_id": {"$in": [join_key(self._tenant, key)]}, "tenant_id": self._tenant}
-        keys = self._find(UNIQUE_KEYS, query, ["receipts"], hint=_BY_ID)
-        return _stored_receipts(keys[0]) if keys else []
+        return next(iter(self._find(UNIQUE_KEYS, query, [field], hint=_BY_ID)), {})
 
 
 def _newest_task(key: Document) -> str:
