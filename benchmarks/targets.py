@@ -101,6 +101,7 @@ TARGETS = (
     Target("total CPU per task, 16 workers, against Celery", None, 3, _fleet("16", "cpu_ratio")),
     Target("100 ms tasks, 32 processes, against Celery", 0.9, None, _row("tasks-32")),
     Target("100 ms tasks, 4 workers of 8, against Celery", 0.9, None, _row("tasks-4x8")),
+    Target("100 ms tasks in a batch, 4 workers of 8, against Celery", 0.9, None, _row("backlog-4x8")),
     Target("no-op tasks one by one, against Celery", 1, None, _row("tasks-single")),
     Target("no-op tasks over 500 tenants, against Celery", 1, None, _row("tasks-tenants")),
     Target(
