@@ -181,6 +181,9 @@ class Maintenance(LifecycleMaintenance, Protocol):
     def remember_revoked(self, keys: Sequence[str]) -> None:
         """Store revocations for at least RUN_TTL; see `NewTask.revocation_keys`."""
 
+    def forget_revoked(self, keys: Sequence[str]) -> None:
+        """Withdraw stored revocations."""
+
     def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
         """Return the keys that `remember_revoked` has stored."""
 

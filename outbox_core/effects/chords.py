@@ -118,12 +118,16 @@ class Chord:
 
 @dataclass(frozen=True, slots=True)
 class ChordHead:
-    """A stored chord without its members. `round` changes when it is reopened, and it has ever `failed` or not."""
+    """A stored chord without its members. `round` changes when it is reopened, and it has ever `failed` or not.
+
+    `later` includes the ids of the tasks in its body.
+    """
 
     round: str
     succeeded: bool
     failed: bool
     outer: tuple[Member, ...]
+    later: tuple[str, ...]
 
 
 def task_ids(shape: Shape) -> Iterator[str]:

@@ -79,7 +79,7 @@ def calls_after_operator(entropy: Entropy, effect: Mapping[str, Any], reason: st
     tenant_id = effect["tenant_id"]
     queue = stored_text(effect, "queue")
     parts = failed_parts(entropy, tenant_id, queue, stored_members(effect.get("members")), reason)
-    replaced = _own_call(END_REPLACED, entropy, tenant_id, queue, _stored_ids(effect.get("continues")))
+    replaced = _own_call(END_REPLACED, entropy, tenant_id, queue, stored_ids(effect.get("continues")))
     return [*parts, *replaced, *revoking(entropy, tenant_id, queue, dependent_tasks(effect))]
 
 
@@ -90,12 +90,12 @@ def storing_revoked(entropy: Entropy, tenant_id: str, queue: str, tasks: Sequenc
 
 
 def replacing_ids(task_id: str, follow_ons: Sequence[NewTask]) -> tuple[str, ...]:
-    """Return the ids in the canvas that replaces a task, if a durable task of it will take over the id later."""
+    """Return the ids in the canvas that replaces a task, if a later task of it will take over the id."""
     places = [
         task.chord_write.place if isinstance(task.chord_write, ChordStarted) else task.place for task in follow_ons
     ]
     first = [task.task_id for task in follow_ons if task.chord_write is None]
-    later = [one for place in places if place for one in place.later if one not in place.ordinary and one[0] != "#"]
+    later = [one for place in places if place for one in place.later if one[0] != "#"]
     if task_id in first or task_id not in later:
         return ()
     return tuple(one for one in dict.fromkeys([*first, *later]) if one != task_id)
@@ -128,7 +128,7 @@ def dependent_tasks(effect: Mapping[str, Any]) -> list[str]:
 
 def replacing_tasks(effect: Mapping[str, Any]) -> list[str]:
     """Return the ids in the canvas that has replaced a stored task."""
-    return _stored_ids(effect.get("replaced_by"))
+    return stored_ids(effect.get("replaced_by"))
 
 
 def waiting_calls(effect: Mapping[str, Any]) -> list[WaitingCall]:
@@ -136,10 +136,11 @@ def waiting_calls(effect: Mapping[str, Any]) -> list[WaitingCall]:
     steps = effect.get("steps")
     entries = [entry for entry in steps.values() if isinstance(entry, Mapping)] if isinstance(steps, Mapping) else []
     waiting = [entry for entry in entries if entry.get("children") and not entry.get("error")]
-    return [WaitingCall(stored_text(entry, "chord_id"), _stored_ids(entry["children"])) for entry in waiting]
+    return [WaitingCall(stored_text(entry, "chord_id"), stored_ids(entry["children"])) for entry in waiting]
 
 
-def _stored_ids(value: object) -> list[str]:
+def stored_ids(value: object) -> list[str]:
+    """Read a stored list of ids, skipping damaged entries."""
     return [task_id for task_id in value if isinstance(task_id, str)] if isinstance(value, list) else []
 
 

@@ -6,6 +6,7 @@ from collections import defaultdict
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.ids import split_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import ChordReopened, check_call, stored_members
 from outbox_core.effects.ending import replacing_tasks, waiting_calls, was_stopped
@@ -38,6 +39,8 @@ class Rerun:
         self._seen: set[str] = set()
         self.queues: set[str] = set()
         """The stored queues of the tasks that were made due."""
+        self.unstored: set[str] = set()
+        """The ids that `restart` has not found, such as those of a chain's later tasks."""
         self.found_remaining = False
         """Whether `restart` has found a task that has not succeeded."""
 
@@ -60,6 +63,7 @@ class Rerun:
         wanted = set(task_ids) - self._seen
         self._seen |= wanted
         rows = self._store.effects.relatives(sorted(wanted), self._transaction) if wanted else []
+        self.unstored |= wanted.difference(split_key(row["_id"])[-1] for row in rows)
         rows = [row for row in rows if self._reports_to(stored_members(row.get("members")), chord_id)]
         self.found_remaining |= any(row["state"] != State.DONE or has_failed(row) for row in rows)
         rows = [row for row in rows if cause.operation or not was_stopped(row)]

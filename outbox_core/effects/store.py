@@ -197,6 +197,9 @@ class EffectStore(EffectWriter, Protocol):
     def end_replaced(self, task_ids: Sequence[str]) -> Sequence[str]:
         """End those of these replaced tasks whose canvas has no unfinished task, and return their ids."""
 
+    def close_replaced(self, task_ids: Sequence[str]) -> None:
+        """Stop waiting for a durable task to take over the ids of those of these tasks that were replaced."""
+
     def merge_at_once(self, call: NewTask) -> Enqueued | None:
         """Merge a unique call without a transaction, or return None if its key has no task that was never claimed."""
 

@@ -21,6 +21,7 @@ from outbox_core.effects.dead_letters import (
     LetterKind,
     settled_detail,
 )
+from outbox_core.effects.ending import stored_ids
 from outbox_core.effects.leases import Held
 from outbox_core.effects.model import DEAD_EVENT, MALFORMED_ROW, SUSPECT_ATTEMPTS, TASK, id_taken
 from outbox_core.effects.order import EffectPosition, in_ms, parse_position, position_text
@@ -318,9 +319,15 @@ class BaseEffectStore(UniqueWrites):
 
     def chord_head(self, chord_id: str) -> ChordHead | None:
         query = {"_id": {"$in": [chord_key(self._tenant, chord_id)]}, "tenant_id": self._tenant, "chord_id": chord_id}
-        for own in self._find(CHORDS, query, ["succeeded", "failed", "round", "outer"], hint=BY_ID, latest=True):
-            outer = stored_members(own.get("outer"))
-            return ChordHead(stored_text(own, "round"), bool(own.get("succeeded")), bool(own.get("failed")), outer)
+        fields = ["succeeded", "failed", "round", "outer", "related"]
+        for own in self._find(CHORDS, query, fields, hint=BY_ID, latest=True):
+            return ChordHead(
+                round=stored_text(own, "round"),
+                succeeded=bool(own.get("succeeded")),
+                failed=bool(own.get("failed")),
+                outer=stored_members(own.get("outer")),
+                later=tuple(stored_ids(own.get("related"))),
+            )
         return None
 
     def _parts_of_duplicates(self, tasks: Sequence[NewTask], duplicates: Container[str]) -> list[NewTask]:

@@ -91,6 +91,10 @@ class RelativeWrites(StepWrites):
         self._mark_revoked(stopped, terminate=False)
         return [split_key(row["_id"])[-1] for row in stopped]
 
+    def close_replaced(self, task_ids: Sequence[str]) -> None:
+        keys = [task_key(self._tenant, task_id) for task_id in task_ids]
+        self._update_all({**self._with_ids(keys), **CONTINUED}, [{"$set": {"done_at": NOW, "updated_at": NOW}}])
+
     def _has_unfinished(self, task: Row, transaction: Transaction | None = None) -> bool:
         """Return whether a task is unfinished, or one of those that have replaced it."""
         level: Sequence[Row] = [task]

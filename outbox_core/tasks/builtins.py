@@ -37,9 +37,7 @@ from outbox_core.effects.ending import (
     REVOKE_CHILDREN,
     STORE_RESULT,
     STORE_REVOKED,
-    replacing_tasks,
     storing_revoked,
-    was_stopped,
 )
 from outbox_core.effects.event_loop import run_coroutine
 from outbox_core.effects.flow import broker_queue
@@ -54,11 +52,12 @@ from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import PUBLISH
 from outbox_core.tasks.merged import COPY_RESULT
 from outbox_core.tasks.relay import RELAY, row_set_aside, store_set_aside
+from outbox_core.tasks.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running import UNKNOWN
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.signalling import deliver_signal
-from outbox_core.tasks.signatures import chord_mark, walk
+from outbox_core.tasks.signatures import chord_mark, first_durable, walk
 from outbox_core.tasks.step_calls import RESUME, end_call
 from outbox_core.tasks.step_errors import decode_error
 from outbox_core.tasks.step_values import decode_value
@@ -74,6 +73,7 @@ STARMAP = "outbox.starmap"
 ACCUMULATE = "outbox.accumulate"
 
 _logger = logging.getLogger("outbox.run")
+_PUBLISH_ERRORS = (OperationalError, OSError, TransientError)
 _FIRST_CHECK_S = 0.1
 _LONGEST_CHECK_S = 10.0
 _NEVER_RAN = {DropReason.REVOKED, DropReason.EXPIRED, CANCELLED}
@@ -105,7 +105,7 @@ def register_builtins(app: Any) -> None:
     plain = {**quiet, "serializer": "json", "outbox_plain_call": True}
     app.task(name=CHECK, autoretry_for=(TransientError,), **plain)(_check_chord)
     app.task(name=END, autoretry_for=(TransientError,), **plain)(_end_chord)
-    app.task(name=PUBLISH, autoretry_for=(OperationalError, OSError), retry_backoff_max=30, **quiet)(_publish)
+    app.task(name=PUBLISH, autoretry_for=_PUBLISH_ERRORS, retry_backoff_max=30, **quiet)(_publish)
     app.task(name=FAIL_CANVAS, serializer="json", **quiet)(_fail_canvas)
     app.task(name=STORE_RESULT, serializer="json", autoretry_for=(TransientError,), **quiet)(_store_result)
     app.task(name=DELIVER, autoretry_for=(TransientError,), **plain)(_deliver)
@@ -124,8 +124,12 @@ def _check_chord(self: _OwnTask, chord_id: str) -> None:
     """Enqueue `outbox.chord_end` if every member has ended."""
     effects = self.attempt.run.store.effects
     state = effects.chord_state(chord_id)
-    head = effects.chord_head(chord_id) if state in {ChordState.SUCCEEDED, ChordState.FAILED} else None
+    head = None if state is ChordState.WAITING else effects.chord_head(chord_id)
     if head is None:
+        return
+    if state is ChordState.ENDED:
+        if not head.succeeded:  # Its last failed member may have been cancelled.
+            close_abandoned(self.attempt.run.store, head)
         return
     task_id = end_task_id(chord_id, state, head.round)
     queue = self.request.delivery_info["routing_key"]
@@ -153,7 +157,7 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
     if body.task == RESUME:
         outcome = _results(self.app, chord, chord.shape) if failed is None else _cause(self.app, failed)
         keep = DONE_TTL if end_call(self.app, run, body, chord_id, outcome) else RUN_TTL
-    elif failed is not None and (head.failed or _replaces_stopped_task(run.store, body)):  # No error links are due.
+    elif failed is not None and (head.failed or replaces_stopped_task(run.store, body)):  # No error links are due.
         with self.attempt.following():
             self.app.backend.fail_members(body, _dependency_error(self.app, failed))
     elif failed is not None:
@@ -163,14 +167,11 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
         keep = RUN_TTL if by_reference else DONE_TTL
         results = ChordResults(chord_id) if by_reference else _results(self.app, chord, chord.shape)
         _call_body(self, body, results, parts[-1] if parts else None)
+        run.follow_ons[:] = continuing_body(run.store, run.follow_ons)
+    if failed is not None:
+        close_abandoned(run.store, head)
     ended = ChordEnded(chord_id, succeeded, keep, head.round)
     run.follow_ons.append(check_call(run.entropy, run.effect.tenant_id, run.effect.queue, ended))
-
-
-def _replaces_stopped_task(store: TenantStore, body: Any) -> bool:
-    """Return whether a chord's body leads to the id of a replaced task that was revoked or cancelled."""
-    ids = [task_id for one in walk(body) if (task_id := one["options"].get("task_id"))]
-    return any(replacing_tasks(row) and was_stopped(row) for row in store.effects.relatives(ids))
 
 
 def _call_body(task: _OwnTask, body: Any, results: object, last: Part | None) -> None:
@@ -269,6 +270,9 @@ def _decoded(app: Any, text: str) -> Any:
 
 def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[str, Any]) -> None:
     """Publish an ordinary task, now that the write that it had to wait for is committed."""
+    if first_durable(self.app, options.get("chain")) is None:
+        ids = [one["options"].get("task_id") for one in walk({"options": options})]
+        close_replaced(self.attempt.run.store, list(filter(None, ids)))
     request = self.request
     request.called_directly = True  # Otherwise Celery records this task as the parent.
     try:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import split_key
+from outbox_core.common.ids import task_key
 from outbox_core.effects.chords import task_ids
 from outbox_core.effects.outcomes import DropReason, TransitionValues
 from outbox_core.effects.places import stored_place
@@ -49,13 +49,15 @@ def restart_call(run: ClaimedTask, step: Step, signature: Any, opened: OutboxTra
     rerun = Rerun(run.store, run.entropy, opened.transaction)
     cause = TransitionValues(why=f"its caller {run.effect.event_id} was retried", operation=replay)
     rerun.restart(step.chord_id, ids, run.effect.queue, cause)
-    stored = {split_key(row["_id"])[-1] for row in rows}
-    missing = [part for part in chord.parts.values() if not part.succeeded and part.task_id not in stored]
+    missing = [part for part in chord.parts.values() if not part.succeeded and part.task_id in rerun.unstored]
     if missing and not rerun.found_remaining:
         raise InvalidInputError(
             f"step {step.label!r}: its failed task is not durable or no longer stored, so it cannot run again by "
             "itself; retry with --from-start"
         )
+    if replay and rerun.unstored:  # They were revoked with a task that runs again now.
+        keys = [task_key(run.effect.tenant_id, task_id) for task_id in rerun.unstored]
+        signature.app.outbox.store.maintenance.forget_revoked(keys)
     rerun.finish()
     for queue in rerun.queues:
         opened.on_commit(partial(run.announce, queue))

@@ -85,8 +85,8 @@ class SignalMethods(OutboxBase):
         if waits is not None:
             return waits
         is_denied = isinstance(self._waiting_rows.error, AccessDeniedError)
-        consequence = "a wait may time out although its signal was sent" if is_denied else "waits do not time out"
-        self._waiting_rows.warn(self.runtime, consequence)
+        consequence = "may time out although its signal was sent" if is_denied else "does not time out"
+        self._waiting_rows.warn(self.runtime, f"step.wait_for {consequence}")
         return not is_denied
 
     async def asignal(

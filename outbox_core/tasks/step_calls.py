@@ -135,6 +135,9 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
     if not found:
         return False
     position, step = found[0]
+    is_stopped = caller.state == State.DONE or (caller.revoked and caller.state == State.PENDING)
+    if is_stopped and isinstance(outcome, BaseException):
+        return False  # The step keeps waiting, so that a retry of the caller runs its tasks again.
     has_failed = bool(step.error) or position not in workflow.steps
     if has_failed and (step.caught or isinstance(outcome, BaseException) or caller.state == State.DONE):
         return False

@@ -199,6 +199,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "tenants_to_unblock",  # As above.
         "due_queues",  # As above, and queue names.
         "remember_revoked",  # Celery revokes by task id, without a tenant.
+        "forget_revoked",
         "revoked",
         "lagging_tenants",  # As above.
         "due_consumers",  # Names of tenants and consumers alone.

@@ -91,3 +91,15 @@ def test_a_child_that_is_no_longer_stored_starts_anew_or_is_reported(timed, kit,
         assert (state(timed, result.id), timed.ran("value")) == ("succeeded", ["b"])
     else:
         assert "retry with --from-start" in timed.row(result)["last_error"]
+
+
+def test_one_retry_runs_the_whole_chain_of_a_cancelled_caller(timed, kit):
+    value = timed.value
+    inner = chain(value.si("a").set(countdown=600), value.si("b"), value.si("c"))
+    middle = timed._task("middle", lambda self: self.step.call("inner", inner))
+    result = timed._task("outer", lambda self: self.step.call("middle", middle.si().set(task_id="middle"))).delay()
+    timed.work()
+    change(timed, "cancel", "middle")
+    kit.run_for("1m")
+    change(timed, "retry", result.id)
+    assert (state(timed, result.id), timed.ran("value")) == ("succeeded", ["a", "b", "c"])

@@ -184,3 +184,40 @@ def test_a_shutdown_suspends_a_task_before_its_next_step(flows, monkeypatch):
     flows.work()
     row = flows.row(result)
     assert (flows.ran("value"), row["claims"], row["attempts"], row["retries"]) == ([1, 2], 2, 0, 0)
+
+
+@pytest.mark.parametrize("how", ["revoke", "cancel"])
+def test_stopping_a_task_stops_a_replacement_that_ends_in_an_ordinary_task(flows, how):
+    canvas = flows.value.si(1).set(task_id="head", countdown=600) | flows.plain.si(2)
+    result = flows._task("start", lambda self: self.replace(canvas)).delay()
+    flows.work()
+    if how == "revoke":
+        assert flows.app.outbox.revoke(result.id)
+        flows.work()
+    else:
+        change(flows, how, result.id)
+    assert (state(flows, "head"), flows.runs, flows.unfinished()) == ("cancelled", [], {})
+
+
+def test_a_replaced_task_ends_when_its_ordinary_successor_is_published(flows):
+    result = flows._task("start", lambda self: self.replace(flows.value.si(1) | flows.plain.si(2))).delay()
+    flows.work()
+    assert flows.row(result)["done_at"]
+    assert not flows.app.outbox.revoke(result.id)
+
+
+@pytest.mark.parametrize("shape", ["member", "nested member", "body"])
+def test_a_task_replaced_by_a_chord_ends_when_the_failed_task_is_cancelled(flows, shape):
+    value = flows.value
+    bad = value.si("bad").set(task_id="bad")
+    canvases = {
+        "member": chord([bad, value.si(1)], value.si(2)),
+        "nested member": chord([chord([bad, value.si(1)], value.si(2)), value.si(3)], value.si(4)),
+        "body": chord([value.si(1), value.si(2)], bad | value.si(3)),
+    }
+    flows.broken.add("bad")
+    result = flows._task("start", lambda self: self.replace(canvases[shape])).delay()
+    flows.work()
+    assert not flows.row(result).get("done_at")
+    change(flows, "cancel", "bad")
+    assert flows.row(result)["done_at"]

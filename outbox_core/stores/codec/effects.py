@@ -17,6 +17,7 @@ from outbox_core.common.payload import json_bytes, stored_text
 from outbox_core.effects.chords import stored_members
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import LAUNCH, TASK, Effect, StoredCall, key_of
+from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
 from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text, document_id
@@ -192,7 +193,8 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
 
 def revocation_times(documents: Iterable[Mapping[str, Any]]) -> dict[str, datetime]:
     """Return the time of each remembered revocation. One whose time is damaged applies to every call."""
-    return {one["_id"]: one["at"] if isinstance(one.get("at"), datetime) else _ALWAYS for one in documents}
+    standing = [one for one in documents if one.get("at") != EPOCH]
+    return {one["_id"]: one["at"] if isinstance(one.get("at"), datetime) else _ALWAYS for one in standing}
 
 
 def call_fields(task: NewTask) -> dict[str, Any]:

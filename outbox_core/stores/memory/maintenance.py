@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.effects import revocation_times
@@ -81,6 +82,11 @@ class MemoryMaintenance:
         with self._database.lock:
             for key in keys:
                 self._database.put("revocations", {"_id": key, "at": self._database.clock.now()})
+
+    def forget_revoked(self, keys: Sequence[str]) -> None:
+        with self._database.lock:
+            for key in keys:
+                self._database.put("revocations", {"_id": key, "at": EPOCH})
 
     def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
         with self._database.lock:

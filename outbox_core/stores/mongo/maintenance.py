@@ -10,6 +10,7 @@ from pymongo import UpdateOne
 from pymongo.errors import DuplicateKeyError
 
 from outbox_core.common.ids import is_id
+from outbox_core.effects.order import EPOCH
 from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
@@ -136,6 +137,10 @@ class MongoMaintenance:
         writes = [UpdateOne({"_id": key}, {"$currentDate": {"at": True}}, upsert=True) for key in keys]
         with translated():
             self._database["revocations"].bulk_write(writes)
+
+    def forget_revoked(self, keys: Sequence[str]) -> None:
+        with translated():  # The roles of workers may not remove them. The TTL index does.
+            self._database["revocations"].update_many({"_id": {"$in": list(keys)}}, {"$set": {"at": EPOCH}})
 
     def revoked(self, keys: Sequence[str]) -> Mapping[str, datetime]:
         with translated():

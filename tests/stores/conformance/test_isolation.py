@@ -258,6 +258,7 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.rerun(t, [_HELD], [_HELD], TransitionValues())),
         None,
     ),
+    "effects.close_replaced": (lambda acme, _: acme.effects.close_replaced(["t"]), None),
     "effects.end_replaced": (lambda acme, _: acme.effects.end_replaced(["t"]), []),
     "effects.chord_head": (lambda acme, _: acme.effects.chord_head("theirs"), None),
     "effects.merge_at_once": (lambda acme, _: acme.effects.merge_at_once(replace(_TASK, unique=Unique(key="k"))), None),

@@ -1,0 +1,57 @@
+"""End a replaced task whose id no durable task will take over. Until then, it can be signalled and revoked."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import split_key
+from outbox_core.effects.ending import continuing, is_continued, replacing_tasks, was_stopped
+from outbox_core.effects.settling import report_unread_signals
+from outbox_core.effects.states import State
+from outbox_core.tasks.signatures import walk
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from outbox_core.effects.chords import ChordHead
+    from outbox_core.effects.model import NewTask
+    from outbox_core.store import TenantStore
+
+
+def replaces_stopped_task(store: TenantStore, body: Any) -> bool:
+    """Return whether a chord's body leads to the id of a replaced task that was revoked or cancelled."""
+    ids = [task_id for one in walk(body) if (task_id := one["options"].get("task_id"))]
+    return any(replacing_tasks(row) and was_stopped(row) for row in store.effects.relatives(ids))
+
+
+def continuing_body(store: TenantStore, calls: Sequence[NewTask]) -> list[NewTask]:
+    """Tell the calls of a chord's body which replaced tasks wait for the rest of their chains."""
+    later = [task_id for call in calls if call.place for task_id in call.place.later if task_id[0] != "#"]
+    return continuing(calls, list(_open_tasks(store, later)))
+
+
+def close_replaced(store: TenantStore, task_ids: Sequence[str]) -> None:
+    """End those of these tasks that are waiting for their replacement. Their results stay as they are."""
+    if ids := list(_open_tasks(store, task_ids)):
+        store.effects.close_replaced(ids)
+        report_unread_signals(store, ids)
+
+
+def close_abandoned(store: TenantStore, head: ChordHead) -> None:
+    """End the tasks that a failed chord, or one around it, has replaced, unless a member can still be retried."""
+    for task_id, row in _open_tasks(store, head.later).items():
+        if not _can_continue(store, row):
+            close_replaced(store, [task_id])
+    for member in head.outer:
+        if outer := store.effects.chord_head(member.chord_id):
+            close_abandoned(store, outer)
+
+
+def _can_continue(store: TenantStore, row: Mapping[str, Any]) -> bool:
+    tasks = store.effects.relatives(replacing_tasks(row))
+    return any(task["state"] != State.DONE or is_continued(task) for task in tasks)
+
+
+def _open_tasks(store: TenantStore, task_ids: Sequence[str]) -> dict[str, Mapping[str, Any]]:
+    rows = store.effects.relatives(task_ids) if task_ids else ()
+    return {split_key(row["_id"])[-1]: row for row in rows if is_continued(row)}
