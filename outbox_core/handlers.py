@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import inspect
 import os
 import socket
 import sys
@@ -14,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 from outbox_core.boards.projectors import Projector
 from outbox_core.common.limits import as_duration, duration_text
-from outbox_core.common.user_code import is_async, require_synchronous
+from outbox_core.common.user_code import is_async, require_synchronous, signature_of
 from outbox_core.effects.flow import NO_FLOW, Flow, RetryPolicy
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.bots import Bot
@@ -273,7 +272,7 @@ def _require_callable(handler: Bot | Projector | Observer) -> None:
         require_synchronous(function, name, ConfigurationError)
     if isinstance(handler, Observer) and handler.reconcile is not None:
         require_synchronous(handler.reconcile, f"{wording.label}: reconcile", ConfigurationError)
-    if not any(parameter.kind in _POSITIONAL for parameter in inspect.signature(function).parameters.values()):
+    if not any(parameter.kind in _POSITIONAL for parameter in signature_of(function).parameters.values()):
         raise ConfigurationError(f"{name} must take {wording.argument} as its first argument")
 
 

@@ -35,6 +35,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
 PREFIX = "OUTBOX_"
+READY_FILE = "OUTBOX_DEV_READY_FILE"
+"""The variable that names the file which a worker or beat of the development stack creates once it has started."""
+
 DEFAULT_MONGO_URL = "mongodb://127.0.0.1:27017/"
 
 _COUNT = re.compile(r"\d{1,12}", re.ASCII)

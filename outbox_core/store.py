@@ -181,6 +181,9 @@ class Maintenance(LifecycleMaintenance, Protocol):
     def remember_revoked(self, keys: Sequence[str]) -> None:
         """Store revocations for at least RUN_TTL; see `NewTask.revocation_keys`."""
 
+    def check_chunks(self, limit: int) -> int:
+        """Check up to `limit` due chunks, and remove those that nothing lists. Returns how many were checked."""
+
     def forget_revoked(self, keys: Sequence[str]) -> None:
         """Withdraw stored revocations."""
 

@@ -61,7 +61,7 @@ class ProcessResources:
         self.meters.close()
         self.disconnect()
         if self.postgres is not None:
-            self.postgres.database.close()
+            self.postgres.close()
 
 
 class Wiring(OutboxBase):
@@ -88,6 +88,8 @@ class Wiring(OutboxBase):
             self._listeners = outlets or ProcessListeners(settings.limits.audit_bound)
         self.stores_directly = False
         """Whether calls outside a transaction never pass through PostgreSQL, as in a worker."""
+        self.dispatches = False
+        """Whether this is a dispatcher's. Its change streams must leave connections for the renewal of leases."""
         self.test_calls: TestCalls | None = None
         self._hints = hints
         self._offers = offers
@@ -343,7 +345,7 @@ class Wiring(OutboxBase):
         return self._resources.get()
 
     def _open(self) -> ProcessResources:
-        from outbox_core.stores.mongo.client import connect, may_interrupt
+        from outbox_core.stores.mongo.client import POOL_SIZE, connect, may_interrupt
         from outbox_core.stores.mongo.finding import WorkFinder
         from outbox_core.stores.mongo.retention import EventRetention
         from outbox_core.stores.mongo.store import MongoStore
@@ -358,7 +360,9 @@ class Wiring(OutboxBase):
         disconnect: Callable[[], None] = lambda: None  # noqa: E731 - replaced below
         if postgres is None or settings.uses_mongo:
             url = settings.mongo_url.get_secret_value()
-            database = connect(url, settings.mongo_db, settings.limits, is_default=not settings.has_mongo_url)
+            least_pool = POOL_SIZE if self.dispatches else 0
+            is_default = not settings.has_mongo_url
+            database = connect(url, settings.mongo_db, settings.limits, is_default=is_default, least_pool=least_pool)
             store = MongoStore(database, settings.limits, clock, entropy)
             disconnect = database.client.close
             meters = StoredMeters(store.metrics, clock)
@@ -395,7 +399,9 @@ def open_postgres(settings: Settings) -> PostgresStore | None:
     try:
         from outbox_core.stores.postgres.store import PostgresStore
     except ImportError:
-        raise ConfigurationError("OUTBOX_POSTGRES_URL needs psycopg: pip install 'effect-outbox[postgres]'") from None
+        raise ConfigurationError(
+            "PostgreSQL needs psycopg or psycopg2: pip install 'effect-outbox[postgres]'"
+        ) from None
     url = settings.postgres_url.get_secret_value()
     table = settings.postgres_table
     columns = settings.postgres_id_column, settings.postgres_tenant_column, settings.postgres_deleted_at_column

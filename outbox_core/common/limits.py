@@ -53,6 +53,11 @@ MAX_JSON_DEPTH = 64
 MAX_TASK_RESULT_BYTES = 4 * 1024 * 1024
 """For the result backend "outbox". The result shares a document of at most 16 MiB with its call."""
 
+MAX_CALL_BYTES = 16 * 1024 * 1024
+MAX_CANVAS_BYTES = 64 * 1024 * 1024
+"""For a call together with its chain and links."""
+
+DEFAULT_EVENT_BYTES = 256 * 1024
 MAX_RESULT_BYTES = 64 * 1024
 MAX_VARS_BYTES = 64 * 1024
 MAX_SUBSCRIPTION_BYTES = 1024 * 1024
@@ -156,7 +161,7 @@ class Limits:
     backoff_base: timedelta = timedelta(seconds=15)
     backoff_cap: timedelta = timedelta(minutes=10)
     retry_later_max: timedelta = timedelta(hours=24)
-    max_event_bytes: int = 256 * 1024
+    max_event_bytes: int = DEFAULT_EVENT_BYTES
     unknown_kind_alarm: timedelta = timedelta(minutes=10)
     consumer_lease: timedelta = timedelta(seconds=15)
     consumer_poll: timedelta = timedelta(seconds=5)
@@ -222,6 +227,11 @@ class Limits:
     def queue_hold(self, others: int) -> timedelta:
         """Unused; kept for programs written for earlier releases."""
         return max(self.slot_hold, min(2 * others * self.slice_time, self.tick_expiry))
+
+    @property
+    def allows_large_calls(self) -> bool:
+        """Whether a call may exceed `max_event_bytes`, because nobody has chosen that."""
+        return self.max_event_bytes is DEFAULT_EVENT_BYTES
 
     @property
     def longest_hold(self) -> timedelta:

@@ -15,6 +15,7 @@ from outbox_core.errors import BotOverstayedError, DefinitiveError, InvalidInput
 
 if TYPE_CHECKING:
     import logging
+    from collections.abc import Callable
 
 
 _REMEDY = "do the work before returning, with asyncio.run() for async code"
@@ -25,6 +26,15 @@ _FRAMES = 30
 def is_loaded_instance(value: object, module: str, name: str) -> bool:
     """Like `isinstance`, for a class of a module that may not have been imported."""
     return isinstance(value, getattr(sys.modules.get(module), name, ()))
+
+
+def signature_of(function: Callable[..., object]) -> inspect.Signature:
+    """Return a signature, even if an annotation uses a name that is imported only for type checkers."""
+    if sys.version_info >= (3, 14):
+        import annotationlib  # noqa: PLC0415 - new in this version
+
+        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
+    return inspect.signature(function)
 
 
 def is_async(function: object) -> bool:

@@ -5,7 +5,6 @@ Settings are passed in the environment, so secrets never appear in a process lis
 
 from __future__ import annotations
 
-import contextlib
 import signal
 import sys
 from collections.abc import Mapping
@@ -18,6 +17,7 @@ from celery.app.utils import find_app
 from outbox_core.dev.supervisor import EmbeddedServerError, Process, Supervisor
 from outbox_core.errors import ConfigurationError
 from outbox_core.handlers import load_bots, registry
+from outbox_core.settings import READY_FILE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -30,7 +30,6 @@ _READY_WITHIN = timedelta(seconds=60)
 PROGRAM_GRACE = timedelta(seconds=10)
 LONG_STOP = timedelta(seconds=4)
 """A shutdown that takes longer than this calls `on_long_stop`."""
-_LOG_BYTES = 64 * 1024
 
 
 def worker(processes: int, app: str = READY_MADE) -> tuple[str, ...]:
@@ -50,19 +49,18 @@ def flower(address: str, port: int, app: str = READY_MADE) -> tuple[str, ...]:
 
 @dataclass(slots=True)
 class Program:
-    """A Celery process in the stack. `is_ready` receives its log output since launch."""
+    """A Celery process in the stack. Without `is_ready`, the process itself reports that it has started."""
 
     name: str
     argv: Sequence[str]
     log: Path
     env: Mapping[str, str]
     supervisor: Supervisor
-    is_ready: Callable[[str], bool]
+    is_ready: Callable[[], bool] | None
     grace: timedelta
     lock_fd: int
     on_long_stop: Callable[[], None] | None = None
     _process: Process | None = None
-    _log_offset: int = 0
     _stopping: bool = False
 
     @property
@@ -81,12 +79,12 @@ class Program:
         """Start the process without waiting."""
         self._forget()
         self._stopping = False
-        self._log_offset = self.log.stat().st_size if self.log.exists() else 0
+        self._ready_file.unlink(missing_ok=True)
         self._process = self.supervisor.spawn(
             self.name,
             self.argv,
             log=self.log,
-            env=self.env,
+            env={**self.env, READY_FILE: str(self._ready_file.absolute())},
             stop_grace=self.grace,
             pass_fds=[self.lock_fd],
         )
@@ -94,7 +92,7 @@ class Program:
     def await_ready(self) -> None:
         """Wait until ready. Raises EmbeddedServerError on exit or timeout."""
         if self._process is not None:
-            self._process.await_ready(lambda: self.is_ready(self._read_log()), _READY_WITHIN)
+            self._process.await_ready(self.is_ready or self._ready_file.exists, _READY_WITHIN)
 
     def start(self) -> None:
         """Start the process and wait until it is ready."""
@@ -124,11 +122,9 @@ class Program:
             self.supervisor.forget(self._process)
             self._process = None
 
-    def _read_log(self) -> str:
-        with contextlib.suppress(OSError), self.log.open("rb") as log:
-            log.seek(self._log_offset)
-            return log.read(_LOG_BYTES).decode("utf-8", "replace")
-        return ""
+    @property
+    def _ready_file(self) -> Path:
+        return self.log.with_suffix(".ready")
 
 
 @dataclass(frozen=True, slots=True)

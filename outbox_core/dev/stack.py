@@ -292,16 +292,16 @@ class Stack:
     def _start_programs(self) -> None:
         app = self._app.name if self._app else programs.READY_MADE
         queues = [f"--queues={','.join(self._app.queues)}"] if self._app else []
-        self._add("worker", [*programs.worker(self._workers, app), *queues], _worker_is_ready, WORKER_GRACE)
+        self._add("worker", [*programs.worker(self._workers, app), *queues], None, WORKER_GRACE)
         self._programs[-1].on_long_stop = lambda: self._report(
             "waiting for running bots; send Ctrl-C or SIGTERM again to stop immediately"
         )
         if self._with_flower:
             self._flower_port = self._flower_port or self._choose_flower_port()
             port = self._flower_port
-            self._add("flower", programs.flower(HOST, port, app), lambda _: port_is_open(port))
+            self._add("flower", programs.flower(HOST, port, app), lambda: port_is_open(port))
         schedule = [f"--schedule={self.folder / 'beat-schedule'}"] if self._app else []
-        self._add("beat", [*programs.beat(app), *schedule], lambda output: "beat: Starting" in output)
+        self._add("beat", [*programs.beat(app), *schedule], None)
         for program in self._programs:
             program.launch()
         for program in self._programs:
@@ -311,7 +311,7 @@ class Stack:
         self,
         name: str,
         arguments: Sequence[str],
-        is_ready: Callable[[str], bool],
+        is_ready: Callable[[], bool] | None,
         grace: timedelta = PROGRAM_GRACE,
     ) -> None:
         self._programs.append(
@@ -414,11 +414,6 @@ def _require_broker(url: str) -> None:
 
 def _unset_advice(variable: str) -> str:
     return f"check {variable}, or `unset {variable}` to use an embedded server"
-
-
-def _worker_is_ready(output: str) -> bool:
-    # Celery logs "ready" for any app; only the outbox logs this line.
-    return "outbox ready: database " in output
 
 
 def _without_password(url: str) -> str:

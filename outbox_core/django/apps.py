@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 from celery import Task, _state, current_app, signals
@@ -39,6 +41,7 @@ class OutboxConfig(AppConfig):
         framework.register(self._django)
         Task.replace = detached(Task.replace)  # It raises, which rolls back the block that it was called in.
         checks.register(check_outbox)
+        checks.register(check_driver)
         setting_changed.connect(self._on_setting_changed)
         connection_created.connect(self._on_connection)
         pre_migrate.connect(self._before_migrate, sender=self)
@@ -112,3 +115,15 @@ def check_outbox(**_: Any) -> list[Any]:
         )
         return [checks.Error(message, id="effect_outbox.E003")]
     return []
+
+
+def check_driver(**_: Any) -> list[Any]:
+    """Report that Django has left psycopg2 for psycopg 3, as it does once the `django` extra has installed that."""
+    uses_psycopg = sys.modules.get("psycopg") is not None
+    if not uses_psycopg or find_spec("psycopg2") is None:
+        return []
+    hint = (
+        "Its queries and adapters can behave differently. To keep psycopg2, uninstall psycopg and install "
+        "effect-outbox without the django extra. Otherwise uninstall psycopg2, or silence this check."
+    )
+    return [checks.Warning("Django uses psycopg 3, although psycopg2 is installed", hint, id="effect_outbox.W001")]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -17,11 +16,12 @@ from outbox_core.django import running
 from outbox_core.django.apps import installed_app
 from outbox_core.django.conf import database_alias, is_testing
 from outbox_core.django.tasks_api import BaseTaskBackend, TaskResultDoesNotExist, base, signals
+from outbox_core.effects.chunks import is_large
 from outbox_core.operations.tasks.model import stored_task
 from outbox_core.tasks import framework
 from outbox_core.tasks.calls import RANK
-from outbox_core.tasks.serialization import decode_message
-from outbox_core.tasks.sql_rows import SqlSignal, decode_row
+from outbox_core.tasks.serialization import decode_message, decode_outline
+from outbox_core.tasks.sql_rows import SqlSignal, decode_row, texts_about
 from outbox_core.tasks.states import TaskState
 
 if TYPE_CHECKING:
@@ -62,7 +62,8 @@ class OutboxBackend(BaseTaskBackend):
         signals.task_enqueued.send(type(self), task_result=result)
         running.mark_started(result, timezone.now(), "eager", 0)
         ran = runner.apply_async(result.args, result.kwargs, **options)
-        _mark_ended(result, timezone.now(), {"status": ran.state, "result": ran.result, "traceback": ran.traceback})
+        meta = {"status": ran.state, "result": ran.result, "traceback": ran.traceback}
+        _mark_ended(result, timezone.now(), {**meta, running.ERROR_CLASS: running.last_error_class.get()})
         return result
 
     def get_result(self, result_id: str) -> Any:
@@ -77,11 +78,11 @@ class OutboxBackend(BaseTaskBackend):
         return result
 
 
-def _result(app: Any, result_id: str, bot_id: str, message: str) -> Any:
-    """Return None for a call of any other task."""
+def _result(app: Any, result_id: str, bot_id: str, message: str, *, relayed: bool = True) -> Any:
+    """Return None for a call of any other task. Until a call is relayed, its large arguments are placeholders."""
     for name, task in list(running.declared.items()):
         if task_bot_id(name) == bot_id:
-            call = decode_message(message, app, "json")
+            call = decode_message(message, app, "json") if relayed or not is_large(message) else decode_outline(message)
             return running.new_result(task, result_id, call.get(running.HEADER), call["args"], call["kwargs"])
     return None
 
@@ -89,14 +90,13 @@ def _result(app: Any, result_id: str, bot_id: str, message: str) -> Any:
 def _unrelayed(app: Any, result_id: str) -> Any:
     """Read through Django's connection, which also sees the calls of its open transaction."""
     schema = app.outbox.settings.postgres_schema
-    select = f'SELECT payload FROM "{schema}".calls WHERE strpos(payload, %s) > 0 ORDER BY id'  # noqa: S608 - validated
     with connections[database_alias()].cursor() as cursor:
-        cursor.execute(select, [f'"task_id":{json.dumps(result_id)}'])
+        cursor.execute(f'SELECT "{schema}".django_calls(%s)', [texts_about(result_id, None)[0]])
         contents = [decode_row(payload, timedelta(0)) for (payload,) in cursor.fetchall()]
     for calls in contents:
         for call in () if isinstance(calls, SqlSignal) else calls:
             if call.task_id == result_id:
-                return _result(app, result_id, call.bot_id, call.message)
+                return _result(app, result_id, call.bot_id, call.message, relayed=False)
     return None
 
 
@@ -126,7 +126,7 @@ def _describe(app: Any, result: Any, stored: Any) -> None:
 
 def _mark_ended(result: Any, at: datetime, meta: Any) -> None:
     if meta["status"] in states.PROPAGATE_STATES:
-        running.mark_failed(result, at, meta["result"], meta["traceback"])
+        running.mark_failed(result, at, meta["result"], meta["traceback"], meta.get(running.ERROR_CLASS))
     else:
         running.mark_succeeded(result, at, meta["result"])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime
 from traceback import format_exception
@@ -26,6 +27,22 @@ declared: dict[str, Any] = {}
 """Django's tasks by name."""
 
 
+ERROR_CLASS = "django_error"
+"""The field of a result that names the exception's class. Celery keeps only a class that it can build again."""
+
+last_error_class: ContextVar[str] = ContextVar("outbox_django_error", default="")
+"""The same for an eager call."""
+
+
+class _Results(OutboxBackend):
+    def _get_result_meta(self, result: Any, state: str, traceback: Any, request: Any, **options: Any) -> Any:
+        meta = super()._get_result_meta(result, state, traceback, request, **options)
+        attempt = current_attempt.get()
+        if attempt is not None and attempt.raised is not None:
+            meta[ERROR_CLASS] = _class_path(attempt.raised)
+        return meta
+
+
 class _Runner(DurableTask):
     """Keeps its results with the task, whatever the app's result backend is."""
 
@@ -34,7 +51,7 @@ class _Runner(DurableTask):
     @property
     def backend(self) -> Any:
         if self._results is None:
-            self._results = extend_backend(OutboxBackend(self.app))
+            self._results = extend_backend(_Results(self.app))
         return self._results
 
 
@@ -112,11 +129,17 @@ def mark_succeeded(result: Any, at: datetime | None, value: object) -> None:
     update(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=at, _return_value=value)
 
 
-def mark_failed(result: Any, at: datetime | None, error: BaseException, traceback: str | None = None) -> None:
+def mark_failed(
+    result: Any, at: datetime | None, error: BaseException, traceback: str | None = None, class_path: str | None = None
+) -> None:
     """Describe a failure."""
-    path = f"{type(error).__module__}.{type(error).__qualname__}"
-    failure = base.TaskError(exception_class_path=path, traceback=traceback or "".join(format_exception(error)))
+    traceback = traceback or "".join(format_exception(error))
+    failure = base.TaskError(exception_class_path=class_path or _class_path(error), traceback=traceback)
     update(result, status=base.TaskResultStatus.FAILED, finished_at=at, errors=[failure])
+
+
+def _class_path(error: BaseException) -> str:
+    return f"{type(error).__module__}.{type(error).__qualname__}"
 
 
 def _run(request: Any, task: Any, args: Any, kwargs: Any) -> Any:
@@ -132,6 +155,7 @@ def _run(request: Any, task: Any, args: Any, kwargs: Any) -> Any:
         value = normalize_json(task.call(*context, *result.args, **result.kwargs))
     except Exception as error:
         mark_failed(result, timezone.now(), error)
+        last_error_class.set(_class_path(error))
         signals.task_finished.send_robust(sender, task_result=result)
         raise
     mark_succeeded(result, timezone.now(), value)

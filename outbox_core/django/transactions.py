@@ -57,6 +57,9 @@ class Django(Framework):
             self._collect()
         return None
 
+    def commit_hooks(self) -> int:  # noqa: D102 - see Framework
+        return len(connections[self.alias].run_on_commit)
+
     def has_open_block(self) -> bool:  # noqa: D102 - see Framework
         return any(map(self._in_own_block, connections.all(initialized_only=True)))
 

@@ -58,7 +58,10 @@ class MemberAdded:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """How a member ended. `value` is its encoded result or exception. Without one, `reason` says why it failed."""
+    """How a member ended. `value` is its encoded result or exception. Without one, `reason` says why it failed.
+
+    It `is_large` if its result or its call, which holds the chord's body, has chunks.
+    """
 
     chord_id: str
     task_id: str
@@ -66,6 +69,7 @@ class Part:
     value: str = ""
     reason: str = ""
     root_id: str = ""
+    is_large: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,13 +148,18 @@ def end_task_id(chord_id: str, state: ChordState, round_id: str = "") -> str:
     return f"{sha256((chord_id + round_id).encode()).hexdigest()[:32]}:{state}"
 
 
-def check_call(entropy: Entropy, tenant_id: str, queue: str, write: ChordWrite) -> NewTask:
-    """Return the call that carries a write to its chord, for the workers of a stored queue."""
+def check_call(
+    entropy: Entropy, tenant_id: str, queue: str, write: ChordWrite, headers: Mapping[str, object] | None = None
+) -> NewTask:
+    """Return the call that carries a write to its chord, for the workers of a stored queue.
+
+    With a member's `headers`, the body is called in the context that signal receivers build from them.
+    """
     return NewTask(
         tenant_id=tenant_id,
         task_id=entropy.token(),
         bot_id=CHECK,
-        message=plain_message(write.chord_id),
+        message=plain_message(write.chord_id, headers=headers),
         queue=broker_queue(queue),
         chord_write=write,
     )

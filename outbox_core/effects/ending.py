@@ -10,7 +10,7 @@ from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import ChordStarted, Member, MemberAdded, Part, failed_parts, stored_members
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import NewTask
-from outbox_core.effects.outcomes import CANCELLED, DISCARDED, DropReason
+from outbox_core.effects.outcomes import CANCELLED, DISCARDED, RAISED, DropReason
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import plain_message
 
@@ -24,9 +24,10 @@ if TYPE_CHECKING:
 REVOKE_CHILDREN = "outbox.revoke"
 STORE_REVOKED = "outbox.store_revoked"
 END_REPLACED = "outbox.end_replaced"
+CLOSE_REPLACED = "outbox.close_replaced"
 STORE_RESULT = "outbox.store_result"
 
-_REPORTING = frozenset({REVOKE_CHILDREN, END_REPLACED, STORE_REVOKED, STORE_RESULT})
+_REPORTING = frozenset({REVOKE_CHILDREN, END_REPLACED, CLOSE_REPLACED, STORE_REVOKED, STORE_RESULT})
 _WITHOUT_PART = frozenset({DropReason.REVOKED, DropReason.EXPIRED, DropReason.IGNORED})
 
 
@@ -44,14 +45,16 @@ def calls_after_outcome(
     call = effect.call
     if call is None or not (call.members or call.workflow or call.continues):
         return []
-    if settled.edge.target is not State.FAILED and settled.outcome not in _WITHOUT_PART:
+    if settled.edge.target is not State.FAILED and settled.outcome not in {*_WITHOUT_PART, RAISED}:
         return []
     parts = [task.chord_write for task in follow_ons if isinstance(task.chord_write, Part)]
     reported = {(part.chord_id, part.task_id) for part in parts}
     members = [member for member in call.members if member not in reported]
-    calls = failed_parts(entropy, effect.tenant_id, effect.queue, members, settled.outcome or settled.error)
+    calls = failed_parts(entropy, effect.tenant_id, effect.queue, members, settled.error or settled.outcome)
     if settled.outcome in _WITHOUT_PART:
         calls += _own_call(END_REPLACED, entropy, effect.tenant_id, effect.queue, call.continues)
+    if settled.outcome == RAISED:
+        calls += _own_call(CLOSE_REPLACED, entropy, effect.tenant_id, effect.queue, call.continues)
     if call.workflow and settled.outcome == DropReason.REVOKED:
         children = [
             task_id for step in call.workflow.steps.values() if not step.has_result for task_id in step.children

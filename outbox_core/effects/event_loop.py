@@ -9,6 +9,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.common.django_threads import ClosingExecutor, own_connections
 from outbox_core.common.process import PerProcess
 from outbox_core.errors import BotOverstayedError, InvalidInputError
 
@@ -59,13 +60,16 @@ async def _capture(coroutine: Coroutine[Any, Any, object], ended: Future[object]
         return
     current_body.set(asyncio.current_task())
     try:
-        ended.set_result(await coroutine)
+        async with own_connections():
+            result = await coroutine
+        ended.set_result(result)
     except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop
         ended.set_exception(error)
 
 
 def _start_loop() -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
+    loop.set_default_executor(ClosingExecutor(thread_name_prefix="asyncio"))
     try:
         threading.Thread(target=loop.run_forever, name=_THREAD, daemon=True).start()
     except RuntimeError:

@@ -1,7 +1,8 @@
 """The flow control options of bots and tasks, and the queues and stored fields that they produce.
 
 A bot or task with a limit has a stored queue of its own within its broker queue, so other claims never read its
-backlog, and its retries, replays and resumed effects all need a permit.
+backlog, and its retries, replays and resumed effects all need a permit. Large calls have one too, which the workers
+of earlier releases do not consume.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 MAX_QUEUE_CHARS = 200
 _LIMIT = "#limit:"
+_LARGE = "#large:"
 
 MAX_PRIORITY = 255
 _MAX_CONCURRENCY = _MAX_ATTEMPTS = 1_000
@@ -52,7 +54,18 @@ def limited_bot(queue: str) -> str:
 
 def broker_queue(queue: str) -> str:
     """Return the application's name for a stored queue."""
-    return queue.partition(_LIMIT)[0]
+    return queue.partition(_LIMIT)[0].removesuffix(_LARGE)
+
+
+def large_queue(queue: str) -> str:
+    """Return the stored queue of the large calls that belong to a stored queue."""
+    large = broker_queue(queue) + _LARGE
+    return limited_queue(large, bot_id) if (bot_id := limited_bot(queue)) else large
+
+
+def queue_prefixes(queue: str) -> tuple[str, str]:
+    """Return the beginnings of the other stored queues of an application's queue, in order."""
+    return queue + _LARGE, queue + _LIMIT
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,8 @@ from outbox_core.common.ids import dead_event_key, launch_key, projection_key, t
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json
 from outbox_core.effects import states
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.chunks import is_large
+from outbox_core.effects.flow import broker_queue, large_queue
 from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.errors import InvariantError
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from outbox_core.effects.chords import ChordWrite, Member
+    from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.flow import OrderingKey, Placement
     from outbox_core.effects.places import Place
     from outbox_core.effects.states import Edge
@@ -336,7 +338,7 @@ class NewTask:
 
     `members` are the chords' members that cannot succeed unless this call does. See `chords` for `chord_write`.
     `launch_id` is the effect of the subscription that made the call. `continues` are the replaced tasks whose ids a
-    later task of its chain takes over.
+    later task of its chain takes over. `chunks` are those of `message` and `chord_write` that are not stored yet.
     """
 
     tenant_id: str
@@ -362,6 +364,11 @@ class NewTask:
     launch_id: str = ""
     place: Place | None = field(default=None, compare=False)
     trace: Mapping[str, str] = field(default_factory=dict, compare=False)
+    chunks: tuple[Chunk, ...] = field(default=(), compare=False, repr=False)
+
+    def __post_init__(self) -> None:
+        if is_large(self.message):
+            object.__setattr__(self, "queue", large_queue(self.queue))
 
     def delay(self, now: datetime) -> timedelta:
         """Return how long after `now` the task is due."""

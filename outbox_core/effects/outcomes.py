@@ -28,6 +28,8 @@ ENQUEUED = "enqueued"
 DISCARDED = "discarded"
 CANCELLED = "cancelled"
 REMATCHED = "rematched"
+RAISED = "raised"
+"""The outcome of a task that raised an exception which it lists in `throws`."""
 
 
 class DropReason(StrEnum):
@@ -45,7 +47,7 @@ class DropReason(StrEnum):
 
 
 CANCELLED_OUTCOMES = (CANCELLED, DISCARDED, DropReason.REVOKED.value, DropReason.EXPIRED.value)
-UNSUCCESSFUL_OUTCOMES = (*CANCELLED_OUTCOMES, DropReason.IGNORED.value)
+UNSUCCESSFUL_OUTCOMES = (*CANCELLED_OUTCOMES, DropReason.IGNORED.value, RAISED)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,7 +87,8 @@ class Dropped:
 class Failed:
     """The attempt failed. The effect is retried while attempts remain, or dead-lettered at once if `definitive`.
 
-    `error_class` groups dead letters: the exception's class name, or a name for the problem.
+    `error_class` groups dead letters: the exception's class name, or a name for the problem. An `expected` failure
+    is a task's answer, so the task is done.
     """
 
     error: str
@@ -94,6 +97,7 @@ class Failed:
     error_class: str = ""
     traceback: str = ""
     result: str = ""
+    expected: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,9 +274,9 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
         case Postponed(delay, error):
             return _postpone(effect, delay, error, now, limits)
         case Retried(task, cause):
-            failure = settlement(effect, cause, now, limits, jitter)
+            failure = settlement(effect, replace(cause, expected=False), now, limits, jitter)
             return replace(failure, edge=states.RETRY_TASK, delay=task.delay(now), retry=task)
-        case Failed(error, definitive, run, error_class, traceback, result):
+        case Failed(error, definitive, run, error_class, traceback, result, expected):
             failure = Settlement(
                 edge=states.FAIL,
                 error=bounded(error),
@@ -281,6 +285,8 @@ def settlement(  # noqa: C901, PLR0911, PLR0912 - one return per outcome
                 result=result,
                 run=run,
             )
+            if expected:
+                return replace(failure, edge=states.DROP, outcome=RAISED)
             if definitive or effect.attempts + 1 >= retries.attempts(limits):
                 return failure
             delay = retries.delay(effect.attempts, limits) * jitter

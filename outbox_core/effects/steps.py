@@ -10,8 +10,12 @@ import json
 from dataclasses import dataclass, field
 from datetime import datetime  # noqa: TC003 - the store validates these classes at run time
 from enum import StrEnum
+from typing import TYPE_CHECKING
 
 from outbox_core.errors import ClaimLostError, InvalidInputError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 MAX_STEPS = 2_000
 MAX_STEP_BYTES = 4 * 1024 * 1024
@@ -196,6 +200,6 @@ def require_room(step: Step, used: int) -> None:
         )
 
 
-def plain_message(*args: object) -> str:
+def plain_message(*args: object, headers: Mapping[str, object] | None = None) -> str:
     """Return the message for one of the outbox's own tasks. It is JSON, because operators' tools also store these."""
-    return json.dumps({"args": args, "kwargs": {}})
+    return json.dumps({**(headers or {}), "args": args, "kwargs": {}}, default=str)

@@ -5,12 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
+from outbox_core.effects.chunks import CHUNK_CHECK
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.chords import Chord, ChordHead, ChordState
+    from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
     from outbox_core.effects.leases import Held, Renewal
     from outbox_core.effects.limits import Limiter
@@ -141,6 +144,12 @@ class EffectStore(EffectWriter, Protocol):
 
     Times are server times. Every write by id filters on effect id, tenant, claim_id and state.
     """
+
+    def store_chunks(self, chunks: Iterable[Chunk], keep: timedelta = CHUNK_CHECK) -> None:
+        """Write chunks, which are then kept for at least `keep`. `enqueue` writes those of its calls."""
+
+    def chunks(self, chunk_ids: Sequence[str]) -> Mapping[str, str]:
+        """Return the text of each of these chunks that exists."""
 
     def chord_state(self, chord_id: str) -> ChordState:
         """Return whether a chord waits, or which ending is due. Reads one index key while it waits."""

@@ -11,6 +11,9 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.effects.chunks import chunk_ids, is_large
+from outbox_core.effects.flow import large_queue
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -31,6 +34,9 @@ def merged_fields(waiting: Mapping[str, Any], call: NewTask, unique: Unique, now
     if unique.debounce is not None:
         fields["not_before"] = _debounced_start(waiting, call, unique, now)
         fields["message"] = _expiring(call.message, expires) if own else call.message
+        if is_large(call.message):
+            fields["chunks"] = chunk_ids(call.message)
+            fields["queue"] = large_queue(waiting.get("queue") or "")
         return fields
     if expires != earlier:
         fields["message"] = _expiring(waiting["message"], expires)

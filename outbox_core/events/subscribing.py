@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from difflib import get_close_matches
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.boards.model import CARD_TYPE
 from outbox_core.common.limits import MAX_SUBSCRIPTION_BYTES, MAX_VARS_BYTES
 from outbox_core.common.payload import require_json
+from outbox_core.common.user_code import signature_of
 from outbox_core.effects.model import APP, BOARD, CLOUDEVENTS, FORGE, SCHEDULE
 from outbox_core.effects.pausing import release_paused
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError, TransientError
@@ -68,7 +68,7 @@ def check_handler(subscription: Subscription, tasks: Tasks) -> bool:
 
 
 def _require_arguments(handler: Bot, arguments: Mapping[str, Any]) -> None:
-    signature = inspect.signature(handler.function)
+    signature = signature_of(handler.function)
     try:
         signature.bind(None, **arguments)
     except TypeError as error:

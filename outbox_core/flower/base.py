@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 import threading
 import time
 from base64 import b64decode
@@ -185,7 +186,7 @@ class Page(BaseHandler):
     def operator(self) -> str:
         """The name to audit, or "" if this request may change nothing."""
         options = self.application.options
-        if options.read_only or not self.current_user:
+        if _is_read_only(options) or not self.current_user:
             return ""
         if options.auth:
             return str(self.current_user)
@@ -326,3 +327,11 @@ class StaticPage(Page):
         self.set_header("Content-Type", "text/css" if name.endswith(".css") else "text/javascript")
         self.set_header("Cache-Control", "private, no-cache")
         self.write((Path(__file__).with_name("static") / name).read_bytes())
+
+
+def _is_read_only(options: Any) -> bool:
+    """Flower 2.0 has no such option, and would ignore it."""
+    if hasattr(options, "read_only"):
+        return bool(options.read_only)
+    is_given = any(word.replace("_", "-").startswith("--read-only") for word in sys.argv)
+    return is_given or os.environ.get("FLOWER_READ_ONLY", "").lower() not in {"", "0", "false", "no", "off"}

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.utils import floatToGoString
 
-from outbox_core.tasks.states import TaskState
+from outbox_core.effects.states import State
+from outbox_core.tasks.states import STORED_STATES, TaskState
 from outbox_core.telemetry.task_runs import By
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 BUCKETS = (0.005, 0.025, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600, 1_200, 3_000, 10_000, inf)
 """The exported bounds. Each finite one is a stored bound, so its count is exact."""
 
-_STORED_STATES = [state.value for state in TaskState if state not in {TaskState.SUCCEEDED, TaskState.CANCELLED}]
+_STORED_STATES = [state.value for state in TaskState if STORED_STATES[state] != (State.DONE,)]
 _NAMES = {By.NAME: ("outbox_tasks", "outbox_task"), By.QUEUE: ("outbox_queue_tasks", "outbox_queue")}
 """The name of the gauge, and the prefix of the other metrics."""
 

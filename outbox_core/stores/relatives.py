@@ -14,9 +14,9 @@ from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import Revoked
 from outbox_core.effects.outcomes import UNSUCCESSFUL_OUTCOMES, DropReason, TransitionValues
 from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.stores.chunks import ChunkWrites
 from outbox_core.stores.codec.steps import CONTINUED
 from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update, revoke_update
-from outbox_core.stores.steps import StepWrites
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -45,10 +45,8 @@ _REVOKE_ROUNDS = 3
 """A task can be replaced, and that replacement take over its id, between a read and a write."""
 
 
-class RelativeWrites(StepWrites):
+class RelativeWrites(ChunkWrites):
     """The methods of `EffectStore` for a task and the tasks that it waits for or was replaced by."""
-
-    _others: Sequence[str]
 
     @abstractmethod
     def _update_all(

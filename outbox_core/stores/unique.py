@@ -73,10 +73,6 @@ class UniqueWrites(RelativeWrites):
         """Return the documents that match a filter, as a transaction sees them."""
 
     @abstractmethod
-    def _now(self) -> datetime:
-        """Estimate the server time."""
-
-    @abstractmethod
     def _locked(self, effects: Iterable[Document]) -> Sequence[Any]:
         """Return the ids of the unique tasks that an open transaction holds. A grouped write leaves them out."""
 
@@ -193,6 +189,7 @@ class UniqueWrites(RelativeWrites):
                 return None
             if task["state"] not in UNFINISHED or not _waits(task):
                 return None
+            self.store_chunks(call.chunks)
             now = self._now()
             fields = merged_fields(task, call, unique, now)
             query = {**self._with_ids([task["_id"]]), "state": task["state"], "claims": 0, "revoked": {"$ne": True}}

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import inspect
 import logging
+import math
 import sys
 import threading
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery import signals, states
@@ -16,10 +18,13 @@ from celery.app.task import Context
 from celery.app.trace import LOG_IGNORED, TraceInfo
 from celery.canvas import signature
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
+from celery.utils.functional import maybe_list
 
 from outbox_core.common.limits import RUN_TTL
+from outbox_core.common.system import retry_transient
 from outbox_core.common.user_code import reraise_shutdown
 from outbox_core.effects.chords import ChordKept, check_call
+from outbox_core.effects.chunks import is_large
 from outbox_core.effects.ending import continuing, replacing_ids
 from outbox_core.effects.event_loop import current_body
 from outbox_core.effects.flow import broker_queue
@@ -48,6 +53,7 @@ from outbox_core.tasks.task import around_body, current_attempt, outbox_of, runn
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from outbox_core.effects.chunks import Chunk
     from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import Outcome
     from outbox_core.tasks.handler import AppTasks
@@ -85,6 +91,7 @@ class Attempt:
         self.stored_result = ""
         self.raised: Exception | None = None
         self._steps: StoredStepLog | None = None
+        self._chunks: list[Chunk] = []
         self._lock = threading.Lock()
 
     @property
@@ -124,7 +131,7 @@ class Attempt:
     def load_results(self, chord_id: str) -> list[Any]:
         """Return the results of the chord whose body this task is, and remember them for a retry."""
         results = load_results(self.task.app, self.run.store, chord_id)
-        self._chord_results = (ChordResults(chord_id), results)
+        self._chord_results = (ChordResults(chord_id, is_large(self.run.call.message)), results)
         return results
 
     def prepare_retry(self, task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
@@ -178,12 +185,23 @@ class Attempt:
             return False
         if (call.task_id, call.bot_id) == (effect.event_id, effect.bot_id) and not self._replacing:
             # The effect keeps its key and position.
-            self._retry = replace(call, key=None, new_arguments=self._new_arguments)
+            self._retry = replace(call, key=None, new_arguments=self._new_arguments, chunks=())
         elif self.is_ending and not self._in_other_transaction():
-            self.run.follow_ons.append(replace(call, follows=True))
+            self.run.follow_ons.append(replace(call, follows=True, chunks=()))
         else:
             return False
+        self._chunks += call.chunks
         return True
+
+    def store_chunks(self, *others: Chunk) -> None:
+        """Write the chunks of the captured calls, so that the worker's main process never holds them.
+
+        This waits while MongoDB is down, because the outcome needs them.
+        """
+        chunks = [*self._chunks, *others]
+        self._chunks = []
+        if chunks:
+            retry_transient(self.run.runtime.clock, math.inf, partial(self.run.store.effects.store_chunks, chunks))
 
     def _in_other_transaction(self) -> bool:
         """Return whether a handler has begun a transaction. A replacement is kept even if `atomic()` rolls back."""
@@ -429,7 +447,10 @@ class Attempt:
             return Dropped(DropReason.IGNORED)
         if isinstance(error, Reject) and error.requeue:
             return Postponed(_REQUEUE_DELAY, f"rejected: {error.reason}")
-        return replace(failure_from_exception(error), definitive=True)
+        is_expected = isinstance(error, tuple(maybe_list(self.task.throws) or ())) and not isinstance(
+            error, Retry | Reject
+        )
+        return replace(failure_from_exception(error), definitive=True, expected=is_expected)
 
 
 def time_limits(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -13,24 +14,26 @@ from kombu.exceptions import EncodeError
 
 from outbox_core.common.ids import as_id, require_event_id, require_id
 from outbox_core.effects.chords import ChordStarted, MemberAdded, Part, check_call, task_ids
+from outbox_core.effects.chunks import MOVED_BYTES, is_large
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.api import current_batch
-from outbox_core.tasks.calls import check_follow_ons
+from outbox_core.tasks.calls import check_follow_ons, custom_headers
 from outbox_core.tasks.canvas import canvas_of, store_calls
 from outbox_core.tasks.placing import place_of_chord
-from outbox_core.tasks.serialization import encode_message, without_object_ids
+from outbox_core.tasks.serialization import encode_call, encode_message, without_object_ids
 from outbox_core.tasks.signatures import CHORD_MARK, ChordMark, chord_mark, chord_members, serializer_of
 from outbox_core.tasks.step_errors import encode_error
 from outbox_core.tasks.task import calling_task, current_attempt, is_durable
 from outbox_core.tasks.uncommitted import require_committed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Mapping
 
     from celery.backends.base import Backend
 
     from outbox_core.effects.chords import ChordWrite, Shape
+    from outbox_core.effects.chunks import Encoded
     from outbox_core.effects.model import NewTask
 else:
     Backend = object
@@ -46,6 +49,12 @@ class DurableBackend(Backend):
 
     own_apply_chord: Callable[..., Any] | None = None
     """The `apply_chord` that some backends set on the instance, where it would hide this class's."""
+
+    def __reduce__(self, *args: Any, **options: Any) -> Any:
+        """Pickle the backend as its original class, because this one cannot be imported."""
+        function, arguments, *rest = super().__reduce__(*args, **options)
+        original = type(self).__bases__[1]
+        return (function, tuple(original if one is type(self) else one for one in arguments), *rest)
 
     def store_result(self, task_id: str, *args: Any, **options: Any) -> Any:
         """Log a failure during a durable run. The tracer would fail the task, or skip its error links."""
@@ -108,11 +117,12 @@ class DurableBackend(Backend):
         require_event_id(chord_id, "group id")
         mark = ChordMark(chord_id, require_id(current_tenant.get(), "tenant"), canvas.queue)
         check_follow_ons(self.app, mark.tenant_id, body)
-        encoded = self._encoded(body, body)
+        encoded = self._encoded(mark, body, body)
         outer = tuple(dict.fromkeys(member for _mark, member, _body in chord_members(body)))
-        started = ChordStarted(chord_id, encoded, _shape(results), place_of_chord(self.app, chord_id, body), outer)
+        place = place_of_chord(self.app, chord_id, body)
+        started = ChordStarted(chord_id, encoded.text, _shape(results), place, outer)
         body.options[CHORD_MARK] = list(mark)
-        return store_calls(self.app, [self._call(mark, started)])
+        return store_calls(self.app, [replace(self._call(mark, started), chunks=encoded.chunks)])
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """A stored chord knows its members' ids instead."""
@@ -139,20 +149,23 @@ class DurableBackend(Backend):
         if mark is None:
             return super().on_chord_part_return(request, state, result, **options)
         if state == states.SUCCESS:
-            root_id = request.root_id or request.id
-            try:
-                part = Part(
-                    mark.chord_id, request.id, True, self._encoded(result, request.chord, "its result"), root_id=root_id
-                )
-            except InvalidInputError as error:
-                if current_attempt.get() is not None:
-                    raise
-                raise EncodeError(str(error)) from error  # Celery's tracer then fails the task.
-        elif state == states.REVOKED and is_durable(self.app.tasks.get(request.task)):
+            return store_calls(self.app, [self._success_call(mark, request, result)])
+        if state == states.REVOKED and is_durable(self.app.tasks.get(request.task)):
             return None  # The dispatcher reports it with the outcome. This is the worker's event loop.
-        else:
-            part = self._failed_part(mark, request.id, request.chord, result)
-        return store_calls(self.app, [self._call(mark, part)])
+        part = self._failed_part(mark, request.id, request.chord, result)
+        return store_calls(self.app, [self._call(mark, part, request.headers)])
+
+    def _success_call(self, mark: ChordMark, request: Any, result: Any) -> NewTask:
+        attempt = current_attempt.get()
+        try:
+            value, chunks = self._encoded(mark, result, request.chord, "its result")
+        except InvalidInputError as error:
+            if attempt is not None:
+                raise
+            raise EncodeError(str(error)) from error  # Celery's tracer then fails the task.
+        large = is_large(value) or (attempt is not None and is_large(attempt.run.call.message))
+        part = Part(mark.chord_id, request.id, True, value, root_id=request.root_id or request.id, is_large=large)
+        return replace(self._call(mark, part, request.headers), chunks=chunks)
 
     def fail_members(self, signatures: Any, error: BaseException) -> bool:
         """Report that the chords' members in these signatures will not run. Returns whether there are any."""
@@ -184,16 +197,19 @@ class DurableBackend(Backend):
         try:
             exact = encode_error(self.app, serializer_of(self.app, body), _original(error))
             stored = {**self.prepare_exception(error, "json"), EXACT_ERROR: exact}
-            return Part(mark.chord_id, task_id, False, self._encoded(stored, body))
+            max_bytes = self.app.outbox.runtime.limits.max_event_bytes
+            value = encode_message({"args": [stored], "kwargs": {}}, serializer_of(self.app, body), max_bytes)
         except InvalidInputError:
             return Part(mark.chord_id, task_id, False, reason=type(error).__name__)
+        return Part(mark.chord_id, task_id, False, value)
 
-    def _encoded(self, value: object, body: Any, what: str = "") -> str:
-        max_bytes = self.app.outbox.runtime.limits.max_event_bytes
-        return encode_message({"args": [value], "kwargs": {}}, serializer_of(self.app, body), max_bytes, what)
+    def _encoded(self, mark: ChordMark, value: object, body: Any, what: str = "") -> Encoded:
+        limits = self.app.outbox.runtime.limits
+        return encode_call({"args": [value], "kwargs": {}}, serializer_of(self.app, body), limits, mark.tenant_id, what)
 
-    def _call(self, mark: ChordMark, write: ChordWrite) -> NewTask:
-        return check_call(self.app.outbox.runtime.entropy, mark.tenant_id, mark.queue, write)
+    def _call(self, mark: ChordMark, write: ChordWrite, headers: Mapping[str, Any] | None = None) -> NewTask:
+        short = {name: value for name, value in (headers or {}).items() if len(repr(value)) <= MOVED_BYTES}
+        return check_call(self.app.outbox.runtime.entropy, mark.tenant_id, mark.queue, write, custom_headers(short))
 
 
 def _require_stored(result: Any) -> None:

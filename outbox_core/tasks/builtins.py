@@ -7,10 +7,12 @@ Operators see them in listings under these names:
 - `outbox.publish` publishes an ordinary task after a commit, and retries while the broker is down.
 - `outbox.signal` delivers a signal that was sent in a transaction.
 - `outbox.revoke` revokes the tasks that a revoked or cancelled one was waiting for.
-- `outbox.end_replaced` ends a task that a chain has replaced, if that chain stops before its last task.
+- `outbox.end_replaced` ends a task that a chain has replaced, if that chain stops before its last task, and
+  `outbox.close_replaced` if an expected exception ends it.
 - `outbox.store_result`, `outbox.store_revoked` and `outbox.copy_result` store the results of a task that will not run,
   of cancelled tasks, and of relayed calls that were merged.
-- `outbox.relay` holds a row of a SQL transaction that the relay could not store.
+- `outbox.relay` holds a row of a SQL transaction that the relay could not store, or that was too large for a row.
+- `outbox.store_chunk` stores a part of a large call that a worker of an earlier release has relayed.
 - `outbox.unknown` stands in for a task that the worker lacks, to drop its revoked and expired calls.
 - `outbox.map`, `outbox.starmap` and `outbox.accumulate` are durable versions of Celery's tasks of those names.
 """
@@ -32,7 +34,9 @@ from kombu.exceptions import OperationalError
 
 from outbox_core.common.limits import DONE_TTL, RUN_TTL
 from outbox_core.effects.chords import CHECK, END, ChordEnded, ChordState, check_call, end_task_id, task_ids
+from outbox_core.effects.chunks import Chunk, is_large, unpacked
 from outbox_core.effects.ending import (
+    CLOSE_REPLACED,
     END_REPLACED,
     REVOKE_CHILDREN,
     STORE_RESULT,
@@ -51,13 +55,16 @@ from outbox_core.tasks.backend import EXACT_ERROR
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import PUBLISH
 from outbox_core.tasks.merged import COPY_RESULT
-from outbox_core.tasks.relay import RELAY, row_set_aside, store_set_aside
+from outbox_core.tasks.own_tasks import own_class
+from outbox_core.tasks.relay import row_set_aside, store_set_aside
 from outbox_core.tasks.replaced import close_abandoned, close_replaced, continuing_body, replaces_stopped_task
 from outbox_core.tasks.results import OutboxBackend
 from outbox_core.tasks.running import UNKNOWN
+from outbox_core.tasks.send_hook import publisher
 from outbox_core.tasks.serialization import decode_message
 from outbox_core.tasks.signalling import deliver_signal
 from outbox_core.tasks.signatures import chord_mark, first_durable, walk
+from outbox_core.tasks.sql_rows import RELAY, STORE_CHUNK
 from outbox_core.tasks.step_calls import RESUME, end_call
 from outbox_core.tasks.step_errors import decode_error
 from outbox_core.tasks.step_values import decode_value
@@ -99,8 +106,8 @@ class _OwnTask(DurableTask):
 
 
 def register_builtins(app: Any) -> None:
-    """Register the tasks without finalizing the app."""
-    shared = {"base": _OwnTask, "bind": True, "shared": False}
+    """Register the tasks."""
+    shared = {"base": own_class(app, _OwnTask), "bind": True, "shared": False}
     quiet = {**shared, "ignore_result": True, "send_events": False, "max_retries": None, "retry_backoff": True}
     plain = {**quiet, "serializer": "json", "outbox_plain_call": True}
     app.task(name=CHECK, autoretry_for=(TransientError,), **plain)(_check_chord)
@@ -112,7 +119,9 @@ def register_builtins(app: Any) -> None:
     app.task(name=REVOKE_CHILDREN, autoretry_for=(TransientError,), **plain)(_revoke_children)
     app.task(name=END_REPLACED, autoretry_for=(TransientError,), **plain)(_end_replaced)
     app.task(name=STORE_REVOKED, autoretry_for=(Exception,), **plain)(_store_revoked)
+    app.task(name=CLOSE_REPLACED, autoretry_for=(TransientError,), **plain)(_close_replaced)
     app.task(name=RELAY, **plain)(_relay)
+    app.task(name=STORE_CHUNK, autoretry_for=(TransientError,), **plain)(_store_chunk)
     app.task(name=COPY_RESULT, autoretry_for=(Exception,), retry_backoff_max=30, **plain)(_copy_result)
     app.task(name=UNKNOWN, serializer="json", **shared)(_unknown)
     app.task(name=MAP, **shared)(_map)
@@ -132,9 +141,9 @@ def _check_chord(self: _OwnTask, chord_id: str) -> None:
             close_abandoned(self.attempt.run.store, head)
         return
     task_id = end_task_id(chord_id, state, head.round)
-    queue = self.request.delivery_info["routing_key"]
+    options = {"queue": self.request.delivery_info["routing_key"], "headers": self.request.headers}
     with self.attempt.following():
-        self.app.tasks[END].apply_async((chord_id, state == ChordState.SUCCEEDED), task_id=task_id, queue=queue)
+        self.app.tasks[END].apply_async((chord_id, state == ChordState.SUCCEEDED), task_id=task_id, **options)
 
 
 def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa: FBT001 - a task's argument
@@ -163,9 +172,13 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
     elif failed is not None:
         _fail_body(self, body, _dependency_error(self.app, failed))
     else:
-        by_reference = sum(len(part.value) for part in chord.parts.values()) > run.limits.max_event_bytes // 2
+        large = any(part.is_large for part in chord.parts.values())
+        size = sum(len(part.value) for part in chord.parts.values())
+        by_reference = (
+            any(is_large(part.value) for part in chord.parts.values()) or size > run.limits.max_event_bytes // 2
+        )
         keep = RUN_TTL if by_reference else DONE_TTL
-        results = ChordResults(chord_id) if by_reference else _results(self.app, chord, chord.shape)
+        results = ChordResults(chord_id, large) if by_reference else _results(self.app, chord, chord.shape)
         _call_body(self, body, results, parts[-1] if parts else None)
         run.follow_ons[:] = continuing_body(run.store, run.follow_ons)
     if failed is not None:
@@ -276,7 +289,7 @@ def _publish(self: _OwnTask, *args: Any, name: str, kwargs: Any, options: dict[s
     request = self.request
     request.called_directly = True  # Otherwise Celery records this task as the parent.
     try:
-        self.app.send_task(name, args, kwargs, **options)
+        publisher(self.app)(name, args, kwargs, **options)  # Overrides of `send_task` have seen the call.
     finally:
         request.called_directly = False
 
@@ -312,6 +325,16 @@ def _end_replaced(self: _OwnTask, *task_ids: str) -> None:
         run.follow_ons.append(
             storing_revoked(run.entropy, run.effect.tenant_id, broker_queue(run.effect.queue), results)
         )
+
+
+def _close_replaced(self: _OwnTask, *task_ids: str) -> None:
+    """End replaced tasks, whose results are the exception that ended their chain."""
+    close_replaced(self.attempt.run.store, task_ids)
+
+
+def _store_chunk(self: _OwnTask, chunk_id: str, text: str) -> None:
+    """Store a chunk. The relay that stored this task has not recorded which call needs it, so it is kept longer."""
+    self.attempt.run.store.effects.store_chunks([Chunk(chunk_id, unpacked(text))], RUN_TTL)
 
 
 def _store_revoked(self: _OwnTask, *tasks: list[str]) -> None:

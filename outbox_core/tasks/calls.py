@@ -6,20 +6,22 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celery import signals
+from celery.app.task import Context
 from celery.utils.functional import maybe_list
 from kombu.utils.uuid import uuid
 
 from outbox_core.common.ids import TASKS, as_id, require_event_id, require_id, task_bot_id
+from outbox_core.effects.chunks import LARGE, MOVED_BYTES, OUTLINED_ARGS
 from outbox_core.effects.flow import MAX_PRIORITY, OrderingKey
 from outbox_core.effects.model import NewTask
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.display import ENCODED
 from outbox_core.tasks.placing import place_of_call
-from outbox_core.tasks.routing import routed
-from outbox_core.tasks.serialization import EMBEDDED, encode_message, require_shallow
+from outbox_core.tasks.publishing import Publication
+from outbox_core.tasks.routing import SeveralQueuesError, routed
+from outbox_core.tasks.serialization import EMBEDDED, encode_call, require_shallow
 from outbox_core.tasks.signatures import chord_members, held_keys, walk
-from outbox_core.tasks.task import is_durable, outbox_of
+from outbox_core.tasks.task import current_canvas, is_durable, outbox_of
 from outbox_core.tasks.unique import UNIQUE_OPTIONS, refuse_unique
 
 if TYPE_CHECKING:
@@ -53,7 +55,13 @@ _KNOWN = frozenset({
 RESULTS_OF = "outbox_results"
 """The field of a stored call that names the chord whose results are its first argument."""
 
-_RESERVED_HEADERS = frozenset({*EMBEDDED, ENCODED, RESULTS_OF, "delivery_info", "expires", "timelimit"})
+_INTERNAL_FIELDS = frozenset({*EMBEDDED, ENCODED, LARGE, OUTLINED_ARGS, RESULTS_OF, "delivery_info"})
+_RESERVED_HEADERS = frozenset({*_INTERNAL_FIELDS, "expires", "timelimit"})
+_NOT_CUSTOM = frozenset({*_RESERVED_HEADERS, *dir(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression"})
+
+_INLINE_CANVAS_BYTES = 4 * 1024 * 1024
+"""Beyond this, the calls of a canvas keep only small values, because they are stored in one transaction."""
+
 _MAX_SECONDS = timedelta(days=36_500).total_seconds()
 
 
@@ -61,30 +69,48 @@ class ChordResults(NamedTuple):
     """Stands for a chord's results as the first argument of a call, if they are too large to be stored in it."""
 
     chord_id: str
+    is_large: bool = False
 
 
 def build_call(
-    task: DurableTask, tenant: object, args: Any, kwargs: Any, options: Mapping[str, Any], *, chosen_id: bool = False
+    task: DurableTask,
+    tenant: object,
+    args: Any,
+    kwargs: Any,
+    options: Mapping[str, Any],
+    *,
+    chosen_id: bool = False,
+    publication: Publication | None = None,
 ) -> NewTask:
     """Validate and serialize a call, sending `before_task_publish`. Raises InvalidInputError naming the task.
 
     With `chosen_id`, the caller may wait for the call's `task_id`, so it is not merged into another task.
     """
     try:
-        return _build(task, require_id(as_id(tenant), "tenant"), args or (), kwargs or {}, options, chosen_id=chosen_id)
+        tenant_id = require_id(as_id(tenant), "tenant")
+        publication = publication or Publication(task)
+        return _build(task, tenant_id, args or (), kwargs or {}, options, publication, chosen_id=chosen_id)
     except InvalidInputError as error:
-        raise InvalidInputError(f"task {task.name}: {error}") from None
+        kind = SeveralQueuesError if isinstance(error, SeveralQueuesError) else InvalidInputError
+        raise kind(f"task {task.name}: {error}") from None
 
 
 def _build(
-    task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Mapping[str, Any], *, chosen_id: bool
+    task: DurableTask,
+    tenant_id: str,
+    args: Any,
+    kwargs: Any,
+    given: Mapping[str, Any],
+    publication: Publication,
+    *,
+    chosen_id: bool,
 ) -> NewTask:
     if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):
         raise InvalidInputError("args must be a list or tuple, and kwargs a dict")
     options = _checked(task, tenant_id, args, kwargs, given)
     task_id = as_id(options["task_id"]) if "task_id" in options else uuid()
     due = _due(options)
-    request = _request(options, due)
+    request = _request(task.app, options, due)
     embedded = {field: maybe_list(options[name]) for name, field in _FOLLOW_ONS.items() if options.get(name)}
     if options.get("chord"):
         embedded["chord"] = options["chord"]
@@ -93,25 +119,19 @@ def _build(
         raise InvalidInputError("a task that waits for this call holds this ordering key, so the call could never run")
     merging = task.outbox_unique.for_call(options, chosen_id=chosen_id)
     unique = merging.unique(task.name, args, kwargs, key) if merging else None
-    if args and isinstance(args[0], ChordResults):
-        request[RESULTS_OF] = args[0].chord_id
+    results = args[0] if args and isinstance(args[0], ChordResults) else None
+    if results:
         args = (None, *args[1:])
-    if signals.before_task_publish.receivers and not task.name.startswith("outbox."):
-        request = {"lang": "py", "task": task.name, "id": task_id, "retries": options.get("retries", 0), **request}
-        signals.before_task_publish.send(
-            sender=task.name,
-            body=(args, kwargs, embedded),
-            headers=request,
-            exchange="",
-            routing_key=options["queue"] or task.app.conf.task_default_queue,
-            declare=[],
-            properties={},
-            retry_policy={},
-        )
+    if publication.is_observed:
+        publication.send_before(task_id, (args, kwargs, embedded), request, options)
+        due = _apply_changes(publication, request, options, due)
+        embedded = {name: value for name, value in embedded.items() if value}
+    if results:
+        request[RESULTS_OF] = results.chord_id
     runtime = outbox_of(task).runtime
     fields = {**request, **embedded, "args": args, "kwargs": kwargs}
     serializer = options.get("serializer") or task.serializer
-    message = encode_message(fields, serializer, runtime.limits.max_event_bytes)
+    message, chunks = encode_call(fields, serializer, runtime.limits, tenant_id, inline=_inline_bytes(results))
     bot_id = task_bot_id(task.name)
     with runtime.spans.enqueue(tenant_id, task_id) as trace:
         return NewTask(
@@ -130,7 +150,42 @@ def _build(
             members=_members(tenant_id, task_id, options) if embedded else (),
             place=place_of_call(task.app, task.name, options),
             trace=dict(trace),
+            chunks=chunks,
         )
+
+
+def _inline_bytes(results: ChordResults | None) -> int | None:
+    """Return the size above which a call is large, if it is not the usual one."""
+    if results and results.is_large:
+        return 0
+    canvas = current_canvas.get()
+    return 2 * MOVED_BYTES if canvas and canvas.size > _INLINE_CANVAS_BYTES else None
+
+
+def _apply_changes(
+    publication: Publication, request: dict[str, Any], options: dict[str, Any], due: datetime | timedelta
+) -> datetime | timedelta:
+    """Apply what the receivers of `before_task_publish` have changed, and return when the call is due."""
+    headers = {name: value for name, value in publication.changed_headers.items() if name not in _INTERNAL_FIELDS}
+    if headers.get("expires"):
+        headers["expires"] = _moment("expires", headers["expires"]).isoformat()
+    if "retries" in headers:
+        options["retries"] = headers.pop("retries")
+    request |= headers
+    properties = dict(publication.changed_properties)
+    if "priority" in properties:
+        options["priority"] = _count("priority", properties.pop("priority") or 0, MAX_PRIORITY)
+        request["delivery_info"] = {"priority": options["priority"]}
+    if "reply_to" in properties:
+        request["reply_to"] = properties.pop("reply_to")
+    if properties:
+        request["properties"] = {**request.get("properties", {}), **properties}
+    return _due(headers) if "eta" in headers else due
+
+
+def custom_headers(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the application's own headers among the fields of a request."""
+    return {name: value for name, value in fields.items() if name not in _NOT_CUSTOM}
 
 
 def _members(tenant_id: str, task_id: str, options: Mapping[str, Any]) -> tuple[Member, ...]:
@@ -171,7 +226,7 @@ def check_follow_ons(app: Any, tenant_id: str, given: Any) -> None:
         task = app.tasks.get(signature["task"])
         if is_durable(task):
             checked = _checked(task, tenant_id, signature["args"], signature["kwargs"], {**options, "chain": None})
-            _request(checked, _due(checked))
+            _request(app, checked, _due(checked))
             task.outbox_unique.for_call(checked, chosen_id="task_id" in checked)
         else:
             if task is not None:
@@ -188,13 +243,13 @@ def _ordering_key(task: DurableTask, args: Any, kwargs: Any, options: Mapping[st
     return None if value is None else flow.key(TASKS, value)
 
 
-def _request(options: Mapping[str, Any], due: datetime | timedelta) -> dict[str, Any]:
+def _request(app: Any, options: Mapping[str, Any], due: datetime | timedelta) -> dict[str, Any]:
     """Return the attributes of `self.request` that differ from their defaults."""
     request = {_REQUEST_FIELDS[name]: value for name, value in options.items() if name in _REQUEST_FIELDS}
     if isinstance(due, datetime):
         request["eta"] = due.isoformat()
     elif due:
-        request["eta"] = (datetime.now(UTC) + due).isoformat()
+        request["eta"] = (datetime.now(UTC) + due).astimezone(app.timezone).isoformat()
     expires = options.get("expires")
     if isinstance(expires, datetime | str):
         request["expires"] = _moment("expires", expires).isoformat()

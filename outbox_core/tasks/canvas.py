@@ -52,6 +52,8 @@ class Canvas:
     messages: list[Message] = field(default_factory=list)
     subscribes: bool = True
     """Whether the result backend is asked to notify this process of the results."""
+    size: int = 0
+    """The length of the calls' messages."""
 
     @property
     def queue_name(self) -> str:
@@ -99,10 +101,12 @@ def store_calls(app: Any, calls: Sequence[NewTask], session: object = None) -> f
     canvas = canvas_of(app)
     if canvas is not None and session is None:
         canvas.calls += calls
+        canvas.size += sum(len(call.message) for call in calls)
         return None
     attempt = current_attempt.get()
     if attempt is not None and session is None:
         calls = [call for call in calls if not attempt.capture(call)]
+        attempt.store_chunks()
     if not calls:
         return None
     duplicates: frozenset[str] | None = app.outbox.enqueue_many(calls, session)

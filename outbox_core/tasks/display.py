@@ -10,6 +10,7 @@ from typing import Any
 
 from outbox_core.common.payload import stored_text
 from outbox_core.common.redaction import redact, redact_value
+from outbox_core.effects.chunks import LARGE, without_moved
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import DELIVER, StepKind
 
@@ -28,7 +29,9 @@ def read_message(message: object) -> dict[str, Any]:
     """Read a stored call for display. `argsrepr` and `kwargsrepr` replace the arguments, which they exist to hide."""
     try:
         request = dict(json.loads(str(message), object_hook=lambda value: value.get("__value__", value)))
-    except (ValueError, TypeError, RecursionError):
+        if LARGE in request:
+            request = without_moved(request)
+    except (ValueError, TypeError, KeyError, RecursionError):
         return {}
     encoded = request.pop(ENCODED, None)
     for name in ("args", "kwargs"):

@@ -36,6 +36,10 @@ class Framework:
         """Return this thread's connection if it is in a transaction that calls join, otherwise None."""
         return None
 
+    def commit_hooks(self) -> int:
+        """Return how many functions wait for this thread's transaction to commit."""
+        return 0
+
     def has_open_block(self) -> bool:
         """Return whether this thread is in a transaction on any of the framework's databases."""
         return False

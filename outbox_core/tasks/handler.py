@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import logging
 import mmap
@@ -10,6 +9,7 @@ import socket
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
@@ -20,15 +20,18 @@ from celery.utils.collections import ConfigurationView
 from celery.utils.functional import maybe_list
 
 from outbox_core.common.ids import task_bot_id
+from outbox_core.common.user_code import signature_of
+from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DISCARDED_CALL, FAIL_CANVAS, MALFORMED_ROW
 from outbox_core.effects.outcomes import Dropped, DropReason, Failed
 from outbox_core.effects.unique import expiry
 from outbox_core.errors import InvalidInputError, TransientError
 from outbox_core.tasks.attempt import Attempt, describe_ignored
-from outbox_core.tasks.calls import RESULTS_OF, build_call
+from outbox_core.tasks.calls import RESULTS_OF, build_call, custom_headers
+from outbox_core.tasks.publishing import argument_reprs, protocol_headers
 from outbox_core.tasks.running import drop_reason, has_expired
-from outbox_core.tasks.serialization import decode_message
+from outbox_core.tasks.serialization import MissingChunkError, decode_message, decode_outline, read_fields
 from outbox_core.tasks.task import is_durable
 
 if TYPE_CHECKING:
@@ -39,6 +42,9 @@ if TYPE_CHECKING:
     from outbox_core.tasks.running import ClaimedTask
     from outbox_core.tasks.task import DurableTask
 
+
+_CHUNK_WAIT = timedelta(minutes=10)
+"""The chunks of a call that an earlier release has relayed are stored by tasks, which may not have run yet."""
 
 _logger = logging.getLogger("outbox.run")
 
@@ -108,7 +114,7 @@ class Handler:
     def check(self, kwargs: Mapping[str, Any]) -> None:
         """Raise InvalidInputError if the task does not accept these keyword arguments."""
         try:
-            inspect.signature(self.task.run).bind(**kwargs)
+            signature_of(self.task.run).bind(**kwargs)
         except TypeError as error:
             raise InvalidInputError(f"task {self.task.name}: with these vars and args_var, {error}") from None
 
@@ -134,6 +140,8 @@ class Handler:
         if exchange is not None:
             current_exchange.set(None)  # The task may run others, as `OutboxTest` does.
             request.update(exchange.headers)
+        if "argsrepr" not in request or "kwargsrepr" not in request:
+            request = {**argument_reprs(self.task.app, tuple(request["args"]), request["kwargs"]), **request}
         attempt = Attempt(self.task, run, self._worker)
         if run.call.debounce_key and run.effect.claims > 1:
             workflow = run.call.workflow
@@ -167,16 +175,26 @@ class Handler:
             return {"args": list(newer["args"]), "kwargs": dict(newer["kwargs"])}
         return {}
 
-    def prepare(self, run: ClaimedTask, *, check_stamps: bool = False) -> dict[str, Any] | Outcome:
-        """Return the call's request, or its outcome if it is unreadable, revoked or expired."""
+    def prepare(self, run: ClaimedTask, *, in_main: bool = False) -> dict[str, Any] | Outcome:
+        """Return the call's request, or its outcome if it is unreadable, revoked or expired. Raises TransientError.
+
+        A worker's main process checks stamps, and leaves the rest of a large call to the pool.
+        """
+        outline = in_main and is_large(run.call.message)
         try:
-            request = self._request(run)
+            request = self.request(run, outline=outline)
             expired = has_expired(run.call, expiry(run.effect.created_at, request.get("expires")), run.now())
-            revoked = run.call.revoked or (check_stamps and _has_revoked_stamp(request))
-        except Exception as error:  # noqa: BLE001 - decoders of registered types are user code
-            reason = drop_reason(run.effect, run.now())
-            return self._drop(Context(id=run.effect.event_id), reason) if reason else unreadable(error)
-        if revoked or expired:
+            is_stamped = in_main and _has_revoked_stamp(request)
+        except TransientError:
+            raise
+        except Exception as error:  # decoders of registered types are user code
+            if reason := drop_reason(run.effect, run.now()):
+                return self._drop(Context(id=run.effect.event_id), reason)
+            if isinstance(error, MissingChunkError) and run.now() - run.effect.created_at < _CHUNK_WAIT:
+                raise TransientError(f"the call waits for its chunks: {error}") from error
+            return unreadable(error)
+        revoked = run.call.revoked or is_stamped
+        if is_stamped or (not outline and (revoked or expired)):
             return self._drop(Context(request), DropReason.REVOKED if revoked else DropReason.EXPIRED)
         return request
 
@@ -188,21 +206,23 @@ class Handler:
 
     def _decode(self, message: str) -> dict[str, Any]:
         if getattr(self.task, "outbox_plain_call", False):
-            # Operators' tools, which have no serializers, also store these. Only their plain arguments are read.
-            return {"args": json.loads(message)["args"], "kwargs": {}}
+            # Operators' tools, which have no serializers, also store these. They name no follow-on tasks.
+            stored = read_fields(message, self.task.app) if is_large(message) else json.loads(message)
+            return {**custom_headers(stored), "args": stored["args"], "kwargs": {}}
         if self.task.name == FAIL_CANVAS:  # The rest of the message is the discarded call.
             return {"args": json.loads(message)[DISCARDED_CALL], "kwargs": {}}
         return decode_message(message, self.task.app, self.task.serializer)
 
-    def _request(self, run: ClaimedTask) -> dict[str, Any]:
-        stored = self._decode(run.call.message)
+    def request(self, run: ClaimedTask, *, outline: bool = False) -> dict[str, Any]:
+        """Return the fields of `Task.request`. An `outline` has placeholders for large arguments."""
+        stored = decode_outline(run.call.message) if outline else self._decode(run.call.message)
         task_id = run.effect.event_id
         if expires := expiry(run.effect.created_at, stored.get("expires")):
             stored["expires"] = expires.isoformat()
         return {
+            **protocol_headers(),
             "root_id": task_id,
             "ignore_result": self.task.ignore_result,
-            "timelimit": [None, None],
             **stored,
             "args": list(stored["args"]),
             "kwargs": dict(stored["kwargs"]),

@@ -6,17 +6,16 @@ A call that is merged into another task leaves a receipt under its id.
 
 from __future__ import annotations
 
-import base64
 import json
 import logging
 import time
-import zlib
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.chunks import packed, unpacked
 from outbox_core.effects.hints import hint_queue, hint_tasks
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
 from outbox_core.effects.running import acting_for
@@ -32,7 +31,7 @@ from outbox_core.events.transaction import open_transaction, retry_transaction
 from outbox_core.tasks.api import enqueue_tasks
 from outbox_core.tasks.merged import copying_results
 from outbox_core.tasks.signalling import send_signal
-from outbox_core.tasks.sql_rows import SqlRow, SqlSignal, decode_row, describe_row
+from outbox_core.tasks.sql_rows import RELAY, STORE_CHUNK, SqlRow, SqlSignal, carried_chunk, decode_row, describe_row
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -44,9 +43,6 @@ if TYPE_CHECKING:
     from outbox_core.tasks.sql_rows import SqlCalls
 
     Content = list[NewTask] | SqlSignal
-
-RELAY = "outbox.relay"
-"""The task that holds a row which could not be stored. It tries once more, and otherwise becomes a dead letter."""
 
 BATCH = 500
 _MAX_FAILURES = 3
@@ -100,9 +96,8 @@ class Relay:
         return self._failures[1] >= _MAX_FAILURES
 
     def _set_aside(self, row: SqlRow, queue: str, error: Exception) -> None:
-        data = row.payload.encode()
-        task_id = f"relay:{row.row_id}:{sha256(data).hexdigest()[:16]}"
-        args = [row.age.total_seconds(), base64.b64encode(zlib.compress(data)).decode()]
+        task_id = f"relay:{row.row_id}:{sha256(row.payload.encode()).hexdigest()[:16]}"
+        args = [row.age.total_seconds(), packed(row.payload)]
         what = describe_row(row.payload)
         message = json.dumps({"args": args, "kwargs": {}, "argsrepr": f"({what})"})
         call = NewTask(tenant_id=DEFAULT_TENANT, task_id=task_id, bot_id=RELAY, message=message, queue=queue)
@@ -131,9 +126,9 @@ def _reason(error: Exception) -> str:
     return str(error) if isinstance(error, OutboxError) else f"it is damaged ({type(error).__name__})"
 
 
-def row_set_aside(age_s: float, packed: str, waited: timedelta) -> SqlRow:
+def row_set_aside(age_s: float, text: str, waited: timedelta) -> SqlRow:
     """Return the row in the arguments of a call of `RELAY` that was stored `waited` ago."""
-    return SqlRow(0, zlib.decompress(base64.b64decode(packed)).decode(), timedelta(seconds=age_s) + waited)
+    return SqlRow(0, unpacked(text), timedelta(seconds=age_s) + waited)
 
 
 def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
@@ -152,7 +147,7 @@ def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
 def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow]) -> None:
     """Store rows in their order. Safe to repeat. Only a single row is tried again after a TransientError."""
     tenant = store.tenant(DEFAULT_TENANT)
-    for contents in _transactions(_decoded(store, rows)):
+    for contents in _transactions(_without_chunks(store, _decoded(store, rows))):
         if len(rows) == 1:
             added = retry_transaction(tenant, runtime, partial(_write, store, runtime, contents))
         else:
@@ -176,6 +171,21 @@ def _decoded(store: Store, rows: Sequence[SqlRow]) -> list[Content]:
     return contents
 
 
+def _without_chunks(store: Store, contents: Sequence[Content]) -> list[Content]:
+    """Store the chunks that rows carry, and return the rest."""
+    others: list[Content] = []
+    for content in contents:
+        if isinstance(content, SqlSignal):
+            others.append(content)
+            continue
+        for call in content:
+            if call.bot_id == STORE_CHUNK:
+                store.tenant(call.tenant_id).effects.store_chunks([carried_chunk(call)])
+        if calls := [call for call in content if call.bot_id != STORE_CHUNK]:
+            others.append(calls)
+    return others
+
+
 def _transactions(contents: Sequence[Content]) -> Iterator[list[Content]]:
     """Divide rows among transactions, usually one. A repeated task id adds nothing, but fails a chord that has it."""
     together: list[Content] = []
@@ -190,7 +200,8 @@ def _transactions(contents: Sequence[Content]) -> Iterator[list[Content]]:
                 together, seen = [], set()
             seen |= ids
         together.append(content)
-    yield together
+    if together:
+        yield together
 
 
 def _write(

@@ -19,7 +19,8 @@ from celery.exceptions import TimeoutError as ResultTimeoutError
 from kombu.exceptions import EncodeError
 
 from outbox_core.common.ids import as_id, join_key, require_id
-from outbox_core.common.limits import DONE_TTL, MAX_TASK_RESULT_BYTES
+from outbox_core.common.limits import DONE_TTL, MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
+from outbox_core.effects.chunks import is_large, split
 from outbox_core.effects.ending import STORE_RESULT
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.outcomes import CANCELLED, DELIVERED, DISCARDED, DropReason
@@ -28,6 +29,7 @@ from outbox_core.effects.states import State
 from outbox_core.effects.unique import receipt_key
 from outbox_core.errors import ConfigurationError, DefinitiveError, InvalidInputError, TransientError
 from outbox_core.tasks.merged import read_receipts
+from outbox_core.tasks.serialization import read_fields
 from outbox_core.tasks.task import current_attempt
 
 if TYPE_CHECKING:
@@ -41,6 +43,11 @@ if TYPE_CHECKING:
 
 _logger = logging.getLogger("outbox.results")
 _BASE64 = "base64:"
+_MAX_CHILDREN_BYTES = 3 * 1024 * 1024
+_MAX_FINAL_BYTES = MAX_CALL_BYTES + _MAX_CHILDREN_BYTES
+_MAX_INLINE_CHARS = len(_BASE64) + 4 * (MAX_TASK_RESULT_BYTES // 3 + 1)
+"""Earlier releases can read a result up to this length."""
+
 _FIRST_POLL_S = 0.01
 _IDS_PER_READ = 10_000
 _REVOKED = frozenset({DropReason.REVOKED, DropReason.EXPIRED, CANCELLED})
@@ -65,6 +72,9 @@ class OutboxBackend(KeyValueStoreBackend):
         backend = type(self)(app=self.app)
         backend.tenant = require_id(as_id(tenant), "tenant")
         return backend
+
+    def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
+        return (*super().__reduce__(args, kwargs), {"tenant": self.tenant})
 
     def as_uri(self, include_password: bool = False) -> str:  # noqa: ARG002, FBT001, FBT002 - Celery's signature
         """Return the name that a worker shows when it starts."""
@@ -123,15 +133,27 @@ class OutboxBackend(KeyValueStoreBackend):
 
     def _store_own(self, attempt: Attempt, meta: Meta) -> None:
         """Keep a result for the outcome. Progress is not written to the effect, which could abort its transaction."""
-        attempt.stored_result = self._meta_text(meta)
+        run = attempt.run
+        text = self._meta_text(meta, _MAX_FINAL_BYTES if attempt.is_ending else MAX_TASK_RESULT_BYTES)
+        if len(text) > _MAX_INLINE_CHARS:
+            text, chunks = split({"text": text, "result": f"({len(text):,} bytes)"}, run.effect.tenant_id)
+            attempt.store_chunks(*chunks)
+        attempt.stored_result = text
         if not attempt.is_ending:
-            run = attempt.run
             key = self.get_key_for_task(meta["task_id"])
             self._store.put(key, attempt.stored_result, DONE_TTL, join_key(run.effect.tenant_id, run.claim_id))
 
-    def _meta_text(self, meta: Meta) -> str:
+    def current_task_children(self, request: Any = None) -> Any:
+        """Return the calls that a task has made, unless there are so many that its result could not be stored."""
+        children = super().current_task_children(request)
+        if children and len(repr(children)) > _MAX_CHILDREN_BYTES:
+            _logger.warning("a result omits its %d children; declare the task with trail=False", len(children))
+            return []
+        return children
+
+    def _meta_text(self, meta: Meta, max_bytes: int = MAX_TASK_RESULT_BYTES) -> str:
         try:
-            return _text(self.encode(meta))
+            return _text(self.encode(meta), max_bytes)
         except EncodeError:
             if meta["status"] not in states.EXCEPTION_STATES:
                 raise
@@ -233,6 +255,8 @@ class OutboxBackend(KeyValueStoreBackend):
         return stored
 
     def _decoded(self, text: str | None) -> Meta:
+        if text and is_large(text):
+            text = read_fields(text, self.app)["text"]
         meta: Meta = self.decode_result(_payload(text)) if text else _meta(states.PENDING)
         return meta
 
@@ -294,9 +318,9 @@ def _meta(status: str, result: object = None, **fields: Any) -> Meta:
     return {"status": status, "result": result, "traceback": None, "children": [], **fields}
 
 
-def _text(payload: str | bytes) -> str:
-    if len(payload) > MAX_TASK_RESULT_BYTES:
-        raise EncodeError(f"the result is {len(payload)} bytes, above {MAX_TASK_RESULT_BYTES}; return an id instead")
+def _text(payload: str | bytes, max_bytes: int = MAX_TASK_RESULT_BYTES) -> str:
+    if len(payload) > max_bytes:
+        raise EncodeError(f"the result is {len(payload)} bytes, above {max_bytes}; return an id instead")
     return payload if isinstance(payload, str) else _BASE64 + base64.b64encode(payload).decode()
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
+from celery.app.routes import Router
 from kombu.common import Broadcast
 
 from outbox_core.effects.flow import is_queue_name
 from outbox_core.errors import InvalidInputError
+from outbox_core.tasks.states import is_built_in
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -16,19 +18,30 @@ if TYPE_CHECKING:
 _WILDCARDS = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*"}
 
 
+class SeveralQueuesError(InvalidInputError):
+    """A call's route does not lead to exactly one queue."""
+
+
+def own_router(app: Any) -> Any:
+    """Return a router without `task_routes`, for the outbox's own tasks. The app's routers may not expect them."""
+    return Router([], app.amqp.queues, create_missing=True, app=app)
+
+
 def routed(task: Any, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that are set, after `task_routes`. `queue` is the queue's name, or "" for the default one."""
-    router = task.app.amqp.router
+    router = own_router(task.app) if is_built_in(task.name) else given.get("router") or task.app.amqp.router
     default = task.app.conf.task_default_queue
     options = {name: value for name, value in given.items() if value is not None}
     route_name = options.pop("route_name", task.name)
     if router.routes or "queue" in options:
-        options = router.route(options, route_name, args, kwargs, task)
+        options = router.route(options, route_name, args, kwargs, None if task.outbox_remote else task)
     queue = options.get("queue")
     if queue is None or queue.name == default:
         queue = _bound_queue(task.app, options)
-    if isinstance(queue, Broadcast) or not is_queue_name(queue.name):
-        raise InvalidInputError(f"queue {queue.name!r:.80} is a broadcast queue or has an invalid name; use another")
+    if isinstance(queue, Broadcast):
+        raise SeveralQueuesError(f"queue {queue.name!r:.80} is a broadcast queue; use another")
+    if not is_queue_name(queue.name):
+        raise InvalidInputError(f"queue {queue.name!r:.80} has an invalid name; use another")
     options["queue"] = "" if queue.name == default else queue.name
     return options
 
@@ -46,7 +59,7 @@ def _bound_queue(app: Any, options: Mapping[str, Any]) -> Any:
         key = key or default.routing_key
     queues = [queue for queue in list(app.amqp.queues.values()) if _is_bound(queue, exchange, key)]
     if len(queues) != 1:
-        raise InvalidInputError(
+        raise SeveralQueuesError(
             f"exchange {exchange!r:.80} routes {key!r:.80} to {len(queues)} of the queues in task_queues, "
             "but a durable task needs exactly one; name its queue"
         )

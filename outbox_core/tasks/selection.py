@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 from fnmatch import fnmatchcase
+from functools import cache
 from typing import TYPE_CHECKING, Any
+
+from celery import Task
 
 from outbox_core.errors import ConfigurationError
 from outbox_core.tasks.task import DurableTask, is_durable, prepare_task
@@ -76,7 +80,27 @@ def _make_durable(task: Any) -> None:
     if isinstance(task, DurableTask):
         return
     cls = type(task)
-    task.__class__ = type(cls.__name__, (cls, DurableTask), {"__module__": cls.__module__, "__doc__": cls.__doc__})
+    if _has_own_strategy(cls):
+        warn_once(f"task {task.name} stays ordinary, because its own Strategy needs messages from the broker")
+        return
+    attributes = {"__module__": cls.__module__, "__doc__": cls.__doc__, "outbox_selected": True}
+    task.__class__ = type(cls.__name__, (cls, DurableTask), attributes)
     prepare_task(task)
     if "request_stack" in vars(cls):  # Celery has bound it already.
         task.bind(task.app)
+
+
+def _has_own_strategy(cls: Any) -> bool:
+    is_default = cls.Strategy == Task.Strategy or getattr(cls.Strategy, "__module__", "") == "celery.worker.strategy"
+    return not is_default or cls.start_strategy is not Task.start_strategy
+
+
+def with_own_strategy(app: Any) -> list[str]:
+    """Return the names of the tasks that match a pattern, but are ordinary."""
+    return sorted(name for name, task in app.tasks.items() if is_selected(app, name) and not is_durable(task))
+
+
+@cache
+def warn_once(text: str) -> None:
+    """Log why a task that matches a pattern is not durable."""
+    logging.getLogger("outbox.run").warning("%s", text)

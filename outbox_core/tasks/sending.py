@@ -1,4 +1,4 @@
-"""Replace an app's `send_task`, so that calls of durable tasks go to MongoDB and all others to the broker."""
+"""Divert an app's `send_task`, so that calls of durable tasks go to MongoDB and all others to the broker."""
 
 from __future__ import annotations
 
@@ -6,12 +6,11 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from celery import signals
 from celery.backends.base import DisabledBackend
 from celery.result import AsyncResult
+from celery.utils.nodenames import anon_nodename
 from kombu.utils.uuid import uuid
 
-from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import DEFAULT_TENANT
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
@@ -19,14 +18,19 @@ from outbox_core.tasks.backend import extend_backend
 from outbox_core.tasks.builtins import ACCUMULATE, MAP, STARMAP, register_builtins
 from outbox_core.tasks.calls import build_call, check_follow_ons
 from outbox_core.tasks.canvas import Message, canvas_of, extend_canvas, store_calls
+from outbox_core.tasks.deferring import note_call
 from outbox_core.tasks.notices import send_sent_event
+from outbox_core.tasks.own_tasks import on_finalize
+from outbox_core.tasks.publishing import Publication
 from outbox_core.tasks.results import OutboxBackend
-from outbox_core.tasks.selection import is_selected
-from outbox_core.tasks.serialization import read_headers
+from outbox_core.tasks.routing import SeveralQueuesError
+from outbox_core.tasks.selection import is_selected, warn_once
+from outbox_core.tasks.send_hook import divert_send_task, publisher
 from outbox_core.tasks.signatures import FOLLOW_ON_OPTIONS, with_tenant
+from outbox_core.tasks.states import is_built_in
 from outbox_core.tasks.steps import extend_tasks
 from outbox_core.tasks.task import calling_task, current_attempt, is_durable, outbox_of, remote_task
-from outbox_core.tasks.unique import expect_merge, refuse_unique
+from outbox_core.tasks.unique import UNIQUE_OPTIONS, expect_merge, refuse_unique
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,12 +40,13 @@ if TYPE_CHECKING:
     from outbox_core.tasks.task import DurableTask
 
 _POSITIONAL = ("countdown", "eta", "task_id")
+_NEEDS_STORING = ("session", "ordering_key", "tenant", *UNIQUE_OPTIONS)
 _MAPS = {"celery.map": MAP, "celery.starmap": STARMAP}
 
 
 def extend_sending(app: Any) -> None:
     """Make an app store the calls of its durable tasks, and the chains, groups and chords that contain any."""
-    app.send_task = partial(send_task, app, app.send_task)
+    divert_send_task(app, partial(send_task, app, publisher(app)))
     create_backend = app._get_backend  # noqa: SLF001 - Celery's only hook for the backends of all threads
     app._get_backend = lambda: extend_backend(create_backend())  # noqa: SLF001 - as above
     if app._backend is not None:  # noqa: SLF001 - `backend` would create it, and load the configuration
@@ -49,7 +54,7 @@ def extend_sending(app: Any) -> None:
     extend_canvas()
     extend_tasks()
     AsyncResult.duplicate = None  # For the results that Celery itself creates, as in a canvas or an eager call.
-    register_builtins(app)
+    on_finalize(app, partial(register_builtins, app))
 
 
 def send_task(
@@ -76,9 +81,14 @@ def send_task(
     options = {**dict(zip(_POSITIONAL[: len(rest)], rest, strict=True)), **options}
     if task is None and canvas is not None:
         return _defer(canvas, Message(name, args, kwargs, options, publish))
-    if "task_type" not in options:
-        options = {**task._get_exec_options(), **options}  # noqa: SLF001 - as apply_async does
-    return _store(task, args, kwargs, options)
+    defaults = {} if "task_type" in options else task._get_exec_options()  # noqa: SLF001 - as apply_async does
+    try:
+        return _store(task, args, kwargs, {**defaults, **options})
+    except SeveralQueuesError as error:
+        if not task.outbox_selected or canvas or any(map(options.get, _NEEDS_STORING)):
+            raise
+        warn_once(f"{error!s}. Its calls on this route are ordinary messages")
+    return publish(name, args, kwargs, **options)
 
 
 def _durable_task(app: Any, name: str, options: dict[str, Any]) -> Any:
@@ -129,7 +139,12 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
     if tenant is None:
         tenant = current_tenant.get()
     needs_reply = _address_reply(app, task.backend, options)
-    call = build_call(task, tenant, args, kwargs, options, chosen_id=options.get("task_id") is not None)
+    if not is_built_in(task.name):
+        options["origin"] = options.get("origin") or anon_nodename()
+        options["reply_to"] = options.get("reply_to") or app.thread_oid
+    publication = Publication(task)
+    chosen_id = options.get("task_id") is not None
+    call = build_call(task, tenant, args, kwargs, options, chosen_id=chosen_id, publication=publication)
     result = (options.get("result_cls") or task.AsyncResult)(call.task_id)
     if call.unique:
         if needs_reply:
@@ -144,8 +159,8 @@ def _store(task: DurableTask, args: Any, kwargs: Any, options: dict[str, Any]) -
     if needs_reply:
         _declare_reply_queue(app, task.backend, call.task_id)
     duplicates = store_calls(app, [call], session)
-    if signals.after_task_publish.receivers and not task.name.startswith("outbox."):
-        _send_after_publish(task, call, args, kwargs)
+    note_call()
+    publication.send_after()
     _register(app, result, options)
     if call.may_exist and isinstance(task.backend, OutboxBackend):  # Another tenant may have chosen the same id.
         result.backend = task.backend.for_tenant(call.tenant_id)
@@ -212,10 +227,3 @@ def _register(app: Any, result: Any, options: dict[str, Any]) -> Any:
     if parent and options.get("add_to_parent", True):
         parent.add_trail(result)
     return result
-
-
-def _send_after_publish(task: DurableTask, call: NewTask, args: Any, kwargs: Any) -> None:
-    headers = {**read_headers(call.message), "id": call.task_id, "task": task.name}
-    body: object = (list(args or ()), kwargs or {}, {})
-    queue = broker_queue(call.queue) or task.app.conf.task_default_queue
-    signals.after_task_publish.send(sender=task.name, body=body, headers=headers, exchange="", routing_key=queue)

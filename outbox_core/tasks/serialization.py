@@ -11,18 +11,25 @@ from kombu import serialization
 from kombu.exceptions import ContentDisallowed, EncodeError, SerializerNotInstalled
 from kombu.utils import json as celery_json
 
-from outbox_core.common.ids import is_object_id
+from outbox_core.common.ids import is_object_id, split_key
+from outbox_core.common.limits import EVENT_BYTES_CEILING, MAX_CALL_BYTES, MAX_CANVAS_BYTES
 from outbox_core.common.redaction import MAX_ARGUMENT_DEPTH
-from outbox_core.errors import InvalidInputError
+from outbox_core.effects.chunks import Encoded, is_large, joined, listed_chunks, split, without_moved
+from outbox_core.errors import DefinitiveError, InvalidInputError
 from outbox_core.tasks.display import ENCODED
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from outbox_core.common.limits import Limits
+
 EMBEDDED = ("callbacks", "errbacks", "chain", "chord")
 """The fields of a request that hold signatures. As in Celery, they are encoded with the arguments."""
 
 _CONTAINERS = (list, tuple, dict)
+_OPTIONS_BYTES = 64 * 1024
+"""The room for a call's options beside arguments of the largest size."""
+
 _JSON = "application/json"
 _UNSIGNED = frozenset({"json", "pickle", "msgpack", "yaml"})
 
@@ -53,21 +60,60 @@ def encode_message(request: Mapping[str, Any], serializer: str, max_bytes: int, 
 
     `what` names the content in an error, if it is not a call.
     """
-    if not _is_builtin_json(serializer):
-        request = _with_encoded_body(request, serializer, what)
+    text = _checked_json(_stored_fields(request, serializer, what), what)
+    _require_size(text, max_bytes, what)
+    return text
+
+
+def encode_call(
+    request: Mapping[str, Any],
+    serializer: str,
+    limits: Limits,
+    tenant_id: str,
+    what: str = "",
+    inline: int | None = None,
+) -> Encoded:
+    """Like `encode_message`, with the large values in chunks if the text is longer than `inline` or the usual limit."""
+    fields = _stored_fields(request, serializer, what)
+    text = _checked_json(fields, what)
+    if not limits.allows_large_calls:
+        _require_size(text, limits.max_event_bytes, what)
+    if len(text) <= (limits.max_event_bytes if inline is None else inline):
+        return Encoded(text)
+    size = len(text) - (len(fields[ENCODED][2]) // 4 if ENCODED in fields else 0)  # Base64 adds a third.
+    most = MAX_CANVAS_BYTES if any(map(request.get, EMBEDDED)) else MAX_CALL_BYTES
+    if size > most + _OPTIONS_BYTES:
+        raise InvalidInputError(
+            f"{what or 'the call'} is {size} bytes once serialized, above the limit of {most // 2**20} MiB; "
+            "pass an id instead"
+        )
+    encoded = split(fields, tenant_id, ("args", "kwargs", ENCODED), _to_json)
+    if len(encoded.text) > EVENT_BYTES_CEILING:
+        raise InvalidInputError("the call has too many headers; pass them as an argument")
+    return encoded
+
+
+def _stored_fields(request: Mapping[str, Any], serializer: str, what: str) -> Mapping[str, Any]:
+    return request if _is_builtin_json(serializer) else _with_encoded_body(request, serializer, what)
+
+
+def _checked_json(fields: Mapping[str, Any], what: str) -> str:
     try:
-        text = _to_json(request)
+        text: str = _to_json(fields)
         if '"__type__"' in text:
             _from_json(text)
     except (TypeError, ValueError, RecursionError) as error:
         problem = f"{what or 'its arguments or options'} cannot be stored as JSON ({error!s:.200}); convert the value"
         raise InvalidInputError(problem) from None
+    return text
+
+
+def _require_size(text: str, max_bytes: int, what: str) -> None:
     if len(text) > max_bytes:
         raise InvalidInputError(
             f"{what or 'the call'} is {len(text)} bytes as JSON, above OUTBOX_MAX_EVENT_BYTES ({max_bytes}); "
             "pass an id instead"
         )
-    return text
 
 
 def _is_builtin_json(serializer: str) -> bool:
@@ -108,7 +154,7 @@ def decode_message(text: str, app: Any, serializer: str) -> dict[str, Any]:
     if that serializer may be one that signs or encrypts.
     """
     accepted = serialization.prepare_accept_content(app.conf.accept_content)  # type: ignore[no-untyped-call]
-    request: dict[str, Any] = _from_json(text)
+    request = read_fields(text, app)
     if ENCODED not in request:
         if accepted is not None and _JSON not in accepted and serializer not in _UNSIGNED:
             raise ContentDisallowed(f"Refusing to deserialize untrusted content of type json ({_JSON})")
@@ -118,6 +164,30 @@ def decode_message(text: str, app: Any, serializer: str) -> dict[str, Any]:
     args, kwargs, embedded = body
     # Every signature comes from the body, because only the body may be signed.
     return {**request, **{name: embedded.get(name) for name in EMBEDDED}, "args": args, "kwargs": kwargs}
+
+
+class MissingChunkError(DefinitiveError):
+    """A chunk of a large call or result is not stored."""
+
+
+def read_fields(text: str, app: Any) -> dict[str, Any]:
+    """Return the fields of a stored text, with the values in its chunks. Raises MissingChunkError or TransientError."""
+    fields: dict[str, Any] = _from_json(text)
+    if not is_large(text):
+        return fields
+    ids = listed_chunks(fields)
+    texts = app.outbox.tenant(split_key(ids[0])[0]).effects.chunks(ids) if ids else {}
+    if len(texts) < len(ids):
+        raise MissingChunkError("a part of it is missing from the collection `chunks`")
+    return joined(fields, texts, _from_json)
+
+
+def decode_outline(text: str) -> dict[str, Any]:
+    """Return the fields of a large call without reading its chunks, so with placeholders as arguments."""
+    fields = without_moved(_from_json(text))
+    if encoded := fields.pop(ENCODED, None):
+        return {**fields, "args": [f"(encoded as {encoded[0]})"], "kwargs": {}}
+    return fields
 
 
 def require_shallow(*values: object) -> None:

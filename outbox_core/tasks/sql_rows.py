@@ -5,14 +5,17 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from outbox_core.common.ids import require_event_id, require_id
+from outbox_core.common.ids import require_event_id, require_id, split_key
+from outbox_core.common.limits import MAX_CANVAS_BYTES
 from outbox_core.effects.chords import ChordStarted, Member, MemberAdded
-from outbox_core.effects.flow import OrderingKey
+from outbox_core.effects.chunks import Chunk, distinct, packed, split, unpacked
+from outbox_core.effects.flow import OrderingKey, broker_queue, large_queue
 from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.places import Place
-from outbox_core.effects.steps import Signal, require_name
+from outbox_core.effects.steps import Signal, plain_message, require_name
 from outbox_core.errors import DefinitiveError, InvalidInputError, InvariantError
 
 if TYPE_CHECKING:
@@ -21,6 +24,10 @@ if TYPE_CHECKING:
 
     from outbox_core.effects.chords import ChordWrite
 
+RELAY = "outbox.relay"
+"""The task that holds a row which could not be stored. It tries once more, and otherwise becomes a dead letter."""
+
+STORE_CHUNK = "outbox.store_chunk"
 FORMAT = 1
 MAX_ROW_BYTES = 10_000_000
 """The table's check constraint."""
@@ -89,10 +96,56 @@ def is_sql_session(session: object) -> bool:
 
 
 def encode_calls(tasks: Sequence[NewTask]) -> Iterator[str]:
-    """Yield a row for each call, or one for all if they include a chord, which must be stored whole."""
-    groups = [tasks] if any(task.chord_write for task in tasks) else [[task] for task in tasks]
-    for group in groups:
-        yield _payload(calls=[_call_fields(task) for task in group])
+    """Yield a row for each call, or one for all if they include a chord, which must be stored whole.
+
+    Their chunks come first, as calls of STORE_CHUNK, which the relay of an earlier release can pass on too.
+    """
+    carriers = _chunk_calls(tasks)
+    if not any(task.chord_write for task in tasks):
+        yield from (_payload(calls=[_call_fields(task)]) for task in (*carriers, *tasks))
+        return
+    payload = _payload(calls=[_call_fields(task) for task in (*carriers, *tasks)])
+    if len(payload) <= MAX_ROW_BYTES:
+        yield payload
+    else:
+        yield from encode_calls([_holding(payload, tasks)])
+
+
+def _chunk_calls(tasks: Sequence[NewTask]) -> list[NewTask]:
+    queues = {chunk.chunk_id: large_queue(broker_queue(task.queue)) for task in tasks for chunk in task.chunks}
+    return [
+        NewTask(
+            tenant_id=chunk.tenant_id,
+            task_id=f"chunk:{split_key(chunk.chunk_id)[1]}",
+            bot_id=STORE_CHUNK,
+            message=plain_message(chunk.chunk_id, packed(chunk.text)),
+            queue=queues[chunk.chunk_id],
+        )
+        for chunk in distinct(chunk for task in tasks for chunk in task.chunks)
+    ]
+
+
+def carried_chunk(call: NewTask) -> Chunk:
+    """Return the chunk in a call of STORE_CHUNK."""
+    chunk_id, text = json.loads(call.message)["args"]
+    return Chunk(chunk_id, unpacked(text))
+
+
+def _holding(payload: str, tasks: Sequence[NewTask]) -> NewTask:
+    """Return a large call of RELAY that stores a row which is too long for the table."""
+    if len(payload) > MAX_CANVAS_BYTES:
+        raise InvalidInputError(
+            f"the chord is {len(payload)} bytes once serialized, above the limit of {MAX_CANVAS_BYTES // 2**20} MiB "
+            "in a SQL transaction; call a task that starts it"
+        )
+    first = tasks[0]
+    fields = {"args": [0, packed(payload)], "kwargs": {}, "argsrepr": f"({describe_row(payload)})"}
+    message, chunks = split(fields, first.tenant_id, ["args"])
+    task_id = f"relay:{sha256(payload.encode()).hexdigest()[:32]}"
+    queue = broker_queue(first.queue)
+    return NewTask(
+        tenant_id=first.tenant_id, task_id=task_id, bot_id=RELAY, message=message, queue=queue, chunks=chunks
+    )
 
 
 def encode_signal(sent: SqlSignal) -> str:
@@ -136,13 +189,7 @@ def describe_row(payload: str) -> str:
 
 
 def _payload(**content: object) -> str:
-    text = json.dumps({"format": FORMAT, **content}, separators=(",", ":"))
-    if len(text) > MAX_ROW_BYTES:
-        raise InvalidInputError(
-            f"the calls are {len(text)} bytes as JSON, above {MAX_ROW_BYTES} in a SQL transaction; "
-            "call a task that starts the chord"
-        )
-    return text
+    return json.dumps({"format": FORMAT, **content}, separators=(",", ":"))
 
 
 def _call_fields(task: NewTask) -> dict[str, Any]:

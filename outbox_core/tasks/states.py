@@ -7,7 +7,7 @@ from datetime import datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
+from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, RAISED
 from outbox_core.effects.states import State
 
 if TYPE_CHECKING:
@@ -33,6 +33,8 @@ class TaskState(StrEnum):
     PAUSED = "paused"
     FAILED = "failed"
     SUCCEEDED = "succeeded"
+    RAISED = "raised"
+    """It raised an exception that it lists in `throws`."""
     CANCELLED = "cancelled"
     """It was cancelled, terminated, revoked or discarded, or it expired."""
 
@@ -49,6 +51,7 @@ STORED_STATES = {
     TaskState.PAUSED: (State.PAUSED,),
     TaskState.FAILED: (State.FAILED,),
     TaskState.SUCCEEDED: (State.DONE,),
+    TaskState.RAISED: (State.DONE,),
     TaskState.CANCELLED: (State.DONE,),
 }
 
@@ -64,6 +67,8 @@ def task_state(effect: Mapping[str, Any], now: datetime) -> TaskState:
     """Return the state of a stored task."""
     stored = effect.get("state")
     if stored == State.DONE:
+        if effect.get("outcome") == RAISED:
+            return TaskState.RAISED
         return TaskState.CANCELLED if effect.get("outcome") in CANCELLED_OUTCOMES else TaskState.SUCCEEDED
     if stored != State.PENDING:
         return _BY_STORED_STATE.get(str(stored), TaskState.WAITING)

@@ -21,6 +21,7 @@ from outbox_core.effects.running import acting_for, assigned, current_tenant, cu
 from outbox_core.errors import ConfigurationError, InvalidInputError
 from outbox_core.events.transaction import OutboxTransaction, run_in_transaction
 from outbox_core.tasks import framework
+from outbox_core.tasks.deferring import watch_for_deferral
 from outbox_core.tasks.unique import UNIQUE_OPTIONS, UniqueOptions
 
 if TYPE_CHECKING:
@@ -76,6 +77,10 @@ class DurableTask(Task):
     outbox_flow = NO_FLOW
     outbox_unique = UniqueOptions()
     outbox_async = False
+    outbox_selected = False
+    """Whether a pattern has made the task durable."""
+    outbox_remote = False
+    """Whether it stands in for a task that this process has not imported."""
 
     def __new__(cls, *_args: Any, **_kwargs: Any) -> Self:
         """Prepare the task here, because a base class's own `__init__` need not call this class's."""
@@ -87,10 +92,11 @@ class DurableTask(Task):
     def bind(cls, app: Any) -> Any:
         """Validate the flow options, once Celery has applied the app's defaults and annotations."""
         bound = super().bind(app)
+        has_rate = not _NO_RATE.fullmatch(str(cls.rate_limit or 0)) and not app.conf.worker_disable_rate_limits
         try:
             flow = Flow(
                 concurrency=cls.concurrency,
-                rate_limit=None if _NO_RATE.fullmatch(str(cls.rate_limit or 0)) else cls.rate_limit,
+                rate_limit=cls.rate_limit if has_rate else None,
                 per_tenant=cls.per_tenant,
                 ordering_key=cls.ordering_key,
                 on_dead_letter=cls.on_dead_letter,
@@ -213,7 +219,7 @@ def calling_task(app: Any) -> Any:
 @lru_cache(maxsize=1_000)
 def remote_task(app: Any, name: str) -> DurableTask:
     """Return an unregistered stand-in for a durable task that this process has not imported."""
-    task: DurableTask = type("RemoteTask", (DurableTask,), {"name": name, "rate_limit": 0})()
+    task: DurableTask = type("RemoteTask", (DurableTask,), {"name": name, "rate_limit": 0, "outbox_remote": True})()
     task.bind(app)
     return task
 
@@ -233,6 +239,9 @@ def prepare_task(task: Any) -> None:
         if getattr(getattr(task, method), "__module__", "") == "celery.contrib.django.task":  # An earlier base class.
             setattr(type(task), method, getattr(DurableTask, method))
     _wrap_call(type(task))
+    for method in ("delay", "apply_async"):
+        if any(method in vars(base) for base in type(task).__mro__ if base not in DurableTask.__mro__):
+            watch_for_deferral(type(task), method)
 
 
 def _await_inside_pydantic(task: DurableTask, function: Callable[..., Any]) -> None:

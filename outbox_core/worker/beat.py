@@ -16,6 +16,8 @@ from kombu.entity import Exchange, Queue
 
 from outbox_core.common.ids import is_id
 from outbox_core.errors import OutboxError
+from outbox_core.tasks.own_tasks import own_class
+from outbox_core.tasks.routing import own_router
 from outbox_core.worker.broker import waiting_in
 
 if TYPE_CHECKING:
@@ -118,6 +120,7 @@ class MessageTask(Task):
             if producer is not None and not self._gate.allows(producer, queue.name, self.name, _TICK_TASKS):
                 return self.AsyncResult("skipped")
             options["queue"] = queue
+            options["router"] = own_router(self.app)
         return super().apply_async(*args, producer=producer, **options)
 
     def start_strategy(self, app: Any, consumer: Any, **_options: Any) -> Callable[..., None]:  # noqa: ARG002 - Celery's signature
@@ -147,12 +150,13 @@ def _tenant(message: Any) -> str | None:
 
 
 def register_tasks(app: Any, outbox: Outbox) -> None:
-    """Register the tasks without finalizing the app. Their functions run only if a program calls them directly."""
+    """Register the tasks. Their functions run only if a program calls them directly."""
+    base = own_class(app, MessageTask)
     for tick in TICKS:
         name = tick.task.removeprefix("outbox.")
-        app.task(name=tick.task, base=MessageTask, shared=False)(_function(outbox, name, ()))
+        app.task(name=tick.task, base=base, shared=False)(_function(outbox, name, ()))
     for name, parameters in _HINTS.items():
-        app.task(name=f"outbox.{name}", base=MessageTask, shared=False)(_function(outbox, name, parameters))
+        app.task(name=f"outbox.{name}", base=base, shared=False)(_function(outbox, name, parameters))
 
 
 def _function(outbox: Outbox, name: str, parameters: tuple[str, ...]) -> Callable[..., None]:

@@ -8,8 +8,9 @@ import logging
 import os
 import sys
 from contextlib import AbstractContextManager, nullcontext
-from functools import wraps
+from functools import partial, wraps
 from importlib import import_module
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import billiard
@@ -21,9 +22,17 @@ from outbox_core.effects.hints import NoHints
 from outbox_core.errors import ConfigurationError, OutboxError, UnreachableError
 from outbox_core.handlers import import_from_here, load_bots, observers, registry
 from outbox_core.outbox import Outbox
-from outbox_core.settings import load_settings, may_use_django, parse_settings
+from outbox_core.settings import READY_FILE, load_settings, may_use_django, parse_settings
 from outbox_core.tasks.handler import AppTasks
-from outbox_core.tasks.selection import durable_names, parse_patterns, patterns_of, select_tasks, unused_patterns
+from outbox_core.tasks.own_tasks import on_finalize
+from outbox_core.tasks.selection import (
+    durable_names,
+    parse_patterns,
+    patterns_of,
+    select_tasks,
+    unused_patterns,
+    with_own_strategy,
+)
 from outbox_core.tasks.sending import extend_sending
 from outbox_core.worker.beat import register_tasks, tick_queue, ticks
 from outbox_core.worker.broker import consumed_queues, missing_settings
@@ -114,7 +123,7 @@ class Installation:
         self._attach(app)
         if app.set_as_current and _state.default_app is None:
             app.set_default()  # Otherwise `shared_task` finds an unconfigured app in other threads.
-        register_tasks(app, self.outbox)
+        on_finalize(app, partial(register_tasks, app, self.outbox))
         extend_flower()
         self.connect(signals.worker_init, self._on_worker_init)
         self.connect(signals.worker_process_init, self._on_process_init)
@@ -204,6 +213,7 @@ class Installation:
     def _start(self) -> None:
         from outbox_core.worker.pool_process import outboxes
 
+        _enable_loggers()
         self.in_worker = True
         self.outbox.stores_directly = True
         hostname, hard_limit_s, soft_limit_s = json.loads(os.environ[_WORKER])
@@ -271,6 +281,8 @@ class Installation:
             self._start()
 
     def _on_ready(self, consumer: object) -> None:
+        _enable_loggers()
+        _report_ready()
         if self._health:
             self._health.watch_worker(consumer)
         if self.in_worker:
@@ -284,6 +296,10 @@ class Installation:
                 _logger.warning(
                     "this worker has only PostgreSQL, so it neither relays nor runs durable tasks; set OUTBOX_MONGO_URL"
                 )
+            if ordinary := with_own_strategy(self.app):
+                _logger.warning(
+                    "these tasks stay ordinary, because they have their own Strategy: %s", ", ".join(ordinary)
+                )
             for pattern in unused_patterns(self.app):
                 _logger.warning("durable=%r matches none of this worker's tasks", pattern)
             if missing := self.missing_settings():
@@ -291,6 +307,7 @@ class Installation:
 
     def _schedule_ticks(self, beat: Any) -> None:
         """Add to the running scheduler, because the application may assign `beat_schedule` after `install`."""
+        _report_ready()
         if beat.app is self.app and self.dedicated_queues is None:
             entries = ticks(self.settings.limits).values()
             beat.scheduler.update_from_dict({entry["task"]: {**entry, "options": {}} for entry in entries})
@@ -305,6 +322,19 @@ class Installation:
         """Send what is buffered. A pool process exits without running atexit handlers."""
         self.outbox.flush_spans()
         self.outbox.flush_meters()
+
+
+def _enable_loggers() -> None:
+    """Undo `disable_existing_loggers` for the outbox's own, which exist only because `install` was imported early."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if isinstance(logger, logging.Logger) and (name.startswith("outbox.") or logger is _logger):
+            logger.disabled = False
+
+
+def _report_ready() -> None:
+    """Tell `outbox dev`, which cannot rely on the application's logging."""
+    if path := os.environ.get(READY_FILE):
+        Path(path).touch()
 
 
 def _extend_control(app: Any) -> None:

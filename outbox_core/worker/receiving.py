@@ -11,6 +11,7 @@ from celery import signals
 from celery.app.trace import LOG_RECEIVED
 from kombu.utils.uuid import uuid
 
+from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.job import Result
 from outbox_core.effects.model import PROJECTION
@@ -71,7 +72,7 @@ class Receiver:
         task = handler.task
         feeder = self._feeder
         run = ClaimedTask(self._outbox.tenant, self._outbox.runtime, job)
-        fields = handler.prepare(run, check_stamps=True)
+        fields = handler.prepare(run, in_main=True)
         if not isinstance(fields, dict):
             if isinstance(fields, Dropped) and task.send_events:
                 expired = fields.reason is DropReason.EXPIRED
@@ -91,6 +92,8 @@ class Receiver:
 
     def _fail_task(self, handler: Handler, run: ClaimedTask, fields: dict[str, Any], error: Exception) -> Outcome:
         run.follow_ons.clear()
+        if is_large(run.call.message):
+            fields = handler.request(run)  # Its error links may be in a chunk.
         with acting_for(run.effect.tenant_id):
             return Attempt(handler.task, run, self._tasks).fail(fields, error)
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import time
+from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -13,19 +15,23 @@ from outbox_core.worker.loop import POLL_S, Loop, Spacing
 from outbox_core.worker.members import RELAY
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from outbox_core.worker.api import WorkerMethods
     from outbox_core.worker.dispatcher import Dispatcher
     from outbox_core.worker.feeder import PoolFeeder
 
 _BLOCKED_S = 5.0
+_LOOK_S = 0.03
+_LOOK_SHARE = 0.1
+"""Looking takes at most this share of the time, as when an old snapshot keeps deleted rows in the table."""
 
 _log = logging.getLogger("outbox.relay")
 
 
 class Relaying:
-    """Notifications wake the first of the workers that relay. They are only hints: every worker also polls."""
+    """The first of the workers that relay looks for rows many times a second, and the others once a second.
+
+    A sender does not notify, because its commit would then wait for those of all other senders.
+    """
 
     def __init__(self, outbox: WorkerMethods, pool: PoolFeeder, dispatcher: Dispatcher) -> None:
         self._outbox = outbox
@@ -33,37 +39,44 @@ class Relaying:
         self._relay = Relay(outbox.postgres.calls, outbox.store, dispatcher.inserting_runtime)
         self._members = dispatcher.members
         self._spacing = Spacing()
-        self._stop_listening: Callable[[], None] | None = None
         self._usable = False
-        self._is_listening = False
+        self._is_prompt = False
+        self._look_s: deque[float] = deque([0.0], maxlen=3)
         self._reported: object = None
         self.loop = Loop("relaying calls from PostgreSQL", self._step)
-        self._members.offer(lambda: [RELAY] if self._is_listening else [])
-
-    def _note_notified(self) -> None:
-        if self._members.is_first(RELAY):
-            self.loop.wake()
+        self._members.offer(lambda: [RELAY] if self._is_prompt else [])
 
     def _step(self) -> float:
         if self._pool.is_stopping():
             return POLL_S
-        outbox = self._outbox
         if not (self._usable or self._check_table()):
             return _BLOCKED_S
-        self._usable = False  # After an error, check again.
-        if self._stop_listening is None and outbox.settings.postgres_notify:
-            self._stop_listening = outbox.postgres.watch_calls(self._note_notified)
+        try:
+            moved = self._move() if self._has_rows() else 0
+        except Exception:
+            self._usable = False
+            self._is_prompt = False
+            raise
+        self._usable = True
+        self._is_prompt = self._outbox.settings.postgres_notify
+        if moved:
+            return 0.0
+        if not (self._is_prompt and self._members.is_first(RELAY)):
+            return POLL_S
+        return min(max(_LOOK_S, min(self._look_s) / _LOOK_SHARE), POLL_S)
+
+    def _has_rows(self) -> bool:
+        started = time.monotonic()
+        has_rows = self._outbox.postgres.calls.has_rows()
+        self._look_s.append(time.monotonic() - started)
+        return has_rows
+
+    def _move(self) -> int:
         self._spacing.wait()
         queues = sorted(name for name in self._pool.duties().queues if not name.endswith(TICKS_SUFFIX))
-        try:
-            moved = self._relay.move(queues[0] if queues else "")
-        except Exception:
-            self._is_listening = False
-            raise
-        self._is_listening = self._stop_listening is not None
-        self._usable = True
+        moved = self._relay.move(queues[0] if queues else "")
         self._spacing.note(moved)
-        return 0.0 if moved else POLL_S
+        return moved
 
     def _check_table(self) -> bool:
         """Return whether the table can be used. Each obstacle is logged once, because consumers alone need no relay."""
@@ -77,9 +90,3 @@ class Relaying:
             _log.warning("this worker cannot relay calls from SQL transactions: %s; %s", obstacle.text, obstacle.fix)
         self._reported = obstacle
         return obstacle is None
-
-    def stop_listening(self) -> None:
-        """Call this once the loop has stopped."""
-        stop, self._stop_listening = self._stop_listening, None
-        if stop is not None:
-            stop()

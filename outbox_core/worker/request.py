@@ -26,7 +26,7 @@ from celery.worker.request import Request
 
 from outbox_core.common.redaction import redact, redact_value
 from outbox_core.effects.job import Result
-from outbox_core.effects.outcomes import Crashed, Dropped, DropReason
+from outbox_core.effects.outcomes import RAISED, Crashed, Dropped, DropReason
 from outbox_core.effects.states import DONE, DROP, SUSPEND, State
 from outbox_core.tasks.serialization import EMBEDDED, without_object_ids
 from outbox_core.worker.pool_process import Reply, confirm_sigterm, run_call, run_job
@@ -341,7 +341,7 @@ class EffectRequest(OutboxRequest):
         settlement = self._settlement
         if settlement is None:
             return
-        if settlement.edge.target is State.FAILED:
+        if settlement.edge.target is State.FAILED or settlement.outcome == RAISED:
             if send_failed_event:
                 self._send_error("task-failed", exc_info)
         elif settlement.edge.target is not State.DONE:

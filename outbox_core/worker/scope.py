@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from celery import Celery, Task, signals, states
 
 from outbox_core.errors import RetryLater
+from outbox_core.tasks.own_tasks import own_class
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -33,7 +34,7 @@ def task_scope(app: Celery, name: str, run_id: str) -> Iterator[None]:
 @cache
 def handler_task(app: Celery, name: str) -> Any:
     """Return an unregistered task that represents a bot or another handler in signals and requests."""
-    task = type("Handler", (Task,), {"name": name})()
+    task = type("Handler", (own_class(app, Task),), {"name": name})()
     task.bind(app)
     return task
 

@@ -59,7 +59,6 @@ class WorkerService:
         self._loops = [self.ticker.loop, self._polls.loop]
         self._stop_listening: Callable[[], None] = lambda: None
         self.dispatcher: Dispatcher | None = None
-        self._relaying: Relaying | None = None
         settings = outbox.settings
         finder = outbox.finder
         if finder is not None:
@@ -69,8 +68,7 @@ class WorkerService:
             self._loops += self.dispatcher.loops
             self.dispatcher.poller.on_polled.append(self.ticker.note_polled)
             if settings.postgres_url:
-                self._relaying = Relaying(outbox, pool, self.dispatcher)
-                self._loops.append(self._relaying.loop)
+                self._loops.append(Relaying(outbox, pool, self.dispatcher).loop)
             if settings.hints and not (settings.postgres_url and settings.postgres_table):
                 self._loops.append(self._watch_cards(finder, self.dispatcher.members))
         self._locator = Loop("asking PostgreSQL whether it holds the consumers", self._locate_consumers)
@@ -133,8 +131,6 @@ class WorkerService:
         for loop in (self._starter, *self._loops):
             loop.join(_IDLE_S)
         self._stop_listening()
-        if self._relaying is not None:
-            self._relaying.stop_listening()
         self.outbox.close()
 
     def drain(self, tenant_id: str, token: str | None = None) -> bool:

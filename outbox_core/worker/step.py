@@ -79,13 +79,15 @@ class DispatcherStep(bootsteps.StartStopStep):
     def _create_outbox(self, service: WorkerService) -> Outbox:
         """The dispatcher has its own client, so that tasks in a thread or gevent pool cannot exhaust it."""
         installation = self._installation
-        return Outbox(
+        outbox = Outbox(
             installation.settings,
             hints=service,
             offers=service,
             stopping=self._feeder.is_stopping,
             tasks=installation.tasks,
         )
+        outbox.dispatches = True
+        return outbox
 
     def _reconnect(self, connect: Any, *args: Any, **options: Any) -> Any:
         if self._feeder.consumer.connection is not None:  # Another step wants a connection of its own.

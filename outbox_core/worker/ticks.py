@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import TICK_SHARE
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 
 _PAGE = 1_000
 _QUEUE_CHECK_S = 60
+_CHUNK_PAGE = 200
+_CHUNKS_S = 10
 
 _log = logging.getLogger("outbox.repair")
 
@@ -106,13 +109,22 @@ def repair_undrained(store: Store, runtime: Runtime) -> int:
     """Restore the undrained flag of each tenant whose counter is ahead of its cursor, and return the count (E16).
 
     A lost flag therefore only delays events. Also updates subscriptions to match the active pauses, and resumes effects
-    with no active pause (O09).
+    with no active pause (O09), and removes the chunks that no task needs.
     """
     if not store.maintenance.tick_due("repair", runtime.limits.repair_tick * TICK_SHARE):
         return 0
     repaired = _repair_flags(store)
     _repair_pauses(store, runtime)
+    _remove_chunks(store, runtime)
     return repaired
+
+
+def _remove_chunks(store: Store, runtime: Runtime) -> None:
+    deadline = runtime.clock.monotonic() + _CHUNKS_S
+    with suppress(AccessDeniedError):  # A role of an earlier release cannot have stored any.
+        while store.maintenance.check_chunks(_CHUNK_PAGE) == _CHUNK_PAGE:
+            if runtime.stopping() or runtime.clock.monotonic() > deadline:
+                return
 
 
 def _repair_flags(store: Store) -> int:

@@ -28,12 +28,12 @@ def test_every_locked_distribution_is_pinned_with_a_hash() -> None:
         assert "--hash=sha256:" in entry, entry
 
 
-def test_every_direct_dependency_is_locked_and_bounded() -> None:
+def test_every_direct_dependency_is_locked_and_has_a_lowest_version() -> None:
     wanted = list(chain(PROJECT["dependencies"], *PROJECT["optional-dependencies"].values()))
     for requirement in wanted:
         name, bounds = re.match(r"([A-Za-z0-9-]+)(?:\[\w+\])?(\S*)", requirement).groups()
         assert re.search(rf"^{name.lower()}==", LOCK, re.MULTILINE), name
-        assert "==" in bounds or {">", "<"} <= set(bounds), requirement
+        assert "==" in bounds or ">=" in bounds, requirement
 
 
 def test_the_packages_are_marked_as_typed() -> None:

@@ -97,7 +97,7 @@ def test_the_listener_listens_only_behind_a_session_pooler(server, mode, caplog)
     caplog.set_level("INFO")
     woken = threading.Event()
     with pgbouncer(server, mode) as (url, _), sender(url) as add:
-        stop = add.app.outbox.postgres.watch_calls(woken.set)
+        stop = add.app.outbox.postgres.watch_tenants(lambda _: woken.set())
         wait_until(lambda: woken.is_set() or "transaction pooler" in caplog.text)
         stop()
         wait_until(lambda: not add.app.outbox.postgres.listener._running)

@@ -33,6 +33,7 @@ _OUTCOMES = {
     "revoked": "dropped: the task was revoked",
     "expired": "dropped: the task expired before it started",
     "ignored": "dropped: the task raised Ignore",
+    "raised": "the task raised an exception that it lists in throws",
     "replaced": "replaced: the last task of its replacement will take over this id",
     "cancelled": "cancelled by an operator",
     "discarded": "discarded by an operator",
@@ -244,7 +245,7 @@ def _last_attempt(document: Mapping[str, Any], claim_id: str, now: datetime) -> 
         case State.DONE if document.get("outcome") in {"discarded", "rematched", "cancelled"}:
             return []
         case State.DONE:
-            ended = "done" if document.get("outcome") in {"delivered", "promoted", "enqueued"} else "drop"
+            ended = "done" if document.get("outcome") in {"delivered", "promoted", "enqueued", "raised"} else "drop"
             ended_at = stored_time(document, "done_at")
             text = _ENDS[ended]
         case State.FAILED:

@@ -64,8 +64,9 @@ def _state_text(context: ExplainContext, effect: Mapping[str, Any], task: Stored
 
 def _ending_text(effect: Mapping[str, Any], task: StoredTask, now: datetime) -> str:
     ago = f" {span(now - task.finished_at)} ago" if task.finished_at else ""
-    if task.state is TaskState.FAILED:
-        return f"failed{ago}: {task.error or 'no error is stored'}"
+    if task.state in {TaskState.FAILED, TaskState.RAISED}:
+        ending = "failed" if task.state is TaskState.FAILED else "raised an expected exception"
+        return f"{ending}{ago}: {task.error or 'no error is stored'}"
     outcome = stored_text(effect, "outcome")
     if outcome == DropReason.REVOKED and effect.get("terminated_claim"):
         return f"terminated{ago}"

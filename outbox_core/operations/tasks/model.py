@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.payload import stored_count, stored_text, stored_time
 from outbox_core.common.redaction import redact_value
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.states import UNFINISHED, State
+from outbox_core.effects.states import UNFINISHED
 from outbox_core.tasks.display import for_display, json_text, one_line, read_message, waits_forever
 from outbox_core.tasks.states import TaskState, task_state
 
@@ -66,9 +66,9 @@ def stored_task(effect: Mapping[str, Any], now: datetime, progress: str = "") ->
     running = state is TaskState.RUNNING
     started_at = stored_time(effect, "claimed_at")
     finished_at = None if unfinished else stored_time(effect, "done_at") or stored_time(effect, "updated_at")
-    ran_to_end = state is TaskState.SUCCEEDED or effect.get("state") == State.FAILED
+    ran_to_end = state in {TaskState.SUCCEEDED, TaskState.RAISED, TaskState.FAILED}
     ended_at = now if running else finished_at if ran_to_end else None
-    has_error = state in {TaskState.FAILED, TaskState.RETRYING}
+    has_error = state in {TaskState.FAILED, TaskState.RAISED, TaskState.RETRYING}
     return StoredTask(
         task_id=stored_text(effect, "event_id"),
         tenant_id=stored_text(effect, "tenant_id"),

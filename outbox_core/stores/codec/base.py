@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
+from outbox_core.effects.chunks import chunk_ids
 from outbox_core.effects.model import Attributes, Snapshot
 
 if TYPE_CHECKING:
@@ -95,3 +96,9 @@ def document_id(document: Mapping[str, Any]) -> str:
 def prefix_range(prefix: str) -> dict[str, Any]:
     """Return the range of the keys that begin with a prefix."""
     return {"_id": {"$gt": prefix, "$lt": prefix + "\U0010ffff"}}
+
+
+def chunk_fields(text: str) -> dict[str, list[str]]:
+    """Return the field that keeps the chunks of a document's text from being removed, if it has any."""
+    ids = chunk_ids(text)
+    return {"chunks": ids} if ids else {}

@@ -18,6 +18,7 @@ from outbox_core.effects.chords import (
     task_ids,
 )
 from outbox_core.errors import DefinitiveError
+from outbox_core.stores.codec.base import chunk_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -26,6 +27,9 @@ if TYPE_CHECKING:
     from outbox_core.effects.chords import ChordWrite
 
 CHORDS = "chords"
+
+_AWAITS_UPGRADE = "upgrade"
+"""The `waiting` of a large part. An earlier release sees that the member has ended, but postpones the chord's end."""
 
 
 class ChordUpdate(NamedTuple):
@@ -49,6 +53,7 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
     match write:
         case ChordStarted(_, body, shape, place, outer):
             fields: dict[str, Any] = {"body": body, "shape": json.dumps(shape), **(place.fields() if place else {})}
+            fields |= chunk_fields(body)
             if outer:
                 fields["outer"] = [list(member) for member in outer]
             yield ChordUpdate(chord_id, own_key, {}, fields)
@@ -80,7 +85,8 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
 
 def _part_values(part: Part) -> dict[str, Any]:
     if part.succeeded:
-        return {"waiting": False, "succeeded": True, "value": part.value, "root_id": part.root_id}
+        values = {"succeeded": True, "value": part.value, "root_id": part.root_id, **chunk_fields(part.value)}
+        return {"waiting": _AWAITS_UPGRADE if part.is_large else False, **values}
     if part.value:
         return {"waiting": False, "error": part.value}
     return {"waiting": False, "reason": part.reason}
@@ -103,7 +109,8 @@ def _chord(chord_id: str, documents: Sequence[Mapping[str, Any]]) -> Chord | Non
     original = set(task_ids(shape))
     added = [member for member in members if member["task_id"] not in original]
     added.sort(key=lambda member: member["added_at"])
-    parts = {member["task_id"]: _part(chord_id, member) for member in members if not member.get("waiting")}
+    ended = [member for member in members if member.get("waiting") is not True]
+    parts = {member["task_id"]: _part(chord_id, member) for member in ended}
     return Chord(own["body"], [*shape, *(member["task_id"] for member in added)], parts)
 
 
@@ -116,4 +123,5 @@ def _part(chord_id: str, document: Mapping[str, Any]) -> Part:
         value=stored_text(document, "value" if succeeded else "error"),
         reason=stored_text(document, "reason"),
         root_id=stored_text(document, "root_id"),
+        is_large=document.get("waiting") == _AWAITS_UPGRADE,
     )

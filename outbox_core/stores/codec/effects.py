@@ -20,7 +20,7 @@ from outbox_core.effects.model import LAUNCH, TASK, Effect, StoredCall, key_of
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
 from outbox_core.effects.store import CreatedEffect
-from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text, document_id
+from outbox_core.stores.codec.base import StoredAttributes, StoredDocument, Text, chunk_fields, document_id
 from outbox_core.stores.codec.steps import decode_workflow
 
 if TYPE_CHECKING:
@@ -199,7 +199,8 @@ def revocation_times(documents: Iterable[Mapping[str, Any]]) -> dict[str, dateti
 
 def call_fields(task: NewTask) -> dict[str, Any]:
     """Return the stored fields of a task that a retry replaces."""
-    return {"message": task.message, "queue": task.queue or None, "rank": task.rank, "retries": task.retries}
+    fields = {"message": task.message, "queue": task.queue or None, "rank": task.rank, "retries": task.retries}
+    return {**fields, **chunk_fields(task.message)}
 
 
 def run_document(tenant_id: str, effect: Effect, claim: Claim, run: RunRecord) -> dict[str, Any]:

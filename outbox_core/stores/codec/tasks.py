@@ -6,9 +6,9 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import task_key
-from outbox_core.effects.flow import limited_queue
+from outbox_core.effects.flow import queue_prefixes
 from outbox_core.effects.model import TASK
-from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
+from outbox_core.effects.outcomes import CANCELLED_OUTCOMES, RAISED
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import FIRST_DATE, LAST_DATE
@@ -79,11 +79,13 @@ def _in_state(state: TaskState, now: datetime) -> dict[str, Any]:
         TaskState.SCHEDULED: {**new, "not_before": {"$gt": now}},
         TaskState.RETRYING: {**pending, **_NOT_SUSPENDED, "$or": _RETRIED},
         TaskState.SUSPENDED: {**pending, "waits_for": {"$gt": ""}},
-        TaskState.SUCCEEDED: {**done, "outcome": {"$nin": list(CANCELLED_OUTCOMES)}},
+        TaskState.SUCCEEDED: {**done, "outcome": {"$nin": [*CANCELLED_OUTCOMES, RAISED]}},
+        TaskState.RAISED: {**done, "outcome": RAISED},
         TaskState.CANCELLED: {**done, "outcome": {"$in": list(CANCELLED_OUTCOMES)}},
     }
     return filters[state]
 
 
 def _in_queue(queue: str) -> list[dict[str, Any]]:
-    return [{"queue": queue or None}, {"queue": {"$regex": "^" + re.escape(limited_queue(queue, ""))}}]
+    others = [{"queue": {"$regex": "^" + re.escape(prefix)}} for prefix in queue_prefixes(queue)]
+    return [{"queue": queue or None}, *others]

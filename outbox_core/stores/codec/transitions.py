@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
+from outbox_core.effects.chunks import chunk_ids
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.model import RESTORED
 from outbox_core.effects.outcomes import DropReason
@@ -159,6 +160,8 @@ def _given(values: TransitionValues) -> dict[str, Any]:
         fields["queue"] = {"$cond": ["$revoked", "$queue", fields["queue"]]}
         if values.retry.new_arguments:  # Those of a newer call must not replace them.
             fields["debounce_key"] = "$$REMOVE"
+    if ids := chunk_ids(values.result):
+        fields["chunks"] = {"$concatArrays": [fields.get("chunks", {"$ifNull": ["$chunks", []]}), {"$literal": ids}]}
     if values.placement is not None:
         fields |= {name: {"$literal": value} for name, value in values.placement.fields().items()}
     return fields

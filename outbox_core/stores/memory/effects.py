@@ -100,6 +100,7 @@ class MemoryEffectStore(BaseEffectStore):
             require_own(self._tenant, task.tenant_id, "a task")
         duplicates = set()
         with self._database.lock:
+            self.store_chunks(chunk for task in tasks for chunk in task.chunks)
             now = self._database.clock.now()
             self._database.expire(now)
             for task in tasks:

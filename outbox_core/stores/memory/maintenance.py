@@ -5,10 +5,13 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.chunks import CHUNK_CHECK
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
-from outbox_core.stores.codec.effects import revocation_times
+from outbox_core.stores.chunks import CHUNKS
+from outbox_core.stores.codec.chords import CHORDS
+from outbox_core.stores.codec.effects import EFFECTS, revocation_times
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS
 from outbox_core.stores.memory.database import storable_document
 from outbox_core.stores.memory.effects import due_time
@@ -82,6 +85,20 @@ class MemoryMaintenance:
         with self._database.lock:
             for key in keys:
                 self._database.put("revocations", {"_id": key, "at": self._database.clock.now()})
+
+    def check_chunks(self, limit: int) -> int:
+        with self._database.lock:
+            now = self.now()
+            due = [chunk for chunk in self._all(CHUNKS) if chunk["check_at"] <= now][:limit]
+            used = {
+                one for name in (EFFECTS, CHORDS) for document in self._all(name) for one in document.get(CHUNKS, ())
+            }
+            for chunk in due:
+                if chunk["_id"] in used:
+                    self._database.put(CHUNKS, {**chunk, "check_at": now + CHUNK_CHECK})
+                else:
+                    self._database.delete(CHUNKS, chunk["_id"])
+        return len(due)
 
     def forget_revoked(self, keys: Sequence[str]) -> None:
         with self._database.lock:

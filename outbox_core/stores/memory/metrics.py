@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from outbox_core.common.ids import join_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.dead_letters import LetterKind, kind_of_effect
-from outbox_core.effects.flow import limited_bot
+from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import TASK
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
@@ -186,7 +186,7 @@ class MemoryMetricsStore:
     def _due_by_queue(self, now: datetime, paused: set[str]) -> Counter[str]:
         due = (effect for effect in self._all("trigger_effects") if (at := due_time(effect)) and at <= now)
         queues = (effect.get("queue") or "" for effect in due if effect.get("tenant_id") not in paused)
-        return Counter(queue for queue in queues if not limited_bot(queue))
+        return Counter(broker_queue(queue) for queue in queues if not limited_bot(queue))
 
     def _alarms(self, now: datetime) -> list[ActiveAlarm]:
         """Return the active conditions by alarm, oldest first."""

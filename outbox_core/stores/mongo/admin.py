@@ -43,12 +43,12 @@ _APPLICATION = {
     "insert": "board_events lifecycle_outbox run_audit trigger_cursors",
     "update": "pauses",  # A new subscription locks the pauses that apply to it.
     "insert update": "event_sequences lifecycle_sequences trigger_effects chords ordering_keys revocations "
-    "boards board_cards unique_keys",
+    "boards board_cards unique_keys chunks",
     "insert update remove": "trigger_subscriptions schedules results",
 }
 _WORKER = {
     "changeStream": "trigger_effects board_events lifecycle_outbox",
-    "remove": "board_events lifecycle_outbox run_audit",
+    "remove": "board_events lifecycle_outbox run_audit chunks",
     "insert remove": "drain_journal",
     "insert update": "trigger_cursors tenant_slots runs ticks limiters lifecycle_consumer_cursors "
     "counters activity alarms workers",
@@ -61,6 +61,7 @@ _ATLAS_DOMAINS = (".mongodb.net", ".mongodbgov.net")
 
 SHARD_KEYS = {
     **dict.fromkeys(("board_events", "drain_journal", "trigger_subscriptions", "trigger_effects", "runs"), "tenant_id"),
+    "chunks": "tenant_id",
     **dict.fromkeys(("event_sequences", "trigger_cursors", "tenant_slots"), "_id"),  # Their id is the tenant's.
 }
 _OLDEST_SHARDED_SERVER = 8

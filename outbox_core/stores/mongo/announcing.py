@@ -13,7 +13,7 @@ import pymongo
 
 from outbox_core.common.ids import is_id, split_key
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.flow import limited_queue
+from outbox_core.effects.flow import queue_prefixes
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.steps import WOKEN
 from outbox_core.stores.codec.transitions import DUE
@@ -127,7 +127,8 @@ def _in_share(field: str, share: Share) -> dict[str, Any]:
 
 def _woken_in(queues: Collection[str], prefix: str) -> re.Pattern[str]:
     names = "|".join(map(re.escape, queues))
-    return re.compile(rf"^{prefix}\|({names})($|{re.escape(limited_queue('', ''))})")
+    others = "|".join(map(re.escape, queue_prefixes("")))
+    return re.compile(rf"^{prefix}\|({names})($|{others})")
 
 
 def _inserted(change: Mapping[str, Any]) -> Inserted:

@@ -27,7 +27,7 @@ from outbox_core.errors import ConfigurationError
 from outbox_core.stores.mongo.errors import NothingListensError, translated
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
     from types import FrameType
 
     from pymongo.database import Database
@@ -49,6 +49,8 @@ NOT_A_REPLICA_SET = (
     "MongoDB is not a replica set, so it has no transactions; restart mongod with --replSet rs0 and run rs.initiate() "
     "once in mongosh, which makes it a one-member replica set and keeps its data"
 )
+POOL_SIZE = 20
+
 _MAX_READING_AGE_S = 10.0
 _readings: WeakKeyDictionary[object, tuple[datetime, float]] = WeakKeyDictionary()
 _clock = SystemClock()
@@ -107,7 +109,9 @@ def _require_listener(address: tuple[str, int]) -> None:
             return
 
 
-def connect(url: str, db_name: str, limits: Limits, *, is_default: bool = False) -> Database[dict[str, Any]]:
+def connect(
+    url: str, db_name: str, limits: Limits, *, is_default: bool = False, least_pool: int = 0
+) -> Database[dict[str, Any]]:
     """Return the database handle without sending a command.
 
     Every operation, including driver retries, ends within OP_TIMEOUT; the server's time limit is shorter. Regardless of
@@ -115,22 +119,20 @@ def connect(url: str, db_name: str, limits: Limits, *, is_default: bool = False)
     ConfigurationError for an invalid URL.
 
     `is_default` means that nobody chose the URL. Until a server has answered there, operations then fail quickly.
+    The pool may hold `least_pool` connections, even if the URL allows fewer.
     """
     timeout_ms = int(limits.op_timeout.total_seconds() * 1000)
     try:
         with translated():
-            _require_known_options(url)
+            given = _known_options(url)
             client = _Client(
                 url,
-                appname="outbox",
                 connect=False,  # Most pool processes never send a command.
                 timeoutMS=timeout_ms,
-                serverSelectionTimeoutMS=timeout_ms,
-                connectTimeoutMS=timeout_ms,
                 retryWrites=True,
                 retryReads=True,
-                maxPoolSize=20,
                 uuidRepresentation="standard",
+                **_defaults(given, timeout_ms, least_pool),
             )
     except (ValueError, OSError, ConfigurationError) as error:  # An invalid port, option or TLS file.
         raise ConfigurationError(f"OUTBOX_MONGO_URL: {' '.join(str(error).split())}") from None
@@ -138,6 +140,14 @@ def connect(url: str, db_name: str, limits: Limits, *, is_default: bool = False)
         client.default_address = parse_uri(url)["nodelist"][0]
     _warn_if_ignored(client.get_default_database(db_name).name, db_name)
     return database_of(client, db_name)
+
+
+def _defaults(given: Mapping[str, Any], timeout_ms: int, least_pool: int) -> dict[str, Any]:
+    """Return the options that apply unless the URL sets them."""
+    defaults = {"appname": "outbox", "serverSelectionTimeoutMS": timeout_ms, "connectTimeoutMS": timeout_ms}
+    options = {name: value for name, value in defaults.items() if name.lower() not in given}
+    size = given.get("maxpoolsize", max(POOL_SIZE, given.get("minpoolsize", 0)))
+    return {**options, "maxPoolSize": size and max(size, least_pool)}  # 0 sets no limit.
 
 
 @cache
@@ -158,18 +168,21 @@ def database_of(client: MongoClient[Any], db_name: str) -> Database[dict[str, An
     )
 
 
-def _require_known_options(url: str) -> None:
-    """Reject unknown URL options and invalid values, which the driver would ignore with a warning."""
+def _known_options(url: str) -> dict[str, Any]:
+    """Return the URL's options in lower case. Reject what the driver would ignore with a warning."""
+    options: dict[str, Any] = {}
     query = url.partition("://")[2].partition("?")[2]
     for option in filter(None, query.split("&")):
         try:
             with translated():
-                split_options(option, validate=True, warn=False)
+                parsed = split_options(option, validate=True, warn=False)
         except ConfigurationError:
             name = option.partition("=")[0][:40]
             raise ConfigurationError(
                 f"option {name!r} is unknown or has an invalid value; correct or remove it"
             ) from None
+        options |= {name.lower(): value for name, value in parsed.items()}
+    return options
 
 
 def server_now(database: Database[dict[str, Any]]) -> datetime:

@@ -10,11 +10,14 @@ from pymongo import UpdateOne
 from pymongo.errors import DuplicateKeyError
 
 from outbox_core.common.ids import is_id
+from outbox_core.effects.chunks import CHUNK_CHECK
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
-from outbox_core.stores.codec.effects import revocation_times
+from outbox_core.stores.chunks import CHUNKS
+from outbox_core.stores.codec.chords import CHORDS
+from outbox_core.stores.codec.effects import EFFECTS, revocation_times
 from outbox_core.stores.codec.lifecycle import LETTERS, SEQUENCES
 from outbox_core.stores.codec.transitions import LAST_DATE, NOW
 from outbox_core.stores.effects import BY_ID, STATE_INDEX
@@ -137,6 +140,20 @@ class MongoMaintenance:
         writes = [UpdateOne({"_id": key}, {"$currentDate": {"at": True}}, upsert=True) for key in keys]
         with translated():
             self._database["revocations"].bulk_write(writes)
+
+    def check_chunks(self, limit: int) -> int:
+        chunks = self._tolerant(CHUNKS)
+        now = self.estimated_now()
+        due = {"check_at": {"$lte": now}}  # A sender's write postpones the check, even after this read.
+        with translated():
+            ids = [chunk["_id"] for chunk in chunks.find(due, ["_id"], limit=limit, batch_size=limit + 1)]
+            if not ids:
+                return 0
+            listing = {CHUNKS: {"$in": ids, "$exists": True}}
+            used = [one for name in (EFFECTS, CHORDS) for one in self._tolerant(name).distinct(CHUNKS, listing)]
+            chunks.delete_many({"_id": {"$in": ids, "$nin": used}, **due}, hint=BY_ID)
+            chunks.update_many({"_id": {"$in": ids}, **due}, {"$set": {"check_at": now + CHUNK_CHECK}}, hint=BY_ID)
+        return len(ids)
 
     def forget_revoked(self, keys: Sequence[str]) -> None:
         with translated():  # The roles of workers may not remove them. The TTL index does.

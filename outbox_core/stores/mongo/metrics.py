@@ -14,7 +14,7 @@ from pymongo.errors import BulkWriteError, PyMongoError
 
 from outbox_core.common.ids import join_key
 from outbox_core.effects.dead_letters import LetterKind
-from outbox_core.effects.flow import limited_bot
+from outbox_core.effects.flow import broker_queue, limited_bot
 from outbox_core.effects.model import DEAD_EVENT
 from outbox_core.effects.states import LIVE, State
 from outbox_core.lifecycle.consumers import LetterState
@@ -211,7 +211,11 @@ class MongoMetricsStore:
         everywhere = {"queue": {"$gte": MinKey()}}  # Without a bound on its first field, the index is not searched.
         pipeline: list[dict[str, Any]] = [{"$match": {**everywhere, **query}}, {"$sortByCount": "$queue"}]
         found = self._of("trigger_effects").aggregate(pipeline, hint="queued")
-        return Counter({queue: one["count"] for one in found if not limited_bot(queue := str(one["_id"] or ""))})
+        due: Counter[str] = Counter()
+        for one in found:
+            if not limited_bot(queue := str(one["_id"] or "")):
+                due[broker_queue(queue)] += one["count"]
+        return due
 
     def _dead(self) -> Iterator[DeadCount]:
         failed: list[dict[str, Any]] = [

@@ -15,7 +15,7 @@ from bson.regex import Regex
 
 from outbox_core.common.ids import is_id
 from outbox_core.common.payload import stored_text
-from outbox_core.effects.flow import broker_queue, limited_bot, limited_queue
+from outbox_core.effects.flow import broker_queue, limited_queue, queue_prefixes
 from outbox_core.effects.states import State
 from outbox_core.effects.workers import MEMBER_FOR
 from outbox_core.errors import AccessDeniedError
@@ -168,7 +168,7 @@ class Polling:
 
 def stored_queues(queues: Collection[str], after: str = "") -> list[Any]:
     """Return the values for `$in` that match the stored queues of these queues, if they sort after a name."""
-    prefixes = [limited_queue(queue, "") for queue in queues]
+    prefixes = [prefix for queue in queues for prefix in queue_prefixes(queue)]
     # A compiled pattern has a flag that prevents the server from using it as an index bound.
     limited = [Regex("^" + re.escape(prefix)) for prefix in prefixes if prefix > after]
     return [*(queue for queue in queues if queue > after), *limited]
@@ -179,7 +179,7 @@ def _sample(queues: Collection[str], until: datetime, after: str | None = None) 
     conditions: list[dict[str, Any]] = [{"$in": stored_queues(queues, after or "")}]
     if after is None and "" in queues:
         conditions.append(_DEFAULT_QUEUE)
-    elif after and limited_bot(after):
+    elif after and after != broker_queue(after):
         conditions.append({"$gt": after, "$lt": limited_queue(broker_queue(after), _LAST_CHARACTER)})
     pending = {"state": _PENDING, "not_before": {"$gte": FIRST_DATE, "$lte": until}}
     branches = [{**pending, "queue": condition} for condition in conditions]

@@ -484,6 +484,15 @@ _POLLING = (
     ),
 )
 
+_WITH_CHUNKS: dict[str, Any] = {"partialFilterExpression": {"chunks": {"$exists": True}}}
+_CHUNKS = (
+    # The chunks whose use is due to be checked.
+    Collection(name="chunks", indexes=(_index("check", "check_at"),), optional=True),
+    # The documents that need a chunk.
+    Collection(name="trigger_effects", indexes=(_index("by_chunk", "chunks", **_WITH_CHUNKS),)),
+    Collection(name="chords", indexes=(_index("by_chunk", "chunks", **_WITH_CHUNKS),)),
+)
+
 STEPS = (
     Step(number=1, name="log", collections=_LOG),
     Step(number=2, name="drain", collections=_DRAIN),
@@ -501,6 +510,7 @@ STEPS = (
     Step(number=14, name="unique", collections=_UNIQUE),
     Step(number=15, name="operating", collections=(*_OPERATING, *_TASK_STATISTICS, *_WORKFLOWS)),
     Step(number=16, name="polling", collections=_POLLING),
+    Step(number=17, name="chunks", collections=_CHUNKS),
 )
 
 
@@ -573,7 +583,7 @@ def _add_validators(database: Database[dict[str, Any]]) -> list[str]:
 
 def ensure_shard_indexes(database: Database[dict[str, Any]]) -> None:
     """Index the tenant where no complete index starts with it. Not a step, because only a sharded cluster needs it."""
-    for name in ("trigger_effects", "runs"):
+    for name in ("trigger_effects", "runs", "chunks"):
         _ensure(database, Collection(name=name, indexes=(_index("shard_key", "tenant_id"),)))
 
 

@@ -9,13 +9,10 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import psycopg
-from psycopg.pq import TransactionStatus
-from psycopg.rows import tuple_row
-
 from outbox_core.common.user_code import is_loaded_instance
 from outbox_core.errors import InvalidInputError, UnreachableError
 from outbox_core.stores.postgres.database import summary
+from outbox_core.stores.postgres.driver import Status
 from outbox_core.tasks.sql_sessions import unscoped
 
 if TYPE_CHECKING:
@@ -55,12 +52,14 @@ class Caller:
 
     def is_direct(self, backend_pid: int) -> bool:
         """Return whether this is a psycopg connection to that backend. A pooler reports a process id of its own."""
-        return isinstance(self.driver, psycopg.BaseConnection) and self.driver.info.backend_pid == backend_pid
+        return (
+            is_loaded_instance(self.driver, "psycopg", "BaseConnection") and self.driver.info.backend_pid == backend_pid
+        )
 
     @property
     def errors(self) -> tuple[type[Exception], ...]:
         """What `run` and `arun` raise."""
-        return (psycopg.Error,)
+        return (sys.modules["psycopg"].Error,)
 
     @property
     def address(self) -> Address:
@@ -75,19 +74,22 @@ class Caller:
     def require_transaction(self, what: str = "session") -> None:
         """Raise InvalidInputError unless the next statement would be part of a transaction that can commit."""
         status, autocommit = self._state()
-        if status in (TransactionStatus.UNKNOWN, TransactionStatus.INERROR):
+        if status in (Status.UNKNOWN, Status.INERROR):
             raise InvalidInputError(f"{what}: {FAILED}")
-        if status == TransactionStatus.IDLE and autocommit:
+        if status == Status.IDLE and autocommit:
             raise InvalidInputError(f"{what}: {_OUTSIDE}")
 
     def run(self, statement: str, values: Sequence[str], *, fetch: bool = False) -> Any:
         """Run a statement with `%s` placeholders. With `fetch`, return its first row."""
-        cursor = psycopg.Cursor(self.driver, row_factory=tuple_row).execute(statement, values, prepare=self._prepare)
+        psycopg = sys.modules["psycopg"]
+        cursor = psycopg.Cursor(self.driver, row_factory=psycopg.rows.tuple_row)
+        cursor.execute(statement, values, prepare=self._prepare)
         return cursor.fetchone() if fetch else None
 
     async def arun(self, statement: str, values: Sequence[str], *, fetch: bool = False) -> Any:
         """Like `run`, for an asynchronous driver."""
-        cursor = psycopg.AsyncCursor(self.driver, row_factory=tuple_row)
+        psycopg = sys.modules["psycopg"]
+        cursor = psycopg.AsyncCursor(self.driver, row_factory=psycopg.rows.tuple_row)
         await cursor.execute(statement, values, prepare=self._prepare)
         return await cursor.fetchone() if fetch else None
 
@@ -140,8 +142,8 @@ class _Asyncpg(Caller):
 
     def _state(self) -> tuple[int, bool]:
         if self.driver.is_closed():
-            return TransactionStatus.UNKNOWN, False
-        status = TransactionStatus.INTRANS if self.driver.is_in_transaction() else TransactionStatus.IDLE
+            return Status.UNKNOWN, False
+        status = Status.INTRANS if self.driver.is_in_transaction() else Status.IDLE
         return status, self.owner.connection.dbapi_connection.autocommit
 
     def run(self, statement: str, values: Sequence[str], *, fetch: bool = False) -> Any:
@@ -162,9 +164,17 @@ def greenlets() -> Any:
     return import_module("sqlalchemy.util.concurrency")
 
 
+def _in_greenlet() -> bool:
+    """Older versions of SQLAlchemy lack the function, and give their greenlets a `driver`."""
+    bridge = greenlets()
+    if hasattr(bridge, "in_greenlet"):
+        return bool(bridge.in_greenlet())
+    return hasattr(import_module("greenlet").getcurrent(), "driver")
+
+
 def caller_of(session: Any, what: str = "session") -> Caller:
     """Adapt a synchronous session that is in a transaction. Raises InvalidInputError or UnreachableError."""
-    if isinstance(session, psycopg.Connection):
+    if is_loaded_instance(session, "psycopg", "Connection"):
         caller = Caller(session)
     elif is_loaded_instance(session, "django.utils.connection", "ConnectionProxy"):
         caller = _of_django(session._connections[session._alias], what)  # noqa: SLF001 - it has no public API
@@ -180,7 +190,7 @@ def caller_of(session: Any, what: str = "session") -> Caller:
 
 async def async_caller_of(session: Any) -> Caller:
     """Like `caller_of`, for an asynchronous session."""
-    if isinstance(session, psycopg.AsyncConnection):
+    if is_loaded_instance(session, "psycopg", "AsyncConnection"):
         caller = Caller(session)
         caller.require_transaction()
         return caller
@@ -221,7 +231,7 @@ def _of_sqlalchemy(given: Any, what: str) -> Caller:
     try:
         dialect = (given.get_bind() if is_session else given).dialect
         _require_postgres(dialect.name, what)
-        if dialect.is_async and not greenlets().in_greenlet():
+        if dialect.is_async and not _in_greenlet():
             raise InvalidInputError(MUST_AWAIT)
         with _connecting(exceptions.DBAPIError, OSError):
             connection = given.connection() if is_session else given
@@ -238,9 +248,9 @@ def _of_sqlalchemy(given: Any, what: str) -> Caller:
 
 
 def _of_driver(driver: object, owner: object, what: str) -> Caller:
-    if isinstance(driver, psycopg.Connection):
+    if is_loaded_instance(driver, "psycopg", "Connection"):
         return Caller(driver, owner)
-    if isinstance(driver, psycopg.AsyncConnection):
+    if is_loaded_instance(driver, "psycopg", "AsyncConnection"):
         return _AsyncPsycopg(driver, owner)
     if is_loaded_instance(driver, "psycopg2.extensions", "connection"):
         return _Psycopg2(driver, owner)

@@ -7,9 +7,8 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
-from psycopg import errors
-
 from outbox_core.errors import AccessDeniedError, TransientError
+from outbox_core.stores.postgres.driver import errors
 from outbox_core.stores.postgres.schema import table_access
 from outbox_core.stores.postgres.sessions import CallersConnections
 from outbox_core.tasks.sql_rows import Backlog, SqlRow
@@ -18,16 +17,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from contextlib import AbstractAsyncContextManager
 
-    from outbox_core.stores.postgres.database import Queries
-
-CALLS = "#calls"
-"""The payload of the notification. Earlier releases ignore it, because it is not a tenant."""
+    from outbox_core.stores.postgres.database import Queries, Row
 
 _BATCH_BYTES = 4_000_000
 
 # A frozen relay loses the lock when the server closes its idle transaction.
 _TAKE = """SET LOCAL idle_in_transaction_session_timeout = %(lease)s;
-SELECT id, payload, greatest(statement_timestamp() - created_at, '0') AS age FROM (
+SELECT id, payload, created_at, statement_timestamp() AS now FROM (
     SELECT *, sum(octet_length(payload)) OVER (ORDER BY id) - octet_length(payload) AS before
     FROM (SELECT * FROM OUTBOX.calls ORDER BY id LIMIT %(limit)s) first
 ) sized WHERE before < %(bytes)s ORDER BY id"""
@@ -44,7 +40,7 @@ _MISSING = (errors.UndefinedFunction, errors.UndefinedTable, errors.InvalidSchem
 _COUNTED = 100_000
 
 # Beyond the counted rows, the range of ids stands for their number. Rollbacks make it too high.
-_BACKLOG = """SELECT greatest(now() - created_at, '0') AS oldest, (SELECT max(id) FROM OUTBOX.calls) - id + 1 AS ids,
+_BACKLOG = """SELECT created_at, now(), (SELECT max(id) FROM OUTBOX.calls) - id + 1 AS ids,
     (SELECT count(*) FROM (SELECT FROM OUTBOX.calls ORDER BY id LIMIT %(counted)s) first) AS counted
 FROM (SELECT id, created_at FROM OUTBOX.calls ORDER BY id LIMIT 1) oldest"""
 
@@ -62,9 +58,9 @@ class Obstacle(NamedTuple):
 class PostgresCalls:
     """Implements `SqlCalls`."""
 
-    def __init__(self, query: Queries, *, notify: bool) -> None:
+    def __init__(self, query: Queries) -> None:
         self._query = query
-        self._connections = CallersConnections(query, CALLS if notify else None)
+        self._connections = CallersConnections(query)
 
     def insert(self, session: object, payloads: Sequence[str]) -> None:
         self._connections.insert(session, payloads)
@@ -90,6 +86,10 @@ class PostgresCalls:
         table = table_access(self._query, "calls").get("calls")  # The index has not been created yet.
         return table is not None and table.used and bool(self._query(_SCAN, texts=list(texts)))
 
+    def has_rows(self) -> bool:
+        """Return whether a committed row waits, in one round trip."""
+        return bool(self._query("SELECT id FROM OUTBOX.calls ORDER BY id LIMIT 1"))
+
     @contextmanager
     def taken(self, limit: int) -> Iterator[Sequence[SqlRow]]:
         query = self._query
@@ -103,7 +103,7 @@ class PostgresCalls:
             if query(lock, transaction, name=f"effect-outbox relay {database.schema}")[0]["locked"]:
                 read_at = time.monotonic()
                 found = query(_TAKE, transaction, lease=lease_ms, limit=limit, bytes=_BATCH_BYTES)
-            yield [SqlRow(row["id"], row["payload"], row["age"], read_at) for row in found]
+            yield [SqlRow(row["id"], row["payload"], _age(row), read_at) for row in found]
             if found:
                 # A deletion that a crash undoes only moves its row again.
                 delete = "SET LOCAL synchronous_commit = off; DELETE FROM OUTBOX.calls WHERE id = ANY(%(ids)s)"
@@ -118,7 +118,7 @@ class PostgresCalls:
         if not found:
             return Backlog(0, timedelta(0))
         (row,) = found
-        return Backlog(row["counted"] if row["counted"] < _COUNTED else row["ids"], row["oldest"])
+        return Backlog(row["counted"] if row["counted"] < _COUNTED else row["ids"], _age(row))
 
     def obstacle(self, duty: str) -> Obstacle | None:
         """Return what keeps this connection's role from the duty of an application, a worker or a monitor."""
@@ -135,3 +135,9 @@ class PostgresCalls:
             return None
         grants = " ".join(f'GRANT {one} TO "{table.role}";' for one in needed)
         return Obstacle(f"role {table.role!r} lacks a privilege for {schema}.calls", f"run `{grants}`", table.used)
+
+
+def _age(row: Row) -> timedelta:
+    """The drivers decode an interval only in the default IntervalStyle."""
+    age: timedelta = row["now"] - row["created_at"]
+    return max(age, timedelta(0))

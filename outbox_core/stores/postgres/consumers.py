@@ -7,8 +7,6 @@ from dataclasses import asdict, fields
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from psycopg.types.json import Jsonb
-
 from outbox_core.effects.dead_letters import LetterGroup, LetterKind
 from outbox_core.effects.pauses import AUDIT_PAUSED, AUDIT_RESUMED
 from outbox_core.errors import ConsumerNotFoundError, ConsumerRetiredError, LeaseLostError, LetterNotFoundError
@@ -384,8 +382,8 @@ class PostgresConsumers:
     ) -> bool:
         """Run a statement, and write an audit record if it returns a row."""
         audited = f"""WITH changed AS ({statement}) INSERT INTO OUTBOX.audit (tenant_id, code, subject, by, why, detail)
-            SELECT %(tenant)s, %(code)s, %(consumer)s, %(by)s, %(why)s, %(detail)s FROM changed RETURNING 1"""
-        record = {"code": code, "by": "", "why": "", "detail": Jsonb({"consumer_id": consumer_id, **detail})}
+            SELECT %(tenant)s, %(code)s, %(consumer)s, %(by)s, %(why)s, %(detail)s::jsonb FROM changed RETURNING 1"""
+        record = {"code": code, "by": "", "why": "", "detail": json.dumps({"consumer_id": consumer_id, **detail})}
         return bool(self._query(audited, transaction, consumer=consumer_id, **(record | values)))
 
     def _was_audited(self, transaction: Transaction, code: str, consumer_id: str, detail: Row) -> bool:

@@ -1,4 +1,4 @@
-"""Connections, transactions, notifications and error translation.
+"""Connections, transactions and error translation.
 
 Every statement is sent together with the settings that it needs, including its tenant for row-level security. That
 costs no extra round trip and leaves no tenant on the connection.
@@ -6,22 +6,13 @@ costs no extra round trip and leaves no tenant on the connection.
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 import select
-import threading
-import time
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeAlias
-
-import psycopg
-from psycopg import errors, sql
-from psycopg.conninfo import conninfo_to_dict
-from psycopg.pq import TransactionStatus
-from psycopg.rows import dict_row
 
 from outbox_core.common.process import PerProcess
 from outbox_core.common.redaction import redact
@@ -35,6 +26,8 @@ from outbox_core.errors import (
     UnclearCommitError,
     UnreachableError,
 )
+from outbox_core.stores.postgres import driver
+from outbox_core.stores.postgres.driver import DriverConnection, Status, errors
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -43,7 +36,6 @@ if TYPE_CHECKING:
     from outbox_core.common.transactions import Transaction
 
 Row: TypeAlias = dict[str, Any]
-Connection: TypeAlias = psycopg.Connection[Any]
 
 _MAX_IDLE = 4
 _MS = timedelta(milliseconds=1)
@@ -54,20 +46,27 @@ _SERVER_FAULTS = ("08", "25", "26", "28", "40", "53", "55", "57", "58", "72", "F
 _REPORTED = ("default_transaction_read_only", "in_hot_standby", "DateStyle", "TimeZone", "client_encoding")
 """Settings whose changes the server reports with its next response."""
 
-_UNREPORTED = "current_user, current_setting('search_path')"
-
-# psycopg decodes times by DateStyle and TimeZone.
-_SET_UP = f"SELECT current_setting('transaction_read_only'), {_UNREPORTED}; SET DateStyle = ISO; SET TimeZone = 'UTC'"
-
-_RECONNECT_S = 1.0
-_LISTENER_CHECK_S = 5.0
-_POOLER_PROBES = 10
-_log = logging.getLogger("outbox.lifecycle")
+_UNREPORTED = "current_user AS role, current_setting('search_path') AS path"
+# The drivers decode times by DateStyle and TimeZone.
+_SET_UP = f"""SET DateStyle = ISO; SET TimeZone = 'UTC';
+SELECT {_UNREPORTED}, current_setting('transaction_read_only') AS read_only,
+    extract(epoch FROM current_setting('statement_timeout')::interval)::float8 AS timeout_s"""
 
 
 def quoted(*names: str) -> str:
     """Return a quoted identifier for a statement that takes parameters."""
-    return sql.Identifier(*names).as_string().replace("%", "%%")
+    return ".".join(map(identifier, names)).replace("%", "%%")
+
+
+def identifier(name: str) -> str:
+    """Return a name in quotes."""
+    escaped = name.replace('"', '""')
+    return f'"{escaped}"'
+
+
+def sqlstate(error: BaseException) -> str:
+    """Return the SQLSTATE of any driver's error, or "" if it has none."""
+    return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
 
 
 def summary(error: BaseException) -> str:
@@ -76,7 +75,7 @@ def summary(error: BaseException) -> str:
     return "PostgreSQL: " + " ".join(redact(primary or str(error)).split())[:300]
 
 
-def translated(error: psycopg.Error, *, user_code: bool = False) -> OutboxError:
+def translated(error: driver.Error, *, user_code: bool = False) -> OutboxError:
     """Return the error to raise for a driver error. Unknown errors are transient.
 
     `user_code` means that the application's triggers and constraints ran, which can raise any SQLSTATE.
@@ -86,25 +85,26 @@ def translated(error: psycopg.Error, *, user_code: bool = False) -> OutboxError:
         return ContentionError(text)
     if isinstance(error, errors.InsufficientPrivilege):
         return AccessDeniedError(text)
-    refused = user_code and error.sqlstate and not error.sqlstate.startswith(_SERVER_FAULTS)
+    refused = user_code and sqlstate(error) and not sqlstate(error).startswith(_SERVER_FAULTS)
     ignored_by_observer = isinstance(error, errors.InFailedSqlTransaction)
     return DefinitiveError(text) if refused or ignored_by_observer else TransientError(text)
 
 
-class OwnConnection(psycopg.Connection[Any]):
+class OwnConnection(DriverConnection):
     """A connection that remembers its initial settings, which a failover, an observer or a pooler can change."""
 
     def set_up(self) -> None:
         """Apply the session's settings and record them."""
-        ((read_only, *unreported),) = self.execute(_SET_UP).fetchall()
-        self.opened_writable: bool = read_only == "off"
+        (settings,) = self.rows(_SET_UP)
+        self.opened_writable: bool = settings.pop("read_only") == "off"
+        self.statement_timeout_ms: int = round(settings.pop("timeout_s") * 1_000)
         self._initial = self._reported()
-        self._unreported = tuple(unreported)
+        self._unreported = settings
 
     def close_if_altered(self) -> None:
         """Close the connection if its role or search path has changed, or cannot be read."""
-        with suppress(psycopg.Error):
-            if self.execute(f"SELECT {_UNREPORTED}").fetchone() == self._unreported:
+        with suppress(driver.Error):
+            if self.rows(f"SELECT {_UNREPORTED}") == [self._unreported]:
                 return
         self.close()
 
@@ -118,8 +118,8 @@ class OwnConnection(psycopg.Connection[Any]):
         """Whether the server has reported that it refuses writes."""
         return "on" in map(self.info.parameter_status, ("default_transaction_read_only", "in_hot_standby"))
 
-    def _reported(self) -> list[bytes | None]:
-        return [self.pgconn.parameter_status(name.encode()) for name in _REPORTED]
+    def _reported(self) -> list[object]:
+        return [self.reported(name) for name in _REPORTED]
 
 
 class Database:
@@ -139,15 +139,15 @@ class Database:
             "client_encoding": "utf8",
         }
         try:
-            self._options.update(conninfo_to_dict(url))
-        except psycopg.Error:
+            self._options.update(driver.parse_url(url))
+        except driver.Error:
             raise ConfigurationError(
                 "OUTBOX_POSTGRES_URL is invalid; use postgresql://user@host:5432/database"
             ) from None
         # The idle timeout frees the row locks of a frozen process.
         self.preamble = (
             "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;"
-            f"SET LOCAL statement_timeout = {timeout_ms};"
+            "SET LOCAL statement_timeout = %(timeout_ms)s;"
             f"SET LOCAL idle_in_transaction_session_timeout = {limits.longest_consumer_lease // _MS};"
             "SET LOCAL outbox.tenant = %(tenant)s;"
         )
@@ -186,9 +186,9 @@ class Database:
 
     def _open(self, options: dict[str, Any]) -> OwnConnection:
         try:
-            connection = OwnConnection.connect(autocommit=True, prepare_threshold=None, **options)
+            connection = OwnConnection.open(options)
             connection.set_up()
-        except psycopg.Error as error:
+        except driver.Error as error:
             raise UnreachableError(f"{translated(error)}; check OUTBOX_POSTGRES_URL") from error
         return connection
 
@@ -202,7 +202,7 @@ class Database:
             if not connection.fit:
                 connection.close()
                 self.close()  # After a failover, the idle connections lead to the same server.
-            elif connection.pgconn.transaction_status == TransactionStatus.IDLE and len(self._idle) < _MAX_IDLE:
+            elif Status(connection.info.transaction_status) is Status.IDLE and len(self._idle) < _MAX_IDLE:
                 self._idle.append(connection)
             else:
                 connection.close()
@@ -226,16 +226,16 @@ class Database:
 
 @dataclass(frozen=True, slots=True)
 class PostgresTransaction:
-    """Implements `Transaction`. `session` is the psycopg connection."""
+    """Implements `Transaction`. `session` is the driver's connection."""
 
-    session: Connection
+    session: OwnConnection
     finish: Callable[[], object]
     database: None = None
 
     def commit(self) -> None:
         try:
             self.finish()
-        except psycopg.Error as error:
+        except driver.Error as error:
             if self.session.closed:
                 raise UnclearCommitError(str(translated(error))) from error
             raise translated(error, user_code=True) from error
@@ -255,18 +255,15 @@ class Queries:
         with self.database.connection() as connection:
             return self._run(connection, statement, values)
 
-    def _run(self, connection: Connection, statement: str, values: Row) -> list[Row]:
+    def _run(self, connection: OwnConnection, statement: str, values: Row) -> list[Row]:
+        database = self.database
+        timeout_ms = min(database.limits.op_timeout // _MS, connection.statement_timeout_ms or math.inf)
+        values = {**values, "tenant": self.tenant_id, "timeout_ms": timeout_ms}
         try:
-            cursor = psycopg.ClientCursor(connection, row_factory=dict_row)
-            cursor.execute(
-                self.database.preamble + self.database.qualified(statement), {**values, "tenant": self.tenant_id}
-            )
-            while cursor.nextset():
-                pass
-            return cursor.fetchall() if cursor.rownumber is not None else []
-        except (psycopg.DataError, UnicodeEncodeError) as error:
+            return connection.rows(database.preamble + database.qualified(statement), values)
+        except driver.DATA_ERRORS as error:
             raise DefinitiveError(f"PostgreSQL cannot store a value: {type(error).__name__}") from error
-        except psycopg.Error as error:
+        except driver.Error as error:
             raise translated(error) from error
 
     @contextmanager
@@ -280,10 +277,10 @@ class Queries:
                     self("SELECT", transaction)  # An observer's statements need the settings too.
                     try:
                         yield transaction
-                    except psycopg.Rollback as error:  # The block would suppress it, as if it had committed.
+                    except driver.Rollback as error:  # The block would suppress it, as if it had committed.
                         raise DefinitiveError("the observer rolled its transaction back") from error
                     block.force_rollback = True
-            except psycopg.Error as error:
+            except driver.Error as error:
                 if connection.broken or isinstance(error, _CONFLICTS) or _is_demoted(connection, error):
                     raise translated(error) from error
                 raise
@@ -299,95 +296,5 @@ class Queries:
             transaction.commit()
 
 
-def _is_demoted(connection: OwnConnection, error: psycopg.Error) -> bool:
+def _is_demoted(connection: OwnConnection, error: driver.Error) -> bool:
     return isinstance(error, errors.ReadOnlySqlTransaction) and not connection.closed and connection.refuses_writes
-
-
-def _backend(connection: OwnConnection) -> int:
-    ((pid,),) = connection.execute("SELECT pg_backend_pid()").fetchall()
-    return int(pid)
-
-
-class Listener:
-    """Receives the writers' notifications, which only shorten the wait for the next poll.
-
-    It uses one thread and one connection for all of a process's callbacks, while there are any.
-    """
-
-    def __init__(self, database: Database) -> None:
-        self._database = database
-        self._listen = f"LISTEN {quoted(database.schema)}"
-        self._lock = threading.Lock()
-        self._callbacks: list[Callable[[str | None], object]] = []
-        self._running = False
-
-    def watch(self, callback: Callable[[str | None], object]) -> Callable[[], None]:
-        """Call back with each notification's payload, or None if some may have been missed. Return an undo function."""
-        with self._lock:
-            self._callbacks.append(callback)
-            if not self._running:
-                threading.Thread(target=self._run, name="outbox-listener", daemon=True).start()
-                self._running = True
-        return lambda: self._callbacks.remove(callback)
-
-    def _run(self) -> None:
-        reported = False
-        while self._is_needed():
-            try:
-                with self._database.connect() as connection:
-                    if self._is_shared(connection):
-                        connection.close()
-                        self._stand_by()
-                        continue
-                    connection.execute(self._listen)
-                    reported = False
-                    self._call(None)
-                    self._receive(connection)
-            except (psycopg.Error, TransientError) as error:
-                if not reported:
-                    cause = translated(error) if isinstance(error, psycopg.Error) else error
-                    _log.warning("notifications are unavailable, so new work is found by polling: %s", cause)
-                reported = True
-                time.sleep(_RECONNECT_S)
-
-    def _is_shared(self, connection: OwnConnection) -> bool:
-        """Detect a transaction pooler. After LISTEN, it would pass the notifications to its other clients."""
-        backend = _backend(connection)
-        if backend == connection.info.backend_pid:
-            return False
-        # Only a session pooler keeps a backend for this client, and from all others.
-        with self._database.connect() as other:
-            return any(
-                _backend(connection) != backend or _backend(other) == backend or _backend(connection) != backend
-                for _ in range(_POOLER_PROBES)
-            )
-
-    def _stand_by(self) -> None:
-        _log.info("OUTBOX_POSTGRES_URL leads to a transaction pooler, so new work is found by polling")
-        while self._callbacks:
-            time.sleep(_RECONNECT_S)
-
-    def _receive(self, connection: OwnConnection) -> None:
-        """Pass notifications on until nobody needs them, or the server turns out to be read-only."""
-        check_at = time.monotonic() + _LISTENER_CHECK_S
-        while self._callbacks:
-            received = {one.payload for one in connection.notifies(timeout=_RECONNECT_S, stop_after=1)}
-            for payload in received:
-                self._call(payload)
-            if time.monotonic() >= check_at:
-                connection.execute(self._listen)  # The server reports nothing to an idle connection.
-                if not connection.fit:
-                    return
-                check_at = time.monotonic() + _LISTENER_CHECK_S
-
-    def _is_needed(self) -> bool:
-        with self._lock:
-            self._running = bool(self._callbacks)
-            return self._running
-
-    def _call(self, payload: str | None) -> None:
-        for callback in tuple(self._callbacks):
-            try:
-                callback(payload)
-            except Exception:  # noqa: BLE001 - the other callbacks still need this thread
-                _log.exception("a notification callback failed")

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.postgres.database import Database, Queries
 
 MIGRATIONS = {path.stem: path for path in sorted(Path(__file__).with_name("migrations").glob("*.sql"))}
-CALLS_MIGRATIONS = ("0003_calls", "0004_call_keys")
+CALLS_MIGRATIONS = ("0003_calls", "0004_call_keys", "0005_django_results")
 """Consumers do not need them."""
 
 OLDEST_SERVER = 150_000

@@ -7,8 +7,6 @@ from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from psycopg import sql
-
 from outbox_core.errors import (
     AccessDeniedError,
     ConfigurationError,
@@ -18,7 +16,7 @@ from outbox_core.errors import (
     TransientError,
 )
 from outbox_core.stores.postgres.callers import FAILED, MUST_AWAIT, async_caller_of, caller_of
-from outbox_core.stores.postgres.database import quoted, summary
+from outbox_core.stores.postgres.database import identifier, quoted, sqlstate, summary
 from outbox_core.stores.postgres.deferred import Deferred, deferred_for
 from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
 
@@ -44,17 +42,12 @@ _CHECK = f"""SELECT {_IDENTITY}, pg_backend_pid(), current_user::text, (
 
 
 class CallersConnections:
-    """Adds rows to the table of calls. Each insert sends `notification`, if there is one, when it commits."""
+    """Adds rows to the table of calls."""
 
-    def __init__(self, query: Queries, notification: str | None) -> None:
+    def __init__(self, query: Queries) -> None:
         self._query = query
         self._schema = query.database.schema
-        self._before = f"INSERT INTO {quoted(self._schema, 'calls')} (payload) VALUES "
-        self._after = ""
-        if notification is not None:
-            arguments = sql.SQL(", ").join([self._schema, notification]).as_string().replace("%", "%%")
-            self._before = f"WITH added AS ({self._before}"
-            self._after = f") SELECT pg_catalog.pg_notify({arguments})"
+        self._insert = f"INSERT INTO {quoted(self._schema, 'calls')} (payload) VALUES "
         self._checked: dict[Address, bool] = {}
         """The addresses that passed the check, and whether each is known to have no pooler."""
 
@@ -103,7 +96,7 @@ class CallersConnections:
         for end, payload in enumerate(payloads, 1):
             size += len(payload)
             if end == len(payloads) or end - start == _CHUNK_ROWS or size >= _CHUNK_BYTES:
-                yield self._before + ", ".join(["(%s)"] * (end - start)) + self._after, payloads[start:end]
+                yield self._insert + ", ".join(["(%s)"] * (end - start)), payloads[start:end]
                 start = end
                 size = 0
 
@@ -137,7 +130,7 @@ class CallersConnections:
             raise self._translated(cause, address) from cause
 
     def _translated(self, error: BaseException, address: Address) -> OutboxError:
-        match getattr(error, "sqlstate", None) or getattr(error, "pgcode", None):
+        match sqlstate(error):
             case "42P01" | "3F000":
                 return self._no_table()
             case "42501":
@@ -155,7 +148,7 @@ class CallersConnections:
         )
 
     def _no_privilege(self, role: str) -> OutboxError:
-        schema, grantee = (sql.Identifier(name).as_string() for name in (self._schema, role))
+        schema, grantee = map(identifier, (self._schema, role))
         return AccessDeniedError(
             f"role {role!r} may not store calls: GRANT USAGE ON SCHEMA {schema} TO {grantee}; "
             f"GRANT INSERT ON {schema}.calls TO {grantee}"

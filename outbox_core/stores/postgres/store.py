@@ -12,9 +12,10 @@ from outbox_core.common.ids import is_id, require_id
 from outbox_core.effects.pauses import ALL_TENANTS, Pause, PauseKind, Scope
 from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.metrics import active_alarm_of
-from outbox_core.stores.postgres.calls import CALLS, PostgresCalls
+from outbox_core.stores.postgres.calls import PostgresCalls
 from outbox_core.stores.postgres.consumers import POLLABLE, PROGRESS, REPLAYS, PostgresConsumers
-from outbox_core.stores.postgres.database import Database, Listener, Queries
+from outbox_core.stores.postgres.database import Database, Queries
+from outbox_core.stores.postgres.notifications import Listener, Notifier
 from outbox_core.stores.postgres.schema import CALLS_MIGRATIONS, migrate, pending, schema_sql, table_access
 from outbox_core.stores.postgres.stream import PostgresStream
 from outbox_core.stores.postgres.table import OBSERVED, ObservedTable, PostgresWriter, TableNames, TableRows
@@ -81,17 +82,19 @@ class PostgresStore:
         self._table = ObservedTable(names, self._query)
         self.maintenance = PostgresMaintenance(self._query, names)
         self.metrics = PostgresMetrics(self._query)
-        self.writer = PostgresWriter(self.database, names, notify=notify)
-        self.calls = PostgresCalls(self._query, notify=notify)
+        self._notifier = Notifier(self._query)
+        self.writer = PostgresWriter(self.database, names, self._notifier if notify else None)
+        self.calls = PostgresCalls(self._query)
         self.listener = Listener(self.database)
 
     def watch_tenants(self, wake: Callable[[str | None], object]) -> Callable[[], None]:
         """Call back with the tenant of each deletion, or None if some may have been missed. Return an undo function."""
         return self.listener.watch(lambda payload: (payload is None or is_id(payload)) and wake(payload))
 
-    def watch_calls(self, wake: Callable[[], object]) -> Callable[[], None]:
-        """Call back when calls may have been committed. Return an undo function."""
-        return self.listener.watch(lambda payload: payload in {None, CALLS} and wake())
+    def close(self) -> None:
+        """Send the notifications that are due, and close the idle connections."""
+        self._notifier.close()
+        self.database.close()
 
     def tenant(self, tenant_id: str) -> PostgresTenant:
         query = Queries(self.database, require_id(tenant_id, "tenant"))
@@ -254,7 +257,7 @@ class PostgresMetrics:
         waiting = {key: row["waiting_since"] for key, row in consumers.items() if not row["paused_at"]}
         pauses = [now - row["paused_at"] for row in consumers.values() if row["paused_at"]]
         dead = query("SELECT failure_class, count(*) FROM OUTBOX.dead_letters WHERE state <> 'resolved' GROUP BY 1")
-        ticks = query("SELECT name, greatest(now() - next_at, '0') AS overdue FROM OUTBOX.ticks")
+        ticks = query("SELECT name, next_at FROM OUTBOX.ticks")
         alarms = query(
             """SELECT *, row_number() OVER (PARTITION BY alarm ORDER BY since) FROM OUTBOX.alarms
             WHERE last_at > now() - %(age)s""",
@@ -264,7 +267,7 @@ class PostgresMetrics:
             now=now,
             dead={"delivery": sum(row["count"] for row in dead)},
             dead_by_class=first_of(((row["failure_class"], row["count"]) for row in dead), top, REST),
-            ticks_overdue=latest_ticks((row["name"], row["overdue"]) for row in ticks),
+            ticks_overdue=latest_ticks((row["name"], max(_ZERO, now - row["next_at"])) for row in ticks),
             paused={"consumer": len(pauses)},
             oldest_pause=max([_ZERO, *pauses]),
             lags=first_of(((key, row["lag"]) for key, row in consumers.items() if row["lag"]), top, (REST, REST)),

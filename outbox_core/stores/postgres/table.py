@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import re
+import sys
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID
 from weakref import WeakKeyDictionary
-
-import psycopg
-from psycopg.rows import dict_row
 
 from outbox_core.boards.model import Card
 from outbox_core.common.user_code import is_loaded_instance
@@ -35,10 +33,15 @@ from outbox_core.tasks.sql_sessions import is_async_sql_session, unscoped
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
+    from psycopg import Connection as AnyConnection
+
     from outbox_core.common.transactions import Transaction
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.store import RowChange
-    from outbox_core.stores.postgres.database import Connection, Database, Queries, Row
+    from outbox_core.stores.postgres.database import Database, Queries, Row
+    from outbox_core.stores.postgres.notifications import Notifier
+
+    Connection = AnyConnection[Any]
 
 OBSERVED = "SELECT name FROM OUTBOX.observed_table"
 
@@ -100,7 +103,7 @@ WITH previous AS (
     SELECT %(tenant)s, %(event_type)s, %(task_id)s, %(by)s, %(why)s,
         jsonb_build_object('event_id', event_id, 'sequence', sequence) FROM event
 )
-SELECT *{{notify}} FROM event"""
+SELECT *, pg_current_xact_id()::text AS transaction_id FROM event"""
 
 _PRIVILEGES = f"""
 SELECT name, privilege, current_user AS role, {_FINGERPRINT} AS fingerprint,
@@ -278,16 +281,16 @@ class TableRows:
 
 
 class PostgresWriter:
-    """Implements `RowWriter`, using only the caller's connection.
+    """Implements `RowWriter`, on the caller's connection.
 
     One statement changes the row and writes its event and audit record, so no exception can separate them.
     """
 
-    def __init__(self, database: Database, names: TableNames, *, notify: bool) -> None:
+    def __init__(self, database: Database, names: TableNames, notifier: Notifier | None) -> None:
         self._database = database
         self._names = names
         self._lookup = {**names.lookup, "schema": database.schema}
-        self._notify = f", pg_notify('{database.schema}', %(tenant)s)" if notify else ""
+        self._notifier = notifier
         self._checked: WeakKeyDictionary[Connection, tuple[Table, str]] = WeakKeyDictionary()
 
     def write(self, connection: object, change: RowChange) -> LifecycleEvent | None:
@@ -316,7 +319,6 @@ class PostgresWriter:
             time="clock_timestamp()" if deleting else f"least({stored}, clock_timestamp())",
             value=f"(SELECT deleted_at{zone} FROM stamp)" if deleting else "NULL",
             before="NULL" if deleting else "NOT NULL",
-            notify=self._notify,
         )
         written = _run(driver, statement, **values)
         live = f"SELECT t.{column} IS NULL FROM {table.sql} t WHERE {row} LIMIT 1"
@@ -325,6 +327,8 @@ class PostgresWriter:
         if callers_tenant and callers_tenant != tenant:
             _run(driver, _SET_TENANT, tenant=callers_tenant)
         if written:
+            if self._notifier is not None:
+                self._notifier.notify_after(written[0]["transaction_id"], tenant)
             return event_of({**values, **written[0]})
         table.require_observed(found)
         if found[0]["live"] is None:
@@ -370,9 +374,11 @@ class PostgresWriter:
 
 
 def _run(connection: Connection, statement: str, /, **values: object) -> list[Row]:
+    psycopg = sys.modules["psycopg"]
     try:
+        cursor = psycopg.Cursor(connection, row_factory=psycopg.rows.dict_row)
         # Binary results do not depend on the caller's DateStyle.
-        return psycopg.Cursor(connection, row_factory=dict_row).execute(statement, values, binary=True).fetchall()
+        return list(cursor.execute(statement, values, binary=True).fetchall())
     except psycopg.Error as error:
         raise translated(error, user_code=True) from error
 
@@ -382,9 +388,9 @@ def _driver_connection(given: Any) -> Connection:  # noqa: ANN401 - SQLAlchemy i
     if is_loaded_instance(given := unscoped(given), "sqlalchemy.orm", "Session"):
         given.flush()
     driver = None if is_async_sql_session(given) else caller_of(given, "connection").driver
-    if not isinstance(driver, psycopg.Connection):
+    if not is_loaded_instance(driver, "psycopg", "Connection"):
         raise InvalidInputError(
             "connection: expected a synchronous psycopg 3 connection, or a SQLAlchemy session or connection on "
             f"postgresql+psycopg://, not {type(driver or given).__module__}.{type(driver or given).__name__}"
         )
-    return driver
+    return cast("Connection", driver)

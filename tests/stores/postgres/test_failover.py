@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from outbox_core import TransientError
-from outbox_core.stores.postgres import database
+from outbox_core.stores.postgres import notifications
 from tests.stores.postgres.deployment import Deployment, postgres_server
 from tests.stores.postgres.test_observing import LISTENERS, catch_up, consumer
 from tests.waiting import wait_until
@@ -87,8 +87,8 @@ def test_an_observers_write_to_the_former_primary_is_transient(old):
 
 
 def test_the_listener_moves_to_the_new_primary(old, pg, monkeypatch):
-    monkeypatch.setattr(database, "_LISTENER_CHECK_S", 0)
-    monkeypatch.setattr(database, "_RECONNECT_S", 0.05)
+    monkeypatch.setattr(notifications, "_LISTENER_CHECK_S", 0)
+    monkeypatch.setattr(notifications, "_RECONNECT_S", 0.05)
     woken = []
     pg.stack.callback(on_both(old, pg).postgres.watch_tenants(woken.append))
     wait_until(lambda: woken == [None])

@@ -144,14 +144,14 @@ class Graph:
             first = steps[0]
         if not id_in(options_of(first)):
             called = [one for one in self._followers.get(item.id, ()) if one.name == first.get("task")]
-            if called and item.state in {TaskState.SUCCEEDED, TaskState.FAILED}:
+            if called and item.state in {TaskState.SUCCEEDED, TaskState.FAILED, TaskState.RAISED}:
                 called[0].role = role
                 called[0].after = item.id
                 if signature.get("subtask_type") is None:  # Celery calls error links as a group.
                     called[0].group = ""
                 return
             if item.state == TaskState.SUCCEEDED or (
-                role == ERROR_LINK and item.state in {NOT_STORED, TaskState.FAILED}
+                role == ERROR_LINK and item.state in {NOT_STORED, TaskState.FAILED, TaskState.RAISED}
             ):
                 return
         self._add(signature, item.id, "", role)

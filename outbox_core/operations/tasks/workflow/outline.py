@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
 _SUCCEEDED = TaskState.SUCCEEDED.value
 _FAILED = TaskState.FAILED.value
-_ENDED_BADLY = (_FAILED, TaskState.CANCELLED.value)
+_ENDINGS = {_FAILED: "failed", TaskState.RAISED.value: "raised", TaskState.CANCELLED.value: "was cancelled"}
+_ENDED_BADLY = tuple(_ENDINGS)
 _BY_URGENCY = (
     *_ENDED_BADLY, "running", "retrying", "suspended", "paused", "waiting", "scheduled", ORDINARY, NEVER, NOT_STORED,
     _SUCCEEDED,
@@ -112,7 +113,7 @@ class _Outline:
     def _enter(self, item: Item) -> None:
         if item.stored:
             if item.state in _ENDED_BADLY:
-                self._blame[item] = f"{item.name} {'failed' if item.state == _FAILED else 'was cancelled'}"
+                self._blame[item] = f"{item.name} {_ENDINGS[item.state]}"
             elif item.ignored:
                 self._blame[item] = f"{item.name} raised Ignore"
                 item.note = "raised Ignore"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from outbox_core.common.payload import stored_text
 from outbox_core.effects.chords import ChordState, end_task_id
 from outbox_core.effects.model import DEFAULT_TENANT
-from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
+from outbox_core.effects.outcomes import UNSUCCESSFUL_OUTCOMES
 from outbox_core.effects.places import Place, root_key, stored_place
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError
@@ -190,7 +190,7 @@ class Records:
         """Return a sort key. Its first item is whether the later steps are stored, and have their own places."""
         task = self.tasks.get(own_id, {})
         chord = self.chords.get(own_id, {})
-        succeeded = task.get("state") == State.DONE and task.get("outcome") not in (*CANCELLED_OUTCOMES, "ignored")
+        succeeded = task.get("state") == State.DONE and task.get("outcome") not in UNSUCCESSFUL_OUTCOMES
         passed = succeeded and ("place" in task or own_id in self._listed) and not self.places[own_id].publishes
         is_first = own_id in self.first[:2]
         passed = (passed or bool(chord.get("succeeded"))) and not is_first

@@ -47,6 +47,7 @@ class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
             require_own(self._tenant, tenant_id, "a task")
         if transaction is not None and transaction.session is None:
             raise InvalidInputError("a task on MongoDB cannot join an in-memory transaction; use OutboxTest(app=app)")
+        self.store_chunks(chunk for task in tasks for chunk in task.chunks)
         now = estimated_now(self._database)
         session = session_of(transaction)
         database = self._database if session is None else database_of(session.client, self._database.name)

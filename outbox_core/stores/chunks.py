@@ -1,0 +1,53 @@
+"""The chunks of large calls, as MongoDB and the in-memory store share them."""
+
+from __future__ import annotations
+
+import zlib
+from abc import abstractmethod
+from typing import TYPE_CHECKING
+
+from outbox_core.common.ids import require_own
+from outbox_core.effects.chunks import CHUNK_CHECK, distinct
+from outbox_core.stores.steps import StepWrites
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime, timedelta
+
+    from outbox_core.effects.chunks import Chunk
+
+CHUNKS = "chunks"
+"""The collection, and the field in which an effect or a chord's document lists its chunks."""
+
+_CHARS_PER_WRITE = 4_000_000
+
+
+class ChunkWrites(StepWrites):
+    """The methods of `EffectStore` for chunks. They join no transaction, so calls that share one do not conflict."""
+
+    _others: Sequence[str]
+
+    @abstractmethod
+    def _now(self) -> datetime:
+        """Estimate the server time."""
+
+    def store_chunks(self, chunks: Iterable[Chunk], keep: timedelta = CHUNK_CHECK) -> None:
+        documents = []
+        size = 0
+        for chunk in distinct(chunks):
+            if chunk.tenant_id not in self._others:
+                require_own(self._tenant, chunk.tenant_id, "a chunk")
+            own = {"_id": chunk.chunk_id, "tenant_id": chunk.tenant_id}
+            documents.append({**own, "data": zlib.compress(chunk.text.encode(), 1), "check_at": self._now() + keep})
+            size += len(chunk.text)
+            if size >= _CHARS_PER_WRITE:
+                self._set_in(None, CHUNKS, documents)
+                documents = []
+                size = 0
+        self._set_in(None, CHUNKS, documents)
+
+    def chunks(self, chunk_ids: Sequence[str]) -> Mapping[str, str]:
+        query = {"_id": {"$in": list(chunk_ids)}, "tenant_id": self._tenant}
+        # A new primary's majority snapshot may be older than the write.
+        found = self._find(CHUNKS, query, ["data"], hint=[("_id", 1)], latest=True)
+        return {chunk["_id"]: zlib.decompress(chunk["data"]).decode() for chunk in found}
