@@ -111,7 +111,7 @@ def _build(
     task_id = as_id(options["task_id"]) if "task_id" in options else uuid()
     due = _due(options)
     request = _request(task.app, options, due)
-    embedded = {field: maybe_list(options[name]) for name, field in _FOLLOW_ONS.items() if options.get(name)}
+    embedded = {field: maybe_list(options[name]) for name, field in _FOLLOW_ONS.items() if name in options}
     if options.get("chord"):
         embedded["chord"] = options["chord"]
     key = _ordering_key(task, args, kwargs, options)
@@ -125,7 +125,7 @@ def _build(
     if publication.is_observed:
         publication.send_before(task_id, (args, kwargs, embedded), request, options)
         due = _apply_changes(publication, request, options, due)
-        embedded = {name: value for name, value in embedded.items() if value}
+        embedded = {name: value for name, value in embedded.items() if value is not None}
     if results:
         request[RESULTS_OF] = results.chord_id
     runtime = outbox_of(task).runtime
@@ -147,7 +147,7 @@ def _build(
             due=due,
             may_exist="task_id" in options,
             replaces=bool(options.get("replaced_task_nesting")),
-            members=_members(tenant_id, task_id, options) if embedded else (),
+            members=_members(tenant_id, task_id, options) if any(embedded.values()) else (),
             place=place_of_call(task.app, task.name, options),
             trace=dict(trace),
             chunks=chunks,

@@ -140,8 +140,7 @@ class Handler:
         if exchange is not None:
             current_exchange.set(None)  # The task may run others, as `OutboxTest` does.
             request.update(exchange.headers)
-        if "argsrepr" not in request or "kwargsrepr" not in request:
-            request = {**argument_reprs(self.task.app, tuple(request["args"]), request["kwargs"]), **request}
+        request = self._with_reprs(request)
         attempt = Attempt(self.task, run, self._worker)
         if run.call.debounce_key and run.effect.claims > 1:
             workflow = run.call.workflow
@@ -195,8 +194,11 @@ class Handler:
             return unreadable(error)
         revoked = run.call.revoked or is_stamped
         if is_stamped or (not outline and (revoked or expired)):
-            return self._drop(Context(request), DropReason.REVOKED if revoked else DropReason.EXPIRED)
+            return self._drop(Context(self._with_reprs(request)), DropReason.REVOKED if revoked else DropReason.EXPIRED)
         return request
+
+    def _with_reprs(self, request: Mapping[str, Any]) -> dict[str, Any]:
+        return {**argument_reprs(self.task.app, tuple(request["args"]), request["kwargs"]), **request}
 
     @cached_property
     def _tracer(self) -> Any:
@@ -219,6 +221,8 @@ class Handler:
         task_id = run.effect.event_id
         if expires := expiry(run.effect.created_at, stored.get("expires")):
             stored["expires"] = expires.isoformat()
+        priority = stored.get("delivery_info", {}).get("priority", 0)
+        properties = {"correlation_id": task_id, "reply_to": stored.get("reply_to"), "priority": priority}
         return {
             **protocol_headers(),
             "root_id": task_id,
@@ -231,11 +235,11 @@ class Handler:
             "task": self.task.name,
             "retries": run.call.retries,
             "hostname": self._worker.hostname,
-            "properties": dict(stored.get("properties") or {}),
+            "properties": {**(stored.get("properties") or {}), **properties},
             "delivery_info": {
                 "exchange": "",
                 "routing_key": broker_queue(run.effect.queue) or self.task.app.conf.task_default_queue,
-                "priority": stored.get("delivery_info", {}).get("priority", 0),
+                "priority": priority,
                 "redelivered": run.effect.waiting_since is not None or run.effect.attempts > 0,
             },
         }

@@ -27,7 +27,7 @@ def own_class(app: Any, cls: type) -> type:
     restored = {name: inspect.getattr_static(original, name) for name in names if hasattr(original, name)}
     defaults = type("Defaults", (Task,), {**restored, **_NO_AUTORETRY})
     bases = (defaults, app.Task) if cls is Task else (cls, defaults, app.Task)
-    return type(cls.__name__, bases, {})
+    return type(cls.__name__, bases, {"outbox_ordinary": not issubclass(cls, DurableTask)})
 
 
 def on_finalize(app: Any, register: Callable[[], object]) -> None:

@@ -52,7 +52,7 @@ class Publication:
         properties = {
             "correlation_id": task_id,
             "reply_to": request.get("reply_to", ""),
-            "priority": options.get("priority"),
+            **request.get("delivery_info", {}),
             **request.get("properties", {}),
         }
         for name in EMBEDDED:
@@ -82,6 +82,7 @@ class Publication:
             "task": self._task.name,
             "id": task_id,
             "root_id": task_id,
+            "ignore_result": None,
             "retries": options.get("retries", 0),
             **{name: value for name, value in request.items() if name not in _NOT_HEADERS},
         }

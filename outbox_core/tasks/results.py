@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 _logger = logging.getLogger("outbox.results")
 _BASE64 = "base64:"
 _MAX_CHILDREN_BYTES = 3 * 1024 * 1024
-_MAX_FINAL_BYTES = MAX_CALL_BYTES + _MAX_CHILDREN_BYTES
+_MAX_RETURNED_BYTES = MAX_CALL_BYTES + _MAX_CHILDREN_BYTES
 _MAX_INLINE_CHARS = len(_BASE64) + 4 * (MAX_TASK_RESULT_BYTES // 3 + 1)
 """Earlier releases can read a result up to this length."""
 
@@ -134,7 +134,8 @@ class OutboxBackend(KeyValueStoreBackend):
     def _store_own(self, attempt: Attempt, meta: Meta) -> None:
         """Keep a result for the outcome. Progress is not written to the effect, which could abort its transaction."""
         run = attempt.run
-        text = self._meta_text(meta, _MAX_FINAL_BYTES if attempt.is_ending else MAX_TASK_RESULT_BYTES)
+        is_returned = attempt.is_ending and meta["status"] == states.SUCCESS
+        text = self._meta_text(meta, _MAX_RETURNED_BYTES if is_returned else MAX_TASK_RESULT_BYTES)
         if len(text) > _MAX_INLINE_CHARS:
             text, chunks = split({"text": text, "result": f"({len(text):,} bytes)"}, run.effect.tenant_id)
             attempt.store_chunks(*chunks)

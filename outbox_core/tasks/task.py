@@ -79,6 +79,8 @@ class DurableTask(Task):
     outbox_async = False
     outbox_selected = False
     """Whether a pattern has made the task durable."""
+    outbox_ordinary = False
+    """Whether it is one of the outbox's messages, which has this class only through the app's."""
     outbox_remote = False
     """Whether it stands in for a task that this process has not imported."""
 
@@ -194,7 +196,7 @@ def _on_commit(task: DurableTask, call: Callable[[], object]) -> None:
 
 def is_durable(task: Any) -> bool:
     """Return whether a task's calls are stored. Celery's built-in tasks stay ordinary under `task_cls`."""
-    return isinstance(task, DurableTask) and not task.name.startswith("celery.")
+    return isinstance(task, DurableTask) and not task.outbox_ordinary and not task.name.startswith("celery.")
 
 
 def outbox_of(task: Task) -> TaskMethods:

@@ -13,7 +13,7 @@ import time
 from contextlib import suppress
 from functools import cache, cached_property
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from billiard.common import TERM_SIGNAL
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
@@ -392,7 +392,10 @@ class EffectRequest(OutboxRequest):
     @cached_property
     def argsrepr(self) -> str:
         """The arguments as a monitor shows them, without secrets."""
-        return str(self._argsrepr or _shown(tuple(without_object_ids(self.args))))
+        if self._argsrepr:
+            return str(self._argsrepr)
+        args = cast("list[object]", redact_value(without_object_ids(self.args)))
+        return str(saferepr(tuple(args), _MAX_REPR_CHARS))
 
     @cached_property
     def kwargsrepr(self) -> str:

@@ -1,6 +1,7 @@
-"""The package works with the lowest version that it declares of each dependency. Needs a package index."""
+"""The package works with the lowest version of each dependency, and with the newest Python. Needs a package index."""
 
 import os
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -21,11 +22,13 @@ def run(*command):
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
 def test_commands_and_workers_run_on_the_lowest_versions(tmp_path, monkeypatch, mongo_server, database_name):
-    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = project["optional-dependencies"]
+    declared = [*project["dependencies"], *extras["django"], *extras["otel"]]
     lowest = [requirement.split(",")[0].replace(">=", "==") for requirement in declared]
     python, outbox = tmp_path / "bin" / "python", tmp_path / "bin" / "outbox"
     run(sys.executable, "-m", "venv", tmp_path)
-    tools = ["pytest", "pytest-timeout", "hypothesis", "psutil", "django", "sentry-sdk<3"]
+    tools = ["pytest", "pytest-timeout", "hypothesis", "psutil", "sentry-sdk<3", "psycopg2-binary==2.9.5"]
     run(python, "-m", "pip", "install", "--quiet", *lowest, *tools, "-e", ROOT)
     monkeypatch.setenv("PATH", f"{find_mongod().parent}{os.pathsep}{find_redis().parent}", prepend=os.pathsep)
     monkeypatch.setenv("OUTBOX_MONGO_URL", mongo_server.url)
@@ -36,8 +39,23 @@ def test_commands_and_workers_run_on_the_lowest_versions(tmp_path, monkeypatch, 
     for command in ("stats", "audit", "dead list", "effects list", "subscriptions list", "explain event 1"):
         run(outbox, *command.split(), "--tenant", "acme")
     files = [f"tests/acceptance/test_{name}.py" for name in ("end_to_end", "broker_urls", "host_application")]
+    files += ["tests/sql/test_hosting.py", "tests/tasks/test_installing.py", "tests/webhook", "tests/telemetry"]
     files += ["tests/flower/test_routes.py", "tests/worker/test_task_events.py"]
     files += ["tests/tasks/test_recovery.py::test_a_task_that_is_running_when_the_broker_stops_is_settled"]
     files += ["tests/tasks/test_calls.py", "tests/tasks/test_behaviour.py", "-k", "not rabbitmq and not plain"]
     run(python, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", *files)
     run(python, "-m", "examples.demo")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1_200)
+def test_tasks_run_on_the_newest_python(tmp_path):
+    newest = shutil.which("python3.14")
+    if newest is None:
+        pytest.skip("python3.14 is not on PATH")
+    python = tmp_path / "bin" / "python"
+    run(newest, "-m", "venv", tmp_path)
+    run(python, "-m", "pip", "install", "--quiet", "-e", f"{ROOT}[embedded,postgres,otel,dev]")
+    files = [f"tests/tasks/test_{name}.py" for name in ("installing", "behaviour", "differences", "steps", "calls")]
+    files += ["tests/acceptance/test_end_to_end.py", "tests/sql/test_hosting.py"]
+    run(python, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", "-m", "not long", *files)

@@ -26,7 +26,7 @@ ANYTHING = {"Exception", "BaseException"}
 
 NAMED_EDGES = {
     "outbox_core/tasks/relay.py": (2, "a damaged row becomes a dead letter, whatever error it causes"),
-    "outbox_core/stores/postgres/database.py": (1, "a failing callback must not end the shared thread"),
+    "outbox_core/stores/postgres/notifications.py": (1, "a failing callback must not end the shared thread"),
     "outbox_core/events/launching.py": (3, "a bot, a transactional bot, and a bot's ordering_key function"),
     "outbox_core/boards/projectors.py": (1, "a projector"),
     "outbox_core/effects/running.py": (1, "str() of an error from user code"),
@@ -200,6 +200,7 @@ def test_the_calls_that_span_tenants_are_a_short_closed_list() -> None:
         "due_queues",  # As above, and queue names.
         "remember_revoked",  # Celery revokes by task id, without a tenant.
         "forget_revoked",
+        "check_chunks",  # It removes only what no tenant's document lists.
         "revoked",
         "lagging_tenants",  # As above.
         "due_consumers",  # Names of tenants and consumers alone.

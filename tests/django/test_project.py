@@ -26,6 +26,7 @@ pytestmark = pytest.mark.long
 
 EXAMPLE = ROOT / "examples/django_shop"
 PROJECT = Path(__file__).with_name("project")
+WITHOUT_PSYCOPG = "import sys; sys.modules['psycopg'] = None"
 PYTHON = os.environ.get("OUTBOX_TEST_DJANGO_PYTHON", sys.executable)
 
 
@@ -97,7 +98,7 @@ def test_pytest_django_without_migrations(shop):
 
 
 def test_migrations(shop):
-    printed = shop.manage("sqlmigrate", "effect_outbox", "0002")
+    printed = shop.manage("sqlmigrate", "effect_outbox", "0003")
     assert all(name in printed for name in MIGRATIONS), "add a Django migration for the new SQL file"
     shop.manage("makemigrations", "--check", "--dry-run")
     shop.manage("migrate")
@@ -247,3 +248,89 @@ def test_outbox_dev_runs_the_calls_of_a_process_without_its_variables(shop, tmp_
         dev = supervisor.spawn("dev", [*argv, f"--folder={tmp_path}/dev"], log=log, cwd=EXAMPLE, env=shop.environment)
         dev.await_ready(lambda: "orders.note" in log.read_text(), READY_WITHIN)
     assert (shop.sql("SELECT count(*) FROM outbox.calls"), shop.mongo.list_collection_names()) == ([0], [])
+
+
+def test_a_check_reports_the_switch_from_psycopg2(shop):
+    settings = "SILENCED_SYSTEM_CHECKS = []"
+    assert "effect_outbox.W001" in shop.manage("check", settings=settings)
+    assert "no issues" in shop.manage("check", settings=f"{settings}; {WITHOUT_PSYCOPG}")
+
+
+def test_a_psycopg2_project_migrates_and_calls_in_its_transactions(shop):
+    shop.manage("migrate", settings=WITHOUT_PSYCOPG)
+    call = "import jobs; from django.db import connection, transaction\nwith transaction.atomic(): jobs.note.delay(1)"
+    assert "psycopg2" in shop.shell(f"{call}\nprint(connection.Database)", settings=WITHOUT_PSYCOPG)
+    assert shop.sql("SELECT count(*) FROM outbox.calls") == [1]
+
+
+DEFERRING = """
+from functools import partial
+from celery import current_app
+from django.db import transaction
+
+class AfterCommit(current_app.Task):
+    def apply_async(self, *args, **options):
+        transaction.on_commit(partial(super().apply_async, *args, **options))
+
+from outbox_core import install
+install(current_app._get_current_object(), durable="deferred")
+
+@current_app.task(base=AfterCommit, name="deferred")
+def deferred(): ...
+
+with transaction.atomic():
+    deferred.delay()
+    deferred.delay()
+"""
+
+
+def test_a_call_that_its_base_class_defers_causes_one_warning(shop):
+    shop.manage("migrate")
+    assert shop.shell(DEFERRING).count("defers the call with on_commit") == 1
+
+
+CONNECTIONS = """
+import asyncio
+from asgiref.sync import sync_to_async
+from django.db import connection
+from outbox_core.effects.event_loop import run_coroutine
+
+def backend():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_backend_pid()")
+        return cursor.fetchone()[0]
+
+async def run():
+    return [await sync_to_async(backend)(), await asyncio.to_thread(backend)]
+
+for pid in run_coroutine(run()):
+    connection.cursor().execute("SELECT pg_terminate_backend(%s, 5000)", [pid])
+print("recovered", len(run_coroutine(run())))
+"""
+
+
+def test_a_coroutine_gets_new_connections_in_each_run(shop):
+    assert "recovered 2" in shop.shell(CONNECTIONS)
+
+
+UNRELAYED = """
+from django.db import connection, transaction
+from django_tasks import task
+
+@task
+def ship(order_id): ...
+
+with transaction.atomic():
+    result = ship.enqueue(17)
+    connection.cursor().execute("SET LOCAL ROLE " + connection.settings_dict["NAME"])
+    print(ship.get_result(result.id).args)
+"""
+
+
+def test_a_role_that_may_only_insert_reads_a_result_that_waits_for_the_relay(shop, tmp_path, mongo_server):
+    shop.manage("migrate")
+    role = shop.name
+    shop.sql(f"CREATE ROLE {role}; GRANT USAGE ON SCHEMA outbox TO {role}; GRANT INSERT ON outbox.calls TO {role}")
+    (tmp_path / "unrelayed.py").write_text(UNRELAYED)
+    path = os.pathsep.join([shop.environment["PYTHONPATH"], str(tmp_path)])
+    assert "[17]" in shop.shell("import unrelayed", PYTHONPATH=path, OUTBOX_MONGO_URL=mongo_server.url)

@@ -16,6 +16,7 @@ from outbox_core.lifecycle.observers import Observer
 from outbox_core.operations.doctor import Doctor
 from outbox_core.settings import Settings
 from outbox_core.stores.postgres.database import Database
+from outbox_core.stores.postgres.schema import CALLS_MIGRATIONS
 from tests.stores.postgres.deployment import GRANTS
 from tests.tasks.deployment import free_ports
 from tests.waiting import wait_until
@@ -158,10 +159,10 @@ def test_consumers_need_neither_the_table_of_calls_nor_privileges_on_it(site, ch
 def test_the_schema_command_reports_a_migration_that_it_may_not_apply(site):
     site.sql(f"GRANT USAGE ON SCHEMA outbox TO app; {UNDO_MIGRATION}")
     alone = {"mongo_url": None, "mongo_db": None}
-    assert site.cli("schema --check --json", 1, **alone)["pending"] == ["0003_calls", "0004_call_keys"]
+    assert site.cli("schema --check --json", 1, **alone)["pending"] == list(CALLS_MIGRATIONS)
     assert "permission denied" in site.cli("schema", 2, **alone)
     assert "calls" in site.cli("schema --sql", **alone)
-    assert site.cli("schema --json", postgres_url=site.owner, **alone)["applied"] == ["0003_calls", "0004_call_keys"]
+    assert site.cli("schema --json", postgres_url=site.owner, **alone)["applied"] == list(CALLS_MIGRATIONS)
 
 
 def test_the_doctor_names_the_grants_that_each_role_needs(site):

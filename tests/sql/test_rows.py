@@ -43,6 +43,7 @@ NOT_CARRIED = {
     "new_arguments",  # So is a retry.
     "revoked",  # Only a follow-on has these two.
     "continues",
+    "chunks",  # They have rows of their own.
     "called_at",  # The relay works it out from the row's age.
 }
 

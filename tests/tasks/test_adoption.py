@@ -219,7 +219,8 @@ def test_unknown_options_become_properties(app, kit):
     task = app.task(name="properties", bind=True)(lambda self: self.request.properties)
     result = task.apply_async(MessageGroupId="a", app_id="shop", mandatory=True)
     kit.run_to_the_end()
-    assert result.get(1) == {"MessageGroupId": "a", "app_id": "shop"}
+    usual = {"correlation_id": result.id, "priority": 0, "reply_to": app.thread_oid}
+    assert result.get(1) == {"MessageGroupId": "a", "app_id": "shop", **usual}
 
 
 FEEDS = Exchange("feeds", "topic")
@@ -243,8 +244,8 @@ def test_an_exchange_and_routing_key_choose_one_queue(plain_app, options, queue)
         Queue("everything", FEEDS, "*.*.all"),
         Queue("media", [binding(Exchange("media"), key) for key in ("image", "video")]),
     ]
-    install(plain_app, durable="*")
-    task = plain_app.task(arguments, name="task", shared=False)
+    install(plain_app)
+    task = plain_app.task(arguments, name="task", base=DurableTask, shared=False)
     with OutboxTest(app=plain_app, bots={}) as test:
         if queue and " " in queue:
             with pytest.raises(InvalidInputError, match=queue):

@@ -84,7 +84,7 @@ def test_an_object_id_arrives_as_one_even_with_extended_results(app, work):
     [
         ({"args": (object(),)}, "cannot be stored as JSON"),
         ({"args": ({"__type__": "mine", "__value__": 1},)}, "cannot be stored as JSON"),
-        ({"args": ("x" * 300_000,)}, "OUTBOX_MAX_EVENT_BYTES"),
+        ({"args": ("x" * 17_000_000,)}, "16 MiB"),
         ({"args": "text"}, "args must be"),
         ({"tenant": ""}, "tenant"),
         ({"task_id": "a|b"}, "task_id"),

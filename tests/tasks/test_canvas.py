@@ -11,6 +11,7 @@ from celery.exceptions import ChordError, Reject
 from pymongo import MongoClient
 
 from outbox_core import DurableTask, install
+from outbox_core.effects.flow import large_queue
 from outbox_core.errors import DefinitiveError
 from outbox_core.testing import OutboxTest
 from tests.tasks.deployment import published
@@ -51,8 +52,13 @@ class Shop:
         return [value for task, value in self.runs if task == name]
 
     def work(self, tenant="default"):
-        while self.app.outbox.run_slice(tenant).claimed or self._run_messages():
+        while self._run_slices(tenant) or self._run_messages():
             pass
+
+    def _run_slices(self, tenant):
+        outbox = self.app.outbox
+        large = [queue for queue in outbox.store.maintenance.due_queues() if queue.startswith(large_queue(""))]
+        return sum(outbox.run_slice(tenant, queue=queue).claimed for queue in ("", *large))
 
     def _run_messages(self):
         messages = published(self.app)

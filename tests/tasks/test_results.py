@@ -12,7 +12,7 @@ from celery.exceptions import ChordError, Ignore, TaskRevokedError, TimeLimitExc
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from kombu.exceptions import EncodeError
 
-from outbox_core.common.limits import MAX_TASK_RESULT_BYTES
+from outbox_core.common.limits import MAX_CALL_BYTES, MAX_TASK_RESULT_BYTES
 from outbox_core.errors import ConfigurationError, InvalidInputError, TransientError
 from outbox_core.testing import OutboxTest
 from tests.tasks.deployment import pids
@@ -179,7 +179,7 @@ def test_groups_and_chords_of_both_kinds(shop):
 
 
 @pytest.mark.parametrize(
-    ("value", "says"), [(object, "not JSON serializable"), (lambda: "x" * MAX_TASK_RESULT_BYTES, "return an id")]
+    ("value", "says"), [(object, "not JSON serializable"), (lambda: "x" * 2 * MAX_CALL_BYTES, "return an id")]
 )
 def test_a_result_that_cannot_be_stored_is_an_error_and_the_task_is_not_repeated(shop, value, says):
     result = shop._task("odd", lambda _: value()).delay()
@@ -298,3 +298,16 @@ def test_an_ordinary_chord_works_with_this_backend(deploy):
 def test_without_install_the_backend_says_so():
     with pytest.raises(ConfigurationError, match=r"install\(app\)"):
         Celery(backend="outbox", set_as_current=False).AsyncResult("id").get(1)
+
+
+def test_a_large_result_and_that_of_a_task_with_many_children_are_kept(shop):
+    def fan_out(self):
+        self.request.children.extend(shop.app.AsyncResult(f"{number:0120}") for number in range(40_000))
+        return 17
+
+    large = shop._task("large", lambda _: "x" * 2 * MAX_TASK_RESULT_BYTES).delay()
+    parent = shop._task("fan_out", fan_out).delay()
+    shop.work()
+    assert (len(large.get(5)), parent.get(5)) == (2 * MAX_TASK_RESULT_BYTES, 17)
+    assert len(row(shop, large)["result"]) < 1_000
+    assert row(shop, large)["chunks"]

@@ -13,5 +13,6 @@ TASKS = {
     "default": {"BACKEND": "outbox_core.django.backend.OutboxBackend", "QUEUES": ["default", "mail"]},
     "dummy": {"BACKEND": f"{_TASKS}.backends.dummy.DummyBackend"},
 }
+SILENCED_SYSTEM_CHECKS = ["effect_outbox.W001"]  # The tests need both drivers.
 CELERY_IMPORTS = ["jobs"]
 exec(os.environ.get("EXTRA_SETTINGS", ""))  # noqa: S102

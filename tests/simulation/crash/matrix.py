@@ -43,6 +43,7 @@ READS = frozenset(
         "effects.chord_head",
         "effects.newer_call",
         "effects.relatives",
+        "effects.chunks",
         "effects.unread_signals",
         "maintenance.estimated_now",
         "maintenance.tenants_to_unblock",

@@ -9,7 +9,7 @@ from celery import Celery, chord
 from outbox_core import DurableTask, Outbox
 from outbox_core.boards.model import Card
 from outbox_core.effects.chords import CHECK, END
-from outbox_core.effects.flow import NO_FLOW
+from outbox_core.effects.flow import NO_FLOW, large_queue
 from outbox_core.effects.running import acting_for, assigned
 from outbox_core.events.transaction import retry_transaction, run_in_transaction
 from outbox_core.tasks.api import enqueue_tasks
@@ -18,16 +18,18 @@ from outbox_core.tasks.canvas import Canvas
 from outbox_core.tasks.handler import AppTasks
 from outbox_core.tasks.sending import extend_sending
 from outbox_core.tasks.task import current_canvas
+from outbox_core.worker.slice import run_slice
 from tests.harness.examples import said
 from tests.simulation.crash.plays import CLAIM, Play, shared_claims
 
 _actor = ContextVar("actor")
 app = Celery("crash", broker="memory://", task_cls=DurableTask, set_as_current=False)
 app.outbox = Outbox.local(bots={})
+app.outbox.tenant = lambda _: _actor.get().store  # For the chunks of large calls.
 extend_sending(app)
 
 
-def _step(self, *_args, retries=0, fails=False):
+def _step(self, *_args, retries=0, fails=False, **_kwargs):
     actor = _actor.get()
     actor.faulty.foreign("task.run", actor.scene.task_runs.append)((self.request.id, self.request.retries))
     if self.transactional:
@@ -160,6 +162,23 @@ def _enqueue_and_run(scene, actor):
     _run(scene, actor)
 
 
+def _enqueue_large_and_run(scene, actor):
+    enqueue_tasks(actor.faulty, actor.runtime, _call(scene, step, {"retries": 1, "page": "x" * 300_000}))
+    actor.faulty.maintenance.check_chunks(10)
+    _run_large(scene, actor)
+
+
+def _run_large(_scene, actor):
+    run_slice(actor.store, actor.runtime, large_queue(""))
+
+
+def _withdraw_revocation(scene, actor):
+    """Neither write may touch a task that was not replaced, or whose revocation was not stored."""
+    actor.faulty.maintenance.forget_revoked([f"{scene.tenant}|#task|second"])
+    actor.store.effects.close_replaced(["first"])
+    _run(scene, actor)
+
+
 def _revoke(scene, actor):
     actor.faulty.maintenance.remember_revoked([f"{scene.tenant}|#task|first"])
     actor.faulty.maintenance.unfinished_tenants()
@@ -228,6 +247,15 @@ _REPEATED = {"sent_again": True, "must_be_sent": True}
 OF_TASKS = (
     _play("task call", lambda _: None, _ends_with(DONE), _enqueue_and_run, **_REPEATED),
     _play("task call in a transaction", lambda _: None, _both_or_neither, _in_transaction),
+    _play(
+        "large task call",
+        lambda _: None,
+        _ends_with(("delivered", 1)),
+        _enqueue_large_and_run,
+        recover=_run_large,
+        **_REPEATED,
+    ),
+    _play("withdrawn revocation", _stored(chain=[step.s()]), _ends_with(DONE, DONE), _withdraw_revocation),
     _play("task retry", _stored(step, {"retries": 2}), _ends_with(("delivered", 2))),
     _play("task chain and link", _stored(chain=[step.s(), step.s()], link=step.s()), _ends_with(*[DONE] * 4)),
     _play("task error link", _stored(step, {"fails": True}, link_error=errback.s()), _ends_with(DONE, ("failed", 0))),

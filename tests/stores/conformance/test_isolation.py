@@ -258,6 +258,8 @@ ATTACKS: dict[str, Attack] = {
         lambda acme, _: _in_transaction(acme, lambda t: acme.effects.rerun(t, [_HELD], [_HELD], TransitionValues())),
         None,
     ),
+    "effects.chunks": (lambda acme, _: acme.effects.chunks(["globex|a"]), {}),
+    "effects.store_chunks": (lambda acme, _: acme.effects.store_chunks([]), None),
     "effects.close_replaced": (lambda acme, _: acme.effects.close_replaced(["t"]), None),
     "effects.end_replaced": (lambda acme, _: acme.effects.end_replaced(["t"]), []),
     "effects.chord_head": (lambda acme, _: acme.effects.chord_head("theirs"), None),

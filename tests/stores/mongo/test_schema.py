@@ -13,6 +13,7 @@ from pymongo.errors import WriteError
 from outbox_core.boards.model import Board, Card
 from outbox_core.common.limits import Limits
 from outbox_core.effects.chords import CHECK, ChordStarted
+from outbox_core.effects.chunks import Chunk
 from outbox_core.effects.flow import OrderingKey
 from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.pauses import PauseKind, Scope
@@ -173,6 +174,7 @@ def test_the_indexes_of_what_is_busy_hold_nothing_that_is_not(databases: Databas
         "due": 2,
         **dict.fromkeys(("paused", "blocked", "ordered", "key_held", "key_changed", "by_task_id", "by_unique_key"), 0),
         "related": 0,
+        "by_chunk": 0,
         "done_ttl": 20,
         "done": 20,
         "dead": 10,
@@ -238,6 +240,7 @@ def test_running_everything_makes_nothing_that_no_step_made(mongo_harness: Mongo
     use_limiter(mongo_harness.store, "bot")
     mongo_harness.store.schedules.add({"_id": "acme|s", "tenant_id": "acme"})
     store.effects.enqueue([NewTask(tenant_id="acme", task_id="t", bot_id="task", message="{}", key=OrderingKey("k"))])
+    store.effects.store_chunks([Chunk("acme|c", "{}")])
     started = ChordStarted("c", "{}", ["t"])
     store.effects.enqueue([NewTask(tenant_id="acme", task_id="c", bot_id=CHECK, message="{}", chord_write=started)])
     with store.transactions.begin() as transaction:

@@ -126,3 +126,16 @@ def test_polling_delivers_without_notifications(pg):
         for count in (1, 2):
             pg.delete(count)
             wait_until(lambda count=count: len(pg.seen()) == count)
+
+
+def test_a_deletion_notifies_after_its_transaction_and_not_in_it(pg):
+    woken = []
+    pg.stack.callback(pg.outbox.postgres.watch_tenants(woken.append))
+    wait_until(lambda: woken == [None])
+    pg.insert(1)
+    with psycopg.connect(pg.server.url) as connection:
+        pg.outbox.rows("acme").delete(1, connection=connection, by="ann", why="test")
+        with pytest.raises(psycopg.Error, match="prepared transactions are disabled"):  # NOTIFY has another error.
+            connection.execute("PREPARE TRANSACTION 'deletion'")
+    pg.delete(2)
+    wait_until(lambda: "acme" in woken)
