@@ -14,11 +14,11 @@ from kombu.exceptions import EncodeError
 
 from outbox_core.common.ids import as_id, require_event_id, require_id
 from outbox_core.effects.chords import ChordStarted, MemberAdded, Part, check_call, task_ids
-from outbox_core.effects.chunks import MOVED_BYTES, is_large
+from outbox_core.effects.chunks import is_large
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.api import current_batch
-from outbox_core.tasks.calls import check_follow_ons, custom_headers
+from outbox_core.tasks.calls import check_follow_ons, inherited_headers
 from outbox_core.tasks.canvas import canvas_of, store_calls
 from outbox_core.tasks.placing import place_of_chord
 from outbox_core.tasks.serialization import encode_call, encode_message, without_object_ids
@@ -153,7 +153,7 @@ class DurableBackend(Backend):
         if state == states.REVOKED and is_durable(self.app.tasks.get(request.task)):
             return None  # The dispatcher reports it with the outcome. This is the worker's event loop.
         part = self._failed_part(mark, request.id, request.chord, result)
-        return store_calls(self.app, [self._call(mark, part, request.headers)])
+        return store_calls(self.app, [self._call(mark, part, inherited_headers(request))])
 
     def _success_call(self, mark: ChordMark, request: Any, result: Any) -> NewTask:
         attempt = current_attempt.get()
@@ -165,7 +165,7 @@ class DurableBackend(Backend):
             raise EncodeError(str(error)) from error  # Celery's tracer then fails the task.
         large = is_large(value) or (attempt is not None and is_large(attempt.run.call.message))
         part = Part(mark.chord_id, request.id, True, value, root_id=request.root_id or request.id, is_large=large)
-        return replace(self._call(mark, part, request.headers), chunks=chunks)
+        return replace(self._call(mark, part, inherited_headers(request)), chunks=chunks)
 
     def fail_members(self, signatures: Any, error: BaseException) -> bool:
         """Report that the chords' members in these signatures will not run. Returns whether there are any."""
@@ -208,8 +208,7 @@ class DurableBackend(Backend):
         return encode_call({"args": [value], "kwargs": {}}, serializer_of(self.app, body), limits, mark.tenant_id, what)
 
     def _call(self, mark: ChordMark, write: ChordWrite, headers: Mapping[str, Any] | None = None) -> NewTask:
-        short = {name: value for name, value in (headers or {}).items() if len(repr(value)) <= MOVED_BYTES}
-        return check_call(self.app.outbox.runtime.entropy, mark.tenant_id, mark.queue, write, custom_headers(short))
+        return check_call(self.app.outbox.runtime.entropy, mark.tenant_id, mark.queue, write, headers)
 
 
 def _require_stored(result: Any) -> None:

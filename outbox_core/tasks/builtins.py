@@ -52,7 +52,7 @@ from outbox_core.effects.settling import report_unread_signals
 from outbox_core.effects.steps import DELIVER, Signal
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.backend import EXACT_ERROR
-from outbox_core.tasks.calls import ChordResults
+from outbox_core.tasks.calls import ChordResults, inherited_headers
 from outbox_core.tasks.canvas import PUBLISH
 from outbox_core.tasks.merged import COPY_RESULT
 from outbox_core.tasks.own_tasks import own_class
@@ -141,7 +141,7 @@ def _check_chord(self: _OwnTask, chord_id: str) -> None:
             close_abandoned(self.attempt.run.store, head)
         return
     task_id = end_task_id(chord_id, state, head.round)
-    options = {"queue": self.request.delivery_info["routing_key"], "headers": self.request.headers}
+    options = {"queue": self.request.delivery_info["routing_key"], "headers": inherited_headers(self.request)}
     with self.attempt.following():
         self.app.tasks[END].apply_async((chord_id, state == ChordState.SUCCEEDED), task_id=task_id, **options)
 

@@ -18,7 +18,7 @@ from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.display import ENCODED
 from outbox_core.tasks.placing import place_of_call
 from outbox_core.tasks.publishing import Publication
-from outbox_core.tasks.routing import SeveralQueuesError, routed
+from outbox_core.tasks.routing import SeveralQueuesError, expected_route, routed
 from outbox_core.tasks.serialization import EMBEDDED, encode_call, require_shallow
 from outbox_core.tasks.signatures import chord_members, held_keys, walk
 from outbox_core.tasks.task import current_canvas, is_durable, outbox_of
@@ -57,7 +57,10 @@ RESULTS_OF = "outbox_results"
 
 _INTERNAL_FIELDS = frozenset({*EMBEDDED, ENCODED, LARGE, OUTLINED_ARGS, RESULTS_OF, "delivery_info"})
 _RESERVED_HEADERS = frozenset({*_INTERNAL_FIELDS, "expires", "timelimit"})
-_NOT_CUSTOM = frozenset({*_RESERVED_HEADERS, *dir(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression"})
+_NOT_CUSTOM = frozenset(
+    {*_RESERVED_HEADERS, *dir(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression"} - {"headers"}
+)
+_HEADER_TYPES = (str, int, float, list, dict)
 
 _INLINE_CANVAS_BYTES = 4 * 1024 * 1024
 """Beyond this, the calls of a canvas keep only small values, because they are stored in one transaction."""
@@ -107,7 +110,9 @@ def _build(
 ) -> NewTask:
     if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):
         raise InvalidInputError("args must be a list or tuple, and kwargs a dict")
-    options = _checked(task, tenant_id, args, kwargs, given)
+    require_shallow(args, kwargs, given.get("headers"))
+    options = routed(task, args, kwargs, given)
+    _check(task, tenant_id, options)
     task_id = as_id(options["task_id"]) if "task_id" in options else uuid()
     due = _due(options)
     request = _request(task.app, options, due)
@@ -188,6 +193,22 @@ def custom_headers(fields: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in fields.items() if name not in _NOT_CUSTOM}
 
 
+def inherited_headers(request: Context) -> dict[str, Any]:
+    """Return the short custom headers of a request, for one of the outbox's own tasks that follows it.
+
+    Tracing libraries add a header named `headers`, which Celery takes for `request.headers`. Both forms are kept.
+    """
+    fields = {name: value for name, value in vars(request).items() if isinstance(value, _HEADER_TYPES)}
+    inner = _short(custom_headers(request.headers or {}))
+    if not inner:
+        return {}
+    return {**_short(custom_headers(fields)), **inner, "headers": inner}
+
+
+def _short(headers: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in headers.items() if len(repr(value)) <= MOVED_BYTES}
+
+
 def _members(tenant_id: str, task_id: str, options: Mapping[str, Any]) -> tuple[Member, ...]:
     """Return the members of stored chords that depend on a call: the call itself, or later steps of its chain."""
     members = []
@@ -198,17 +219,14 @@ def _members(tenant_id: str, task_id: str, options: Mapping[str, Any]) -> tuple[
     return tuple(dict.fromkeys(members))
 
 
-def _checked(task: DurableTask, tenant_id: str, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the routed options of a call, after checking them and its follow-on tasks."""
-    require_shallow(args, kwargs, given.get("headers"))
-    options = routed(task, args, kwargs, given)
+def _check(task: DurableTask, tenant_id: str, options: Mapping[str, Any]) -> None:
+    """Check the routed options of a call, and its follow-on tasks."""
     if "task_id" in options:
         require_event_id(as_id(options["task_id"]), "task_id")
     if "ordering_key" in options:
         task.outbox_flow.key(TASKS, options["ordering_key"])
     for name in _FOLLOW_ONS.keys() & options.keys():
         check_follow_ons(task.app, tenant_id, options[name])
-    return options
 
 
 def check_follow_ons(app: Any, tenant_id: str, given: Any) -> None:
@@ -225,7 +243,9 @@ def check_follow_ons(app: Any, tenant_id: str, given: Any) -> None:
             )
         task = app.tasks.get(signature["task"])
         if is_durable(task):
-            checked = _checked(task, tenant_id, signature["args"], signature["kwargs"], {**options, "chain": None})
+            require_shallow(signature["args"], signature["kwargs"], options.get("headers"))
+            checked = expected_route(task, signature, {**options, "chain": None})
+            _check(task, tenant_id, checked)
             _request(app, checked, _due(checked))
             task.outbox_unique.for_call(checked, chosen_id="task_id" in checked)
         else:

@@ -17,7 +17,7 @@ from outbox_core.effects.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.api import transaction_of
 from outbox_core.tasks.calls import build_call
 from outbox_core.tasks.placing import place_of_message, without_members_places
-from outbox_core.tasks.routing import routed
+from outbox_core.tasks.routing import expected_route
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.signatures import first_durable, task_of
 from outbox_core.tasks.sql_rows import is_sql_session
@@ -158,7 +158,7 @@ def _queue_of(app: Any, signature: Any) -> str:
     if not is_durable(task):
         task = remote_task(app, signature["task"])
     options = {**task._get_exec_options(), **signature["options"]}  # noqa: SLF001 - as apply_async does
-    return str(routed(task, signature["args"], signature["kwargs"], options)["queue"])
+    return str(expected_route(task, signature, options)["queue"])
 
 
 def _on_a_copy(original: Callable[..., Any]) -> Callable[..., Any]:

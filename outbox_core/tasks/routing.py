@@ -6,6 +6,7 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from celery.app.routes import Router
+from celery.exceptions import QueueNotFound
 from kombu.common import Broadcast
 
 from outbox_core.effects.flow import is_queue_name
@@ -44,6 +45,16 @@ def routed(task: Any, args: Any, kwargs: Any, given: Mapping[str, Any]) -> dict[
         raise InvalidInputError(f"queue {queue.name!r:.80} has an invalid name; use another")
     options["queue"] = "" if queue.name == default else queue.name
     return options
+
+
+def expected_route(task: Any, signature: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Route a signature before it is called. A router may fail, because the previous task's result is missing."""
+    try:
+        return routed(task, signature["args"], signature["kwargs"], given)
+    except (InvalidInputError, QueueNotFound):
+        raise
+    except Exception:  # noqa: BLE001 - routers are user code, and run again for the call itself
+        return routed(task, (), {}, {**given, "router": own_router(task.app)})
 
 
 def _bound_queue(app: Any, options: Mapping[str, Any]) -> Any:

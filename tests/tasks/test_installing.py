@@ -92,17 +92,21 @@ def test_own_tasks_have_the_apps_class_and_routers_but_not_their_behaviour(plain
     assert {(isinstance(task, Job), task.in_menu) for task in own} == {(True, False)}
 
 
-def test_a_chords_body_is_called_in_the_context_of_its_members_headers(flows):
+@pytest.mark.parametrize("nested", [{}, {"headers": {"trace": "t-1"}}], ids=["plain", "as-tracing-libraries-do"])
+def test_a_chords_body_is_called_in_the_context_of_its_members_headers(flows, nested):
     schema = ["acme"]
+    context = [nested]
     seen = []
 
     def tag(headers, **_):
-        headers["schema"] = schema[0]
+        headers.update(context[0], schema=schema[0])
 
     def switch(task, **_):
         schema[0] = task.request.get("schema", "public")
+        trace = (task.request.headers or {}).get("trace")
+        context[0] = {"headers": {"trace": trace}} if trace else {}
 
-    body = flows._task("body", lambda self, _: seen.append(self.request.get("schema")))
+    body = flows._task("body", lambda self, _: seen.append((self.request.get("schema"), context[0])))
     signals.before_task_publish.connect(tag)
     signals.task_prerun.connect(switch)
     try:
@@ -111,7 +115,20 @@ def test_a_chords_body_is_called_in_the_context_of_its_members_headers(flows):
     finally:
         signals.before_task_publish.disconnect(tag)
         signals.task_prerun.disconnect(switch)
-    assert seen == ["acme"]
+    assert seen == [("acme", nested)]
+
+
+def test_a_router_may_read_the_previous_tasks_result(flows):
+    def route(name, args, *_, **__):
+        return {"priority": args[0]} if name == routed.name else None
+
+    routed = flows._task("routed", lambda self, _: self.request.delivery_info["priority"])
+    flows.app.conf.task_routes = [route]
+    flows.app.amqp.flush_routes()
+    flows.app.amqp.router = flows.app.amqp.Router()
+    results = [(flows.value.si(3) | routed.s()).delay(), (routed.s() | routed.s()).delay(4)]
+    flows.work()
+    assert [result.get(timeout=1) for result in results] == [3, 4]
 
 
 def test_a_task_that_cannot_be_durable_stays_ordinary_under_a_pattern(plain_app, caplog):
