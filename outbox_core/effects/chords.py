@@ -12,7 +12,7 @@ from enum import StrEnum
 from hashlib import sha256
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import NewTask
 from outbox_core.effects.steps import plain_message
 
@@ -58,10 +58,7 @@ class MemberAdded:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """How a member ended. `value` is its encoded result or exception. Without one, `reason` says why it failed.
-
-    It `is_large` if its result or its call, which holds the chord's body, has chunks.
-    """
+    """How a member ended. `value` is its encoded result or exception. Without one, `reason` says why it failed."""
 
     chord_id: str
     task_id: str
@@ -69,7 +66,6 @@ class Part:
     value: str = ""
     reason: str = ""
     root_id: str = ""
-    is_large: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +156,7 @@ def check_call(
         task_id=entropy.token(),
         bot_id=CHECK,
         message=plain_message(write.chord_id, headers=headers),
-        queue=broker_queue(queue),
+        queue=unlimited_queue(queue),
         chord_write=write,
     )
 

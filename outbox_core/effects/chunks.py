@@ -133,6 +133,8 @@ def without_moved(outline: Mapping[str, Any]) -> dict[str, Any]:
             fields[field] = [placeholder]
         elif field == "kwargs":
             fields[field] = {"kwargs": placeholder}
+        elif field in {"argsrepr", "kwargsrepr"}:  # They still hide the arguments.
+            fields[field] = placeholder
     return fields
 
 

@@ -54,7 +54,12 @@ def limited_bot(queue: str) -> str:
 
 def broker_queue(queue: str) -> str:
     """Return the application's name for a stored queue."""
-    return queue.partition(_LIMIT)[0].removesuffix(_LARGE)
+    return unlimited_queue(queue).removesuffix(_LARGE)
+
+
+def unlimited_queue(queue: str) -> str:
+    """Return a stored queue without its limit."""
+    return queue.partition(_LIMIT)[0]
 
 
 def large_queue(queue: str) -> str:

@@ -201,7 +201,7 @@ class LimiterStore(Protocol):
         """Atomically set `owed` to `Limiter.refunded`. It must not be repeated after an error."""
 
     def exempt(self, queue: str, tenant_id: str, effect_ids: Collection[str]) -> None:
-        """Move those of the effects that are pending in a limit's stored queue to its broker queue."""
+        """Move those of the effects that are pending in a limit's stored queue out of that limit."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 CHUNKS = "chunks"
 """The collection, and the field in which an effect or a chord's document lists its chunks."""
 
+KEPT_UNTIL = "kept_until"
 _CHARS_PER_WRITE = 4_000_000
 
 
@@ -32,13 +33,16 @@ class ChunkWrites(StepWrites):
         """Estimate the server time."""
 
     def store_chunks(self, chunks: Iterable[Chunk], keep: timedelta = CHUNK_CHECK) -> None:
+        times = {"check_at": self._now() + keep}
+        if keep > CHUNK_CHECK:  # A later write must not shorten this.
+            times[KEPT_UNTIL] = times["check_at"]
         documents = []
         size = 0
         for chunk in distinct(chunks):
             if chunk.tenant_id not in self._others:
                 require_own(self._tenant, chunk.tenant_id, "a chunk")
             own = {"_id": chunk.chunk_id, "tenant_id": chunk.tenant_id}
-            documents.append({**own, "data": zlib.compress(chunk.text.encode(), 1), "check_at": self._now() + keep})
+            documents.append({**own, **times, "data": zlib.compress(chunk.text.encode(), 1)})
             size += len(chunk.text)
             if size >= _CHARS_PER_WRITE:
                 self._set_in(None, CHUNKS, documents)

@@ -10,7 +10,7 @@ from outbox_core.common.ids import split_key, task_key
 from outbox_core.common.payload import stored_text
 from outbox_core.effects import states
 from outbox_core.effects.ending import dependent_tasks, is_continued, replacing_tasks
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import broker_queue, unlimited_queue
 from outbox_core.effects.model import Revoked
 from outbox_core.effects.outcomes import UNSUCCESSFUL_OUTCOMES, DropReason, TransitionValues
 from outbox_core.effects.states import UNFINISHED, State
@@ -75,7 +75,7 @@ class RelativeWrites(ChunkWrites):
         by_queue: dict[str, list[str]] = defaultdict(list)
         for row in rows:
             if not is_continued(row):
-                by_queue[broker_queue(stored_text(row, "queue"))].append(row["_id"])
+                by_queue[unlimited_queue(stored_text(row, "queue"))].append(row["_id"])
         for queue, ids in by_queue.items():
             self._update_all({**self._with_ids(ids), **_UNFINISHED}, revoke_update(queue, terminate=terminate))
         if continued := [row["_id"] for row in rows if is_continued(row)]:

@@ -15,6 +15,7 @@ from kombu.exceptions import EncodeError
 from outbox_core.common.ids import as_id, require_event_id, require_id
 from outbox_core.effects.chords import ChordStarted, MemberAdded, Part, check_call, task_ids
 from outbox_core.effects.chunks import is_large
+from outbox_core.effects.flow import large_queue
 from outbox_core.effects.running import current_tenant
 from outbox_core.errors import InvalidInputError
 from outbox_core.tasks.api import current_batch
@@ -118,6 +119,8 @@ class DurableBackend(Backend):
         mark = ChordMark(chord_id, require_id(current_tenant.get(), "tenant"), canvas.queue)
         check_follow_ons(self.app, mark.tenant_id, body)
         encoded = self._encoded(mark, body, body)
+        if is_large(encoded.text):  # An earlier release could not end this chord.
+            mark = mark._replace(queue=large_queue(mark.queue))
         outer = tuple(dict.fromkeys(member for _mark, member, _body in chord_members(body)))
         place = place_of_chord(self.app, chord_id, body)
         started = ChordStarted(chord_id, encoded.text, _shape(results), place, outer)
@@ -163,8 +166,7 @@ class DurableBackend(Backend):
             if attempt is not None:
                 raise
             raise EncodeError(str(error)) from error  # Celery's tracer then fails the task.
-        large = is_large(value) or (attempt is not None and is_large(attempt.run.call.message))
-        part = Part(mark.chord_id, request.id, True, value, root_id=request.root_id or request.id, is_large=large)
+        part = Part(mark.chord_id, request.id, True, value, root_id=request.root_id or request.id)
         return replace(self._call(mark, part, inherited_headers(request)), chunks=chunks)
 
     def fail_members(self, signatures: Any, error: BaseException) -> bool:

@@ -22,6 +22,7 @@ from __future__ import annotations
 import inspect
 import logging
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast
 
@@ -44,7 +45,7 @@ from outbox_core.effects.ending import (
     storing_revoked,
 )
 from outbox_core.effects.event_loop import run_coroutine
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import broker_queue, unlimited_queue
 from outbox_core.effects.model import FAIL_CANVAS, id_taken
 from outbox_core.effects.outcomes import CANCELLED, DropReason
 from outbox_core.effects.running import assigned
@@ -144,6 +145,8 @@ def _check_chord(self: _OwnTask, chord_id: str) -> None:
     options = {"queue": self.request.delivery_info["routing_key"], "headers": inherited_headers(self.request)}
     with self.attempt.following():
         self.app.tasks[END].apply_async((chord_id, state == ChordState.SUCCEEDED), task_id=task_id, **options)
+    run = self.attempt.run
+    run.follow_ons[:] = [replace(call, queue=unlimited_queue(run.effect.queue)) for call in run.follow_ons]
 
 
 def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa: FBT001 - a task's argument
@@ -172,11 +175,9 @@ def _end_chord(self: _OwnTask, chord_id: str, succeeded: bool) -> None:  # noqa:
     elif failed is not None:
         _fail_body(self, body, _dependency_error(self.app, failed))
     else:
-        large = any(part.is_large for part in chord.parts.values())
+        large = any(is_large(part.value) for part in chord.parts.values())
         size = sum(len(part.value) for part in chord.parts.values())
-        by_reference = (
-            any(is_large(part.value) for part in chord.parts.values()) or size > run.limits.max_event_bytes // 2
-        )
+        by_reference = large or size > run.limits.max_event_bytes // 2
         keep = RUN_TTL if by_reference else DONE_TTL
         results = ChordResults(chord_id, large) if by_reference else _results(self.app, chord, chord.shape)
         _call_body(self, body, results, parts[-1] if parts else None)

@@ -5,18 +5,20 @@ Celery's own code builds the calls. They are collected here, and then stored in 
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
 from celery.canvas import _chain, _chord, group
+from celery.local import Proxy
 
 from outbox_core.common.ids import as_id
 from outbox_core.effects.running import acting_for, assigned, current_tenant
 from outbox_core.tasks.api import transaction_of
 from outbox_core.tasks.calls import build_call
 from outbox_core.tasks.placing import place_of_message, without_members_places
+from outbox_core.tasks.publish_errors import failing_as_publish
 from outbox_core.tasks.routing import expected_route
 from outbox_core.tasks.serialization import dump_body
 from outbox_core.tasks.signatures import first_durable, task_of
@@ -109,7 +111,8 @@ def store_calls(app: Any, calls: Sequence[NewTask], session: object = None) -> f
         attempt.store_chunks()
     if not calls:
         return None
-    duplicates: frozenset[str] | None = app.outbox.enqueue_many(calls, session)
+    with failing_as_publish() if transaction_of(session) is None else nullcontext():
+        duplicates: frozenset[str] | None = app.outbox.enqueue_many(calls, session)
     return duplicates
 
 
@@ -135,6 +138,8 @@ def _collecting(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def apply(signature: Any, /, *args: Any, **options: Any) -> Any:
         app = signature.app
+        if isinstance(app, Proxy):  # An unpickled signature, or one made from a name, has `current_app`.
+            app = app._get_current_object()  # noqa: SLF001 - no public form
         if not hasattr(app, "outbox") or (canvas_of(app) and options.get("session") is None):
             return original(signature, *args, **options)
         durable = first_durable(app, [signature, *(options.get("chain") or ())])

@@ -6,7 +6,6 @@ import json
 import logging
 import mmap
 import socket
-from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
@@ -169,10 +168,13 @@ class Handler:
         message = run.store.effects.newer_call(run.effect.event_id, run.call.debounce_key)
         if message is None:
             return {}
-        with suppress(Exception):  # That call's own run reports it.
+        try:
             newer = self._decode(message)
             return {"args": list(newer["args"]), "kwargs": dict(newer["kwargs"])}
-        return {}
+        except TransientError:
+            raise
+        except Exception:  # noqa: BLE001 - that call's own run reports it
+            return {}
 
     def prepare(self, run: ClaimedTask, *, in_main: bool = False) -> dict[str, Any] | Outcome:
         """Return the call's request, or its outcome if it is unreadable, revoked or expired. Raises TransientError.

@@ -15,7 +15,8 @@ from functools import partial
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
-from outbox_core.effects.chunks import packed, unpacked
+from outbox_core.common.limits import RUN_TTL
+from outbox_core.effects.chunks import Chunk, chunk_ids, is_large, joined, packed, unpacked
 from outbox_core.effects.hints import hint_queue, hint_tasks
 from outbox_core.effects.model import DEFAULT_TENANT, NewTask
 from outbox_core.effects.running import acting_for
@@ -101,6 +102,7 @@ class Relay:
         what = describe_row(row.payload)
         message = json.dumps({"args": args, "kwargs": {}, "argsrepr": f"({what})"})
         call = NewTask(tenant_id=DEFAULT_TENANT, task_id=task_id, bot_id=RELAY, message=message, queue=queue)
+        _keep_chunks(self._store, row)
         enqueue_tasks(self._store, self._runtime, [call])
         _log.warning("%s could not be relayed, and is kept in the task %s: %s", what, task_id, _reason(error))
 
@@ -147,7 +149,7 @@ def store_set_aside(store: Store, runtime: Runtime, row: SqlRow) -> None:
 def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow]) -> None:
     """Store rows in their order. Safe to repeat. Only a single row is tried again after a TransientError."""
     tenant = store.tenant(DEFAULT_TENANT)
-    for contents in _transactions(_without_chunks(store, _decoded(store, rows))):
+    for contents in _transactions(list(_contents(store, rows))):
         if len(rows) == 1:
             added = retry_transaction(tenant, runtime, partial(_write, store, runtime, contents))
         else:
@@ -157,33 +159,51 @@ def store_rows(store: Store, runtime: Runtime, rows: Sequence[SqlRow]) -> None:
         _revoke_late(store, runtime, added)
 
 
-def _decoded(store: Store, rows: Sequence[SqlRow]) -> list[Content]:
-    """Give each call its time on MongoDB's clock, because only a later revocation applies to it. It errs early."""
+def _contents(store: Store, rows: Sequence[SqlRow]) -> Iterator[Content]:
+    """Store the chunks that rows carry, and yield the rest.
+
+    Each call gets its time on MongoDB's clock, because only a later revocation applies to it. It errs early.
+    """
     now = store.maintenance.estimated_now()
     local = time.monotonic()
-    contents: list[Content] = []
     for row in rows:
         content = decode_row(row.payload, row.age)
-        called_at = now - row.age - timedelta(seconds=0 if row.read_at is None else local - row.read_at)
-        contents.append(
-            [replace(call, called_at=called_at) for call in content] if isinstance(content, list) else content
-        )
-    return contents
-
-
-def _without_chunks(store: Store, contents: Sequence[Content]) -> list[Content]:
-    """Store the chunks that rows carry, and return the rest."""
-    others: list[Content] = []
-    for content in contents:
         if isinstance(content, SqlSignal):
-            others.append(content)
+            yield content
+            continue
+        if payload := _held_row(store, content[0]):
+            yield from _contents(store, [row._replace(payload=payload)])
             continue
         for call in content:
             if call.bot_id == STORE_CHUNK:
                 store.tenant(call.tenant_id).effects.store_chunks([carried_chunk(call)])
-        if calls := [call for call in content if call.bot_id != STORE_CHUNK]:
-            others.append(calls)
-    return others
+        called_at = now - row.age - timedelta(seconds=0 if row.read_at is None else local - row.read_at)
+        if calls := [replace(call, called_at=called_at) for call in content if call.bot_id != STORE_CHUNK]:
+            yield calls
+
+
+def _held_row(store: Store, call: NewTask) -> str | None:
+    """Return the row in a large call of `RELAY`, unless its chunks wait in tasks that an earlier release stored."""
+    if call.bot_id != RELAY or not is_large(call.message):
+        return None
+    ids = chunk_ids(call.message)
+    texts = store.tenant(call.tenant_id).effects.chunks(ids)
+    if len(texts) < len(ids):
+        return None
+    return unpacked(joined(json.loads(call.message), texts, json.loads)["args"][1])
+
+
+def _keep_chunks(store: Store, row: SqlRow) -> None:
+    """Keep the chunks of a row that is set aside, because no task lists them yet."""
+    try:
+        content = decode_row(row.payload, row.age)
+        listed = [(call.tenant_id, chunk_ids(call.message)) for call in content] if isinstance(content, list) else []
+    except (DefinitiveError, ValueError, TypeError):
+        return
+    for tenant_id, ids in listed:
+        if ids:
+            effects = store.tenant(tenant_id).effects
+            effects.store_chunks([Chunk(*item) for item in effects.chunks(ids).items()], RUN_TTL)
 
 
 def _transactions(contents: Sequence[Content]) -> Iterator[list[Content]]:

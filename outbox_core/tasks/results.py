@@ -9,7 +9,7 @@ import base64
 import logging
 import time
 from collections import defaultdict
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from celery import states
@@ -250,10 +250,18 @@ class OutboxBackend(KeyValueStoreBackend):
         return stored if stored["status"] == states.RETRY else _meta(states.PENDING)
 
     def _left_by_run(self, row: Row) -> Meta:
+        if row["outcome"] == DropReason.REPLACED and self._has_expired(row.get("done_at")):
+            return _meta(states.PENDING)
         stored = self._decoded(row.get("result"))
         if row.get("result") is None or stored["status"] == states.RETRY:
             return _meta(_WITHOUT_RESULT[row["outcome"]])
         return stored
+
+    def _has_expired(self, stored_at: datetime | None) -> bool:
+        if not (stored_at and self.expires):
+            return False
+        now: datetime = self.app.outbox.store.maintenance.estimated_now()
+        return now - stored_at > timedelta(seconds=self.expires)
 
     def _decoded(self, text: str | None) -> Meta:
         if text and is_large(text):

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from outbox_core.common.ids import require_event_id, require_id, split_key
 from outbox_core.common.limits import MAX_CANVAS_BYTES
 from outbox_core.effects.chords import ChordStarted, Member, MemberAdded
-from outbox_core.effects.chunks import Chunk, distinct, packed, split, unpacked
+from outbox_core.effects.chunks import Chunk, distinct, is_large, packed, split, unpacked
 from outbox_core.effects.flow import OrderingKey, broker_queue, large_queue
 from outbox_core.effects.model import NewTask, Unique
 from outbox_core.effects.places import Place
@@ -32,6 +32,7 @@ FORMAT = 1
 MAX_ROW_BYTES = 10_000_000
 """The table's check constraint."""
 
+_SEARCHED = frozenset({"tenant_id", "task_id", "bot_id", "key", "unique", "large"})
 _SQL_LIBRARIES = frozenset({"psycopg", "psycopg2", "psycopg_pool", "asyncpg", "sqlite3", "sqlalchemy", "django"})
 
 
@@ -107,8 +108,21 @@ def encode_calls(tasks: Sequence[NewTask]) -> Iterator[str]:
     payload = _payload(calls=[_call_fields(task) for task in (*carriers, *tasks)])
     if len(payload) <= MAX_ROW_BYTES:
         yield payload
-    else:
-        yield from encode_calls([_holding(payload, tasks)])
+        return
+    holding = _holding(payload, tasks)
+    yield from (_payload(calls=[_call_fields(carrier)]) for carrier in _chunk_calls([holding]))
+    yield _payload(calls=[_call_fields(holding)], holds=list(_marks(tasks)))
+
+
+def _marks(tasks: Sequence[NewTask]) -> Iterator[dict[str, Any]]:
+    """Yield the fields by which the rows of these calls are found, for as many as half a row can take."""
+    size = 0
+    for task in tasks:
+        fields = {name: value for name, value in _call_fields(task).items() if name in _SEARCHED}
+        size += len(json.dumps(fields))
+        if size > MAX_ROW_BYTES // 2:
+            return
+        yield fields
 
 
 def _chunk_calls(tasks: Sequence[NewTask]) -> list[NewTask]:
@@ -211,6 +225,8 @@ def _call_fields(task: NewTask) -> dict[str, Any]:
         "place": task.place and task.place._asdict(),
         "trace": dict(task.trace),
     }
+    if task.unique and task.unique.debounce is not None and is_large(task.message):
+        fields["large"] = {"unique": fields.pop("unique")}  # An earlier release would merge it into a small call.
     return {name: value for name, value in fields.items() if value}
 
 
@@ -273,6 +289,7 @@ def _calls(calls: list[dict[str, Any]], age: timedelta) -> list[NewTask]:
 
 def _call(fields: dict[str, Any], age: timedelta) -> NewTask:
     """A countdown and `expires` in seconds run from the call, not from the relay."""
+    fields = {**fields, **fields.get("large", {})}
     due = fields.get("due", 0)
     require_event_id(fields["task_id"], "task_id")
     return NewTask(

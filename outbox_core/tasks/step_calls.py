@@ -24,7 +24,7 @@ from outbox_core.events.transaction import run_in_transaction
 from outbox_core.tasks.canvas import collected
 from outbox_core.tasks.signatures import HELD_KEYS, first_durable, held_keys
 from outbox_core.tasks.step_errors import encode_error
-from outbox_core.tasks.step_values import encode_value
+from outbox_core.tasks.step_values import encode_call_result
 from outbox_core.tasks.task import calling_task
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
     used = sum(other.size for at, other in workflow.steps.items() if at != position)
     value = outcome if is_group or isinstance(outcome, BaseException) else outcome[0]
     waiting = replace(step, chord_id=chord_id, error="", ended_claim="", at=run.now())
-    ended = _ended(app, body.options["serializer"], waiting, value, used)
+    ended = _ended(app, run, body.options["serializer"], waiting, value, used)
     ended_the_caller = caller.state == State.FAILED and step.ended_claim == caller.claim_id
     if ended_the_caller and ended.value and not caller.revoked:
         run_in_transaction(run.store, run.runtime, partial(_continue_caller, run, caller, position, ended))
@@ -156,15 +156,16 @@ def end_call(app: Any, run: ClaimedTask, body: Any, chord_id: str, outcome: list
     return bool(ended.value)
 
 
-def _ended(app: Any, serializer: str, step: Step, outcome: object, used: int) -> Step:
+def _ended(app: Any, run: ClaimedTask, serializer: str, step: Step, outcome: object, used: int) -> Step:
     if isinstance(outcome, BaseException):
         return replace(step, error=encode_error(app, serializer, outcome))
     try:
-        value = encode_value(app, serializer, step, outcome)
+        value, chunks = encode_call_result(app, serializer, step, outcome, run.effect.tenant_id)
         ended = replace(step, value=value, call_id="", chord_id="", children=(), digests=())
         require_room(ended, used)
     except InvalidInputError as error:
         return replace(step, error=encode_error(app, serializer, error))
+    run.store.effects.store_chunks(chunks)
     return ended
 
 

@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import Limits
 from outbox_core.errors import InvalidInputError
-from outbox_core.tasks.serialization import decode_message, encode_message, require_shallow
+from outbox_core.tasks.serialization import decode_message, encode_call, encode_message, require_shallow
 
 if TYPE_CHECKING:
+    from outbox_core.effects.chunks import Encoded
     from outbox_core.effects.steps import Step
 
 
@@ -18,6 +19,16 @@ def encode_value(app: Any, serializer: str, step: Step, value: object) -> str:
     try:
         require_shallow([value])
         return encode_message({"args": [value], "kwargs": {}}, serializer, max_bytes, what="its result")
+    except InvalidInputError as error:
+        raise InvalidInputError(f"step {step.label!r}: {error}") from None
+
+
+def encode_call_result(app: Any, serializer: str, step: Step, value: object, tenant_id: str) -> Encoded:
+    """Like `encode_value`, for the result of `step.call`, which may be as large as any result that is passed on."""
+    limits = app.outbox.runtime.limits
+    try:
+        require_shallow([value])
+        return encode_call({"args": [value], "kwargs": {}}, serializer, limits, tenant_id, "its result")
     except InvalidInputError as error:
         raise InvalidInputError(f"step {step.label!r}: {error}") from None
 

@@ -7,6 +7,7 @@ import logging
 import math
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from celery.exceptions import SoftTimeLimitExceeded
@@ -14,6 +15,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from outbox_core.common.ids import join_key
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.common.system import retry_transient
+from outbox_core.effects.chunks import is_large
 from outbox_core.effects.outcomes import Postponed, Suspended
 from outbox_core.effects.running import contended, current_transaction
 from outbox_core.effects.steps import (
@@ -95,6 +97,8 @@ class StoredStepLog(StepLog):
 
     def result(self, step: Step) -> Any:
         """Also return the value of a signal."""
+        if is_large(step.value):  # The task must not take a failed read of its chunks for the step's failure.
+            return self._patiently(partial(super().result, step))
         if step.signal is None:
             return super().result(step)
         return json.loads(self._workflow.signals[step.signal].value)

@@ -1,5 +1,6 @@
 """Large calls in SQL transactions."""
 
+import json
 from datetime import timedelta
 
 import pytest
@@ -30,6 +31,27 @@ def test_a_chord_that_is_too_long_for_a_row_is_relayed_whole(flows, connection, 
     assert admin.execute("SELECT count(*) FROM outbox.calls WHERE payload LIKE '%outbox.relay%'").fetchone() == (1,)
     flows.work()
     assert flows.ran("total") == [[BIG, *range(20)]]
+
+
+def test_such_a_chord_is_found_in_its_row_and_keeps_its_order(flows, connection, monkeypatch):
+    monkeypatch.setattr(sql_rows, "MAX_ROW_BYTES", 5_000)
+    header = [flows.value.si(BIG).set(ordering_key="k", task_id="first"), flows.value.si(1).set(ordering_key="k")]
+    chord(header, flows.total.s()).apply_async(session=connection)
+    connection.commit()
+    assert not flows.app.outbox._is_missing("default", "first")
+    flows.value.apply_async(("later",), ordering_key="k")
+    flows.work()
+    assert flows.ran("value") == [BIG, 1, "later"]
+
+
+def test_only_this_release_debounces_a_large_call(flows, connection, admin):
+    flows._task("save", lambda _, page: flows.do(page), debounce=60, unique_key="page").apply_async(
+        (BIG,), session=connection
+    )
+    connection.commit()
+    (payload,) = admin.execute("SELECT payload FROM outbox.calls ORDER BY id DESC").fetchone()
+    assert "unique" not in json.loads(payload)["calls"][0]
+    assert decode_row(payload, timedelta(0))[0].unique.debounce == timedelta(seconds=60)
 
 
 def test_rows_that_an_earlier_release_relays_as_plain_calls_still_run(flows, connection, admin):

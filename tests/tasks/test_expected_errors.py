@@ -27,6 +27,7 @@ def test_it_reaches_the_caller_and_the_error_links_and_is_no_dead_letter(flows, 
     (task,) = outbox.find_tasks(state="raised")
     assert (task.task_id, task.error) == (result.id, "OSError: sold out is down")
     assert result.id not in [task.task_id for task in outbox.find_tasks(state="succeeded")]
+    assert "succeeded" not in repr(outbox.task(result.id))
     assert outbox.find_tasks(name="order").change("retry", **OPERATOR).settled == 0
 
 

@@ -6,13 +6,17 @@ import sys
 from contextlib import closing
 
 import pytest
-from celery import Celery, Task, chord, signals
+from celery import Celery, Task, chord, group, signals
+from celery.utils.serialization import get_pickleable_exception
 from kombu.common import Broadcast
+from kombu.exceptions import OperationalError
 
 from outbox_core import DurableTask, install
 from outbox_core.common.limits import Limits
+from outbox_core.errors import UnreachableError
 from outbox_core.settings import Settings
 from outbox_core.stores.mongo.client import connect
+from outbox_core.tasks import api
 from outbox_core.testing import OutboxTest
 from tests.tasks.deployment import published
 from tests.tasks.test_canvas import Shop
@@ -116,6 +120,28 @@ def test_a_chords_body_is_called_in_the_context_of_its_members_headers(flows, ne
         signals.before_task_publish.disconnect(tag)
         signals.task_prerun.disconnect(switch)
     assert seen == [("acme", nested)]
+
+
+def test_a_pickled_chord_can_be_the_body_of_another(flows, monkeypatch):
+    app = flows.app
+    app.conf.update(accept_content=["pickle"], task_serializer="pickle")
+    flows.value.serializer = flows.total.serializer = "pickle"
+    monkeypatch.setattr("celery._state._tls.current_app", app)
+    second = group(flows.value.si(3), flows.value.si(4))
+    (group(flows.value.si(1), flows.value.si(2)) | second | flows.total.s()).delay()
+    flows.work()
+    assert flows.ran("total") == [[3, 4]]
+
+
+def test_handlers_for_a_failed_publish_catch_a_call_that_was_not_stored(flows, monkeypatch):
+    def fail(*_):
+        raise UnreachableError("MongoDB is down")
+
+    monkeypatch.setattr(api, "enqueue_tasks", fail)
+    with pytest.raises(OperationalError) as caught:
+        flows.value.delay(1)
+    assert isinstance(caught.value, UnreachableError)
+    assert get_pickleable_exception(caught.value) is caught.value
 
 
 def test_a_router_may_read_the_previous_tasks_result(flows):

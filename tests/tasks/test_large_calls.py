@@ -11,10 +11,12 @@ from pymongo import MongoClient
 
 from outbox_core import InvalidInputError, install
 from outbox_core.common.limits import Limits
-from outbox_core.effects.flow import broker_queue, limited_queue
+from outbox_core.effects.chunks import Chunk
+from outbox_core.effects.flow import broker_queue, large_queue, limited_queue
 from outbox_core.settings import Settings
 from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.tasks import calls
+from outbox_core.tasks.display import for_display
 from outbox_core.worker.ticks import repair_undrained
 from tests.tasks.flows import Flows
 from tests.waiting import wait_until
@@ -114,6 +116,50 @@ def test_a_chord_takes_large_results_and_a_large_body(flows):
     chord([flows.value.si(BIG), flows.value.si("ab")], sizes.s(BIG + "!")).delay()
     flows.work()
     assert flows.ran("value")[-1] == [len(BIG), 2, len(BIG) + 1]
+
+
+def test_an_earlier_release_gets_no_part_in_ending_a_chord_with_a_large_body(flows):
+    revoked = flows.value.si(1).set(task_id="revoked", countdown=600)
+    result = chord([revoked, flows.value.si(2)], flows.value.si(BIG)).delay()
+    flows.app.outbox.revoke("revoked")
+    flows.work()
+    (end,) = flows.app.outbox.find_tasks(name="outbox.chord_end")
+    rows = [flows.row(flows.app.AsyncResult(task_id)) for task_id in (end.task_id, "revoked")]
+    assert (result.state, [row["queue"] for row in rows]) == ("FAILURE", [large_queue("")] * 2)
+
+
+def test_a_caller_gets_a_large_result_in_each_of_its_runs(timed, kit):
+    def caller(self, _page):
+        page = self.step.call("render", timed.value.si(BIG))
+        if not self.request.retries:
+            raise self.retry((BIG + "new",), countdown=timedelta(days=100).total_seconds())
+        return timed.do(len(page))
+
+    timed._task("caller", caller).delay(BIG + "old")
+    for _ in range(2):
+        kit.run_for("51d")
+        timed.app.outbox.store.maintenance.check_chunks(100)
+    assert timed.ran("value") == [BIG, len(BIG)]
+
+
+def test_a_caller_gets_the_large_results_of_a_group(flows):
+    members = group(flows.value.si(BIG), flows.value.si(BIG + "!"))
+    result = flows._task("caller", lambda self: [*map(len, self.step.call("all", members))]).delay()
+    flows.work()
+    assert result.get(timeout=1) == [len(BIG), len(BIG) + 1]
+
+
+def test_a_long_repr_still_hides_the_arguments(flows):
+    result = flows.value.apply_async(("secret", BIG), argsrepr="*" * 3_000)
+    assert "secret" not in json.dumps(for_display(flows.row(result)), default=str)
+
+
+def test_a_later_write_does_not_shorten_the_time_for_which_a_chunk_is_kept(app, mongo_harness):
+    store = app.outbox.store
+    kept = [Chunk("default|kept", "text")]
+    store.tenant("default").effects.store_chunks(kept, timedelta(days=90))
+    store.tenant("default").effects.store_chunks([*kept, Chunk("default|other", "text")], timedelta(days=-1))
+    assert (store.maintenance.check_chunks(10), chunks(app, mongo_harness)) == (2, ["default|kept"])
 
 
 def test_a_revoked_or_failed_call_fails_the_rest_of_its_large_chain(flows):

@@ -163,6 +163,21 @@ def test_a_replaced_task_has_the_result_of_its_replacement(shop, name):
     assert result.get(1) == "new"
 
 
+def test_a_replaced_task_whose_chain_has_ended_is_not_started_once_its_result_expires(app):
+    app.backend_cls = None
+    app.conf.result_backend = "outbox"
+    vars(app._local).pop("backend", None)
+    with OutboxTest(app=app, bots={}) as kit:
+        shop = Shop(app)
+        shop.broken.add("sold out")
+        order = shop._task("order", lambda _, what: shop._value(None, what), throws=(OSError,))
+        result = shop._task("start", lambda self: self.replace(order.si("sold out") | shop.value.si(1))).delay()
+        kit.run_for("1h")
+        assert state(shop, result) == "FAILURE"
+        kit.run_for("2d")
+        assert state(shop, result) == "PENDING"
+
+
 def test_groups_and_chords_of_both_kinds(shop):
     members = group(shop.value.s(1), shop.plain.s(2)).delay()
     members.save()

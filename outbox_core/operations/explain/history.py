@@ -51,9 +51,11 @@ _OPERATORS = {
     "terminate": "terminated",
 }
 _DEFERRALS = {"RetryLater": "deferred by RetryLater", "Unknown": "had no handler for it"}
+_DONE_ENDS = {"delivered": "done", "promoted": "done", "enqueued": "done", "raised": "raised"}
 _RUN_ENDS = {
     "in hand": "running",
     "done": "succeeded",
+    "raised": "raised an expected exception",
     "drop": "cancelled, ignored or replaced",
     "fail": "failed",
     "retry": "failed, to be retried",
@@ -73,6 +75,7 @@ _ENDS = {
     "refuse": "refused: the effect belongs to another tenant",
     "park_malformed": "dead-lettered: the effect is malformed",
     "done": "finished",
+    "raised": "raised an expected exception",
     "drop": "dropped",
 }
 
@@ -245,7 +248,7 @@ def _last_attempt(document: Mapping[str, Any], claim_id: str, now: datetime) -> 
         case State.DONE if document.get("outcome") in {"discarded", "rematched", "cancelled"}:
             return []
         case State.DONE:
-            ended = "done" if document.get("outcome") in {"delivered", "promoted", "enqueued", "raised"} else "drop"
+            ended = _DONE_ENDS.get(stored_text(document, "outcome"), "drop")
             ended_at = stored_time(document, "done_at")
             text = _ENDS[ended]
         case State.FAILED:

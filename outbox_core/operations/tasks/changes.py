@@ -18,7 +18,7 @@ from outbox_core.effects.ending import (
     revoking,
     storing_revoked,
 )
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import broker_queue, large_queue
 from outbox_core.effects.hints import hint_queue
 from outbox_core.effects.model import TASK
 from outbox_core.effects.outcomes import CANCELLED
@@ -181,7 +181,10 @@ class TaskChanger:
             with_retries(self._runtime, revoke)
 
     def _calls_after(self, row: Row) -> list[NewTask]:
-        return calls_after_operator(self._runtime.entropy, {**row, "queue": self._consumed_queue(row)}, CANCELLED)
+        queue = self._consumed_queue(row)
+        if large_queue(stored_text(row, "queue")) == row.get("queue"):
+            queue = large_queue(queue)
+        return calls_after_operator(self._runtime.entropy, {**row, "queue": queue}, CANCELLED)
 
     def _consumed_queue(self, row: Row) -> str:
         """Return the task's queue, or another if it has no worker, which is a common reason to cancel."""

@@ -98,6 +98,11 @@ def prefix_range(prefix: str) -> dict[str, Any]:
     return {"_id": {"$gt": prefix, "$lt": prefix + "\U0010ffff"}}
 
 
+def with_chunks(ids: list[str], listed: object = "$chunks") -> dict[str, Any]:
+    """Return the expression for an effect's chunks and these."""
+    return {"$setUnion": [{"$ifNull": [listed, []]}, {"$literal": ids}]}
+
+
 def chunk_fields(text: str) -> dict[str, list[str]]:
     """Return the field that keeps the chunks of a document's text from being removed, if it has any."""
     ids = chunk_ids(text)

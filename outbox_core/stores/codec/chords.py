@@ -17,6 +17,7 @@ from outbox_core.effects.chords import (
     Part,
     task_ids,
 )
+from outbox_core.effects.chunks import is_large
 from outbox_core.errors import DefinitiveError
 from outbox_core.stores.codec.base import chunk_fields
 
@@ -86,7 +87,7 @@ def chord_updates(tenant_id: str, write: ChordWrite, now: datetime) -> Iterator[
 def _part_values(part: Part) -> dict[str, Any]:
     if part.succeeded:
         values = {"succeeded": True, "value": part.value, "root_id": part.root_id, **chunk_fields(part.value)}
-        return {"waiting": _AWAITS_UPGRADE if part.is_large else False, **values}
+        return {"waiting": _AWAITS_UPGRADE if is_large(part.value) else False, **values}
     if part.value:
         return {"waiting": False, "error": part.value}
     return {"waiting": False, "reason": part.reason}
@@ -123,5 +124,4 @@ def _part(chord_id: str, document: Mapping[str, Any]) -> Part:
         value=stored_text(document, "value" if succeeded else "error"),
         reason=stored_text(document, "reason"),
         root_id=stored_text(document, "root_id"),
-        is_large=document.get("waiting") == _AWAITS_UPGRADE,
     )

@@ -15,7 +15,7 @@ from outbox_core.common.ids import TASKS, split_key, task_key
 from outbox_core.common.limits import MAX_RESULT_BYTES
 from outbox_core.common.payload import json_bytes, stored_text
 from outbox_core.effects.chords import stored_members
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import LAUNCH, TASK, Effect, StoredCall, key_of
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
@@ -187,7 +187,7 @@ def task_document(task: NewTask, now: datetime, revocations: Mapping[str, dateti
         document["members"] = [list(member) for member in task.members]
     if task.is_revoked(revocations):
         document |= {"revoked": True, "state": State.PENDING.value, "not_before": now}
-        document["queue"] = broker_queue(task.queue) or None
+        document["queue"] = unlimited_queue(task.queue) or None
     return document
 
 

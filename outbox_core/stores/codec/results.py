@@ -18,7 +18,7 @@ RESULTS = "results"
 
 TASK_FIELDS = (
     "tenant_id", "event_id", "state", "outcome", "result", "revoked", "claim_id", "claimed_by", "last_error",
-    "traceback", "updated_at", "waits_for",
+    "traceback", "updated_at", "waits_for", "done_at",
 )  # fmt: skip
 
 FORGET = [{"$set": {"result": {"$literal": ""}}}]

@@ -8,9 +8,12 @@ from typing import TYPE_CHECKING, Any
 from pydantic import TypeAdapter
 
 from outbox_core.common.payload import stored_text
+from outbox_core.effects.chunks import chunk_ids
+from outbox_core.effects.flow import large_queue
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import State
 from outbox_core.effects.steps import Signal, Step, StepKind, Workflow, wait_target
+from outbox_core.stores.codec.base import with_chunks
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -64,14 +67,19 @@ def failed_steps_fields(failed: FailedSteps) -> dict[str, Any]:
 def delivery_update(queue: str, received: int, position: int, item: Step | Signal) -> list[dict[str, Any]]:
     """Return the update that stores a signal or an ended call, and makes the task due if it waits for that."""
     entry: dict[str, Any]
+    large: dict[str, Any] = {}
     if isinstance(item, Signal):
         entry = {f"signals.{position}": {"$literal": dict(vars(item))}}
         target = wait_target(StepKind.WAIT_FOR, item.name)
     else:
         entry = {f"steps.{position}": {"$literal": _step_document(item)}}
         target = wait_target(item.kind, item.name)
+        if ids := chunk_ids(item.value):
+            queue = large_queue(queue)
+            large = {"queue": {"$literal": queue}, "chunks": with_chunks(ids)}
     waits = {"$eq": ["$waits_for", {"$literal": target}]}
     fields = {
+        **large,
         "received": received + 1,
         "not_before": {"$cond": [waits, {"$min": ["$not_before", "$$NOW"]}, "$not_before"]},
         WOKEN: {"$cond": [waits, {"$literal": f"{received + 1}|{queue}"}, f"${WOKEN}"]},

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.limits import MAX_HISTORY, MAX_HISTORY_ERROR_CHARS
 from outbox_core.effects.chunks import chunk_ids
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.model import RESTORED
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import (
@@ -29,12 +29,14 @@ from outbox_core.effects.states import (
     State,
 )
 from outbox_core.errors import InvariantError
+from outbox_core.stores.codec.base import with_chunks
 from outbox_core.stores.codec.effects import call_fields
 from outbox_core.stores.codec.steps import failed_steps_fields
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from outbox_core.effects.model import NewTask
     from outbox_core.effects.outcomes import TransitionValues
     from outbox_core.effects.steps import Wait
 
@@ -62,7 +64,7 @@ def revoke_update(queue: str, *, terminate: bool = False) -> list[dict[str, Any]
 
     With `terminate`, it also names the claim whose run must end, if the task is claimed.
     """
-    unlimited = {"$literal": broker_queue(queue) or None}
+    unlimited = {"$literal": unlimited_queue(queue) or None}
     fields = {"revoked": True, "not_before": _DUE_UNLESS_CLAIMED, "state": _PENDING_UNLESS_CLAIMED, "queue": unlimited}
     if terminate:
         fields["terminated_claim"] = {"$cond": [_IS_CLAIMED, "$claim_id", "$terminated_claim"]}
@@ -135,6 +137,16 @@ def edge_update(edge: Edge, values: TransitionValues) -> list[dict[str, Any]]:
     return [{"$set": fields}]
 
 
+def _retry_fields(retry: NewTask) -> dict[str, Any]:
+    fields: dict[str, Any] = {name: {"$literal": value} for name, value in call_fields(retry).items()}
+    fields["queue"] = {"$cond": ["$revoked", "$queue", fields["queue"]]}
+    if ids := chunk_ids(retry.message):  # Its steps may need the other chunks.
+        fields["chunks"] = with_chunks(ids, {"$cond": ["$steps", "$chunks", []]})
+    if retry.new_arguments:  # Those of a newer call must not replace them.
+        fields["debounce_key"] = "$$REMOVE"
+    return fields
+
+
 def _given(values: TransitionValues) -> dict[str, Any]:
     """Return the fields that an outcome writes."""
     fields: dict[str, Any] = {}
@@ -156,12 +168,9 @@ def _given(values: TransitionValues) -> dict[str, Any]:
     if values.wait is not None and values.wait.target:
         fields["waits_for"] = {"$literal": values.wait.target}
     if values.retry is not None:
-        fields |= {name: {"$literal": value} for name, value in call_fields(values.retry).items()}
-        fields["queue"] = {"$cond": ["$revoked", "$queue", fields["queue"]]}
-        if values.retry.new_arguments:  # Those of a newer call must not replace them.
-            fields["debounce_key"] = "$$REMOVE"
+        fields |= _retry_fields(values.retry)
     if ids := chunk_ids(values.result):
-        fields["chunks"] = {"$concatArrays": [fields.get("chunks", {"$ifNull": ["$chunks", []]}), {"$literal": ids}]}
+        fields["chunks"] = with_chunks(ids, fields.get("chunks", "$chunks"))
     if values.placement is not None:
         fields |= {name: {"$literal": value} for name, value in values.placement.fields().items()}
     return fields

@@ -161,6 +161,7 @@ _OPERATORS: dict[str, Callable[..., object]] = {
     "$add": _add,
     "$and": lambda *values: all(map(_is_true, values)),
     "$concatArrays": operator.add,
+    "$setUnion": lambda first, second: sorted({*first, *second}),
     "$cond": lambda condition, then, otherwise: then if _is_true(condition) else otherwise,
     "$eq": operator.eq,
     "$gt": lambda left, right: _order(left) > _order(right),

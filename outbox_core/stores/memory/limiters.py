@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.limits import Limiter, Survey, next_waiting
 from outbox_core.effects.states import State
 from outbox_core.stores.effects import CLAIM_ORDER
@@ -66,4 +66,4 @@ class MemoryLimiters:
         query = {"_id": {"$in": list(effect_ids)}, "tenant_id": tenant_id, "state": State.PENDING.value, "queue": queue}
         with self._database.lock:
             for effect in select(self._database.documents("trigger_effects"), query, self._database.clock.now()):
-                self._database.put("trigger_effects", {**effect, "queue": broker_queue(queue) or None})
+                self._database.put("trigger_effects", {**effect, "queue": unlimited_queue(queue) or None})

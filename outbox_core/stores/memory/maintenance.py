@@ -9,7 +9,7 @@ from outbox_core.effects.chunks import CHUNK_CHECK
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
-from outbox_core.stores.chunks import CHUNKS
+from outbox_core.stores.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.stores.codec.chords import CHORDS
 from outbox_core.stores.codec.effects import EFFECTS, revocation_times
 from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS
@@ -94,7 +94,7 @@ class MemoryMaintenance:
                 one for name in (EFFECTS, CHORDS) for document in self._all(name) for one in document.get(CHUNKS, ())
             }
             for chunk in due:
-                if chunk["_id"] in used:
+                if chunk["_id"] in used or chunk.get(KEPT_UNTIL, now) > now:
                     self._database.put(CHUNKS, {**chunk, "check_at": now + CHUNK_CHECK})
                 else:
                     self._database.delete(CHUNKS, chunk["_id"])

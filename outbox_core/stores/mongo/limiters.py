@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 from pymongo import ReturnDocument
 
 from outbox_core.common.ids import ID_PATTERN, is_id, split_key
-from outbox_core.effects.flow import broker_queue
+from outbox_core.effects.flow import unlimited_queue
 from outbox_core.effects.limits import BURST_S, ROW_FIELDS, Limiter, Permit, Survey
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
@@ -111,7 +111,7 @@ class MongoLimiters:
     def exempt(self, queue: str, tenant_id: str, effect_ids: Collection[str]) -> None:
         query = {"_id": {"$in": list(effect_ids)}, "tenant_id": tenant_id, "state": State.PENDING.value, "queue": queue}
         with translated():
-            self._effects.update_many(query, {"$set": {"queue": broker_queue(queue) or None}}, hint=BY_ID)
+            self._effects.update_many(query, {"$set": {"queue": unlimited_queue(queue) or None}}, hint=BY_ID)
 
 
 def _granting(request: PermitRequest) -> list[dict[str, Any]]:

@@ -15,7 +15,7 @@ from outbox_core.effects.order import EPOCH
 from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
-from outbox_core.stores.chunks import CHUNKS
+from outbox_core.stores.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.stores.codec.chords import CHORDS
 from outbox_core.stores.codec.effects import EFFECTS, revocation_times
 from outbox_core.stores.codec.lifecycle import LETTERS, SEQUENCES
@@ -151,7 +151,8 @@ class MongoMaintenance:
                 return 0
             listing = {CHUNKS: {"$in": ids, "$exists": True}}
             used = [one for name in (EFFECTS, CHORDS) for one in self._tolerant(name).distinct(CHUNKS, listing)]
-            chunks.delete_many({"_id": {"$in": ids, "$nin": used}, **due}, hint=BY_ID)
+            unused = {"_id": {"$in": ids, "$nin": used}, KEPT_UNTIL: {"$not": {"$gt": now}}}
+            chunks.delete_many({**unused, **due}, hint=BY_ID)
             chunks.update_many({"_id": {"$in": ids}, **due}, {"$set": {"check_at": now + CHUNK_CHECK}}, hint=BY_ID)
         return len(ids)
 
