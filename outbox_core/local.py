@@ -23,7 +23,7 @@ from outbox_core.handlers import Registry, observers, projectors, registry
 from outbox_core.outbox import Outbox
 from outbox_core.runtime import Runtime
 from outbox_core.settings import Settings
-from outbox_core.stores.memory.database import MemoryClock
+from outbox_core.stores.memory.clock import MemoryClock
 from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.telemetry.stored_meters import StoredMeters
 from outbox_core.wiring import ProcessResources

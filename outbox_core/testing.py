@@ -17,7 +17,7 @@ from outbox_core.effects.states import LIVE, State
 from outbox_core.errors import ConfigurationError
 from outbox_core.events.model import Event
 from outbox_core.local import LocalOutbox
-from outbox_core.stores.memory.database import MemoryClock
+from outbox_core.stores.memory.clock import MemoryClock
 from outbox_core.testing_sql import KitCalls
 
 if TYPE_CHECKING:
@@ -193,11 +193,11 @@ class OutboxTest:
             self.advance(min([end, *(at for at in times if at and at > self.now)]) - self.now)
 
     def _permit_times(self) -> list[datetime]:
-        limiters = (self.outbox.twin.limiters.read(str(key)) for key in self.outbox.twin.database.documents("limiters"))
+        limiters = (self.outbox.twin.limiters.read(str(key)) for key in self.outbox.twin.storage.documents("limiters"))
         return [self.now + timedelta(seconds=one.wait_s) for one in limiters if one.wait_s]
 
     def _occurrences(self) -> list[datetime]:
-        return [one["check_at"] for one in self.outbox.twin.database.documents("schedules").values()]
+        return [one["check_at"] for one in self.outbox.twin.storage.documents("schedules").values()]
 
     # Queries and assertions
 
@@ -258,10 +258,10 @@ class OutboxTest:
 
     def _all_effects(self) -> list[Ran]:
         self._sql.collect()
-        database = self.outbox.twin.database
-        with database.lock:
-            stored = list(database.documents("trigger_effects").values())
-            return [_snapshot(document, database.get("runs", document["_id"]) or {}) for document in stored]
+        storage = self.outbox.twin.storage
+        with storage.lock:
+            runs = storage.documents("runs")
+            return [_snapshot(one, runs.get(key, {})) for key, one in storage.documents("trigger_effects").items()]
 
 
 class _SequentialEntropy:

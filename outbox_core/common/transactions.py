@@ -13,17 +13,22 @@ class Transaction(Protocol):
 
     @property
     def session(self) -> Any:  # noqa: ANN401 - deliberately exposes the driver
-        """The driver's session, or None with the in-memory store."""
+        """The driver's session."""
 
     @property
     def database(self) -> Any:  # noqa: ANN401 - deliberately exposes the driver
-        """The driver's database, or None with the in-memory store."""
+        """The driver's database."""
 
     def commit(self) -> None:
         """Commit durably on a majority, retrying only the commit while its result is unknown. Idempotent.
 
         Raises UnclearCommitError if it may have committed, or ContentionError or another TransientError if it aborted.
         """
+
+
+def is_in_memory(transaction: Transaction) -> bool:
+    """Return whether a transaction's session and database are stand-ins, which applications do not get."""
+    return getattr(transaction.session, "in_memory", False) is True
 
 
 class CallersTransaction(Transaction, Protocol):

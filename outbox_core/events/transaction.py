@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from outbox_core.common.limits import TRANSACTIONAL_MARGIN
 from outbox_core.common.system import retry_transient
+from outbox_core.common.transactions import is_in_memory
 from outbox_core.common.user_code import is_lazy_view, require_finished, require_synchronous
 from outbox_core.effects.outcomes import settlement
 from outbox_core.effects.running import acting_for, assigned, current_transaction
@@ -72,12 +73,12 @@ class OutboxTransaction:
     @property
     def session(self) -> Any:  # noqa: ANN401 - the driver's type
         """The driver's session (pymongo's ClientSession). Pass it to every write in the body."""
-        return self._transaction.session
+        return None if is_in_memory(self._transaction) else self._transaction.session
 
     @property
     def database(self) -> Any:  # noqa: ANN401 - the driver's type
         """The driver's database handle."""
-        return self._transaction.database
+        return None if is_in_memory(self._transaction) else self._transaction.database
 
     @property
     def published(self) -> Mapping[str, Appended]:

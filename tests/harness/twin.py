@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from copy import deepcopy
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from outbox_core.stores.memory.database import UNIQUE, MemoryClock, storable_document
+from outbox_core.stores.memory.clock import MemoryClock
 from outbox_core.stores.memory.store import MemoryStore
 from tests.harness.base import Document, Harness
 
@@ -31,7 +30,7 @@ class TwinHarness(Harness):
 
     def _store_with(self, clock: Clock) -> Store:
         return MemoryStore(
-            self.limits, clock=self.server_clock, entropy=self.entropy, local=clock, database=self._twin.database
+            self.limits, clock=self.server_clock, entropy=self.entropy, local=clock, storage=self._twin.storage
         )
 
     def now(self) -> datetime:
@@ -44,30 +43,16 @@ class TwinHarness(Harness):
         self.server_clock.advance(-delta)
 
     def put_raw(self, collection: str, document: Document) -> None:
-        database = self._twin.database
-        with database.lock:
-            if collection not in UNIQUE and database.get(collection, document["_id"]) is not None:
-                # It keeps its place: of one due time, rows are claimed in the order of their birth.
-                database.put(collection, storable_document(document))
-                return
-            database.delete(collection, document["_id"])
-            if database.insert(collection, storable_document(document)) is not None:
-                raise AssertionError(f"{collection}: a unique index refuses {document}")
+        self._twin.database[collection].replace_one({"_id": document["_id"]}, document, upsert=True)
 
     def remove_raw(self, collection: str, identity: object) -> None:
-        with self._twin.database.lock:
-            assert self._twin.database.delete(collection, identity)
+        assert self._twin.database[collection].delete_one({"_id": identity}).deleted_count
 
     def raw(self, collection: str, **equal: object) -> list[Document]:
-        database = self._twin.database
-        with database.lock:
-            found: list[dict[str, Any]] = [
-                document
-                for document in database.documents(collection).values()
-                if all(document.get(name) == value for name, value in equal.items())
-            ]
-        return deepcopy(sorted(found, key=lambda document: str(document["_id"])))
+        return sorted(self._twin.database[collection].find(equal), key=lambda document: str(document["_id"]))
 
     def expire_now(self) -> None:
-        with self._twin.database.lock:
-            self._twin.database.expire(self.now())
+        storage = self._twin.storage
+        with storage.lock:
+            for collection in storage.indexes:
+                storage.expire(collection, at_once=True)

@@ -17,7 +17,7 @@ from outbox_core.errors import ConfigurationError, InvalidInputError, OutboxErro
 from outbox_core.events.bots import Bot
 from outbox_core.handlers import projectors, registry
 from outbox_core.local import LocalOutbox, choose_bots
-from outbox_core.stores.memory.database import MemoryClock
+from outbox_core.stores.memory.clock import MemoryClock
 
 if TYPE_CHECKING:
     from collections.abc import Callable

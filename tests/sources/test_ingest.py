@@ -27,7 +27,7 @@ from outbox_core.sources.files import read_lines
 from outbox_core.sources.github import read_delivery
 from outbox_core.sources.ingest import ingest_delivery
 from outbox_core.store import TenantStore
-from outbox_core.stores.memory.database import MemoryClock
+from outbox_core.stores.memory.clock import MemoryClock
 from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.stores.mongo.store import MongoStore
 from tests.deliveries import EXAMPLES, delivery_files, issue_payload, pull_payload

@@ -274,7 +274,7 @@ def test_a_chords_documents_expire_after_its_end_and_not_before(app):
         assert shop.ran("total") == [[1, 2]]
         test.advance(timedelta(days=8))
         shop.value.delay(3)
-        assert not test.outbox.twin.database.documents("chords")
+        assert not test.outbox.twin.storage.documents("chords")
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ BIG = token_hex(200_000)
 
 def chunks(app, mongo_harness):
     if isinstance(app.outbox.store, MemoryStore):
-        return list(app.outbox.store.database.documents("chunks"))
+        return list(app.outbox.store.storage.documents("chunks"))
     return mongo_harness.database["chunks"].distinct("_id")
 
 
@@ -223,8 +223,7 @@ def test_the_repair_tick_removes_only_the_chunks_that_nothing_needs(app, mongo_h
 
 def test_a_missing_chunk_is_waited_for_and_then_reported(timed, kit):
     result = timed.value.delay(BIG)
-    database = kit.outbox.twin.database
-    database.delete("chunks", timed.row(result)["chunks"][0])
+    kit.outbox.twin.database["chunks"].delete_one({"_id": timed.row(result)["chunks"][0]})
     kit.run_for("5m")
     assert state(timed, result.id) == "scheduled"
     kit.run_for("10m")

@@ -85,7 +85,7 @@ def test_a_child_that_is_no_longer_stored_starts_anew_or_is_reported(timed, kit,
     result = failed_caller(timed, lambda: group(timed.value.si(one).set(task_id=one) for one in sellers), "b")
     change(timed, "cancel", "b")
     kit.run_for("8d")
-    kit.outbox.twin.database.expire(kit.now)
+    kit.outbox.twin.storage.expire("trigger_effects", at_once=True)
     change(timed, "retry", result.id)
     if sellers == "b":
         assert (state(timed, result.id), timed.ran("value")) == ("succeeded", ["b"])

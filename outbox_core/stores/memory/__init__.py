@@ -1,1 +1,1 @@
-"""The in-memory store, for a single process with no external services."""
+"""An in-memory stand-in for the parts of MongoDB and its driver that the MongoDB store uses."""

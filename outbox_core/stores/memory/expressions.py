@@ -1,179 +1,216 @@
-"""The part of MongoDB's filters and update expressions that the effect stores share, evaluated in memory."""
+"""MongoDB's aggregation expressions. An operator that is not listed here raises NotImplementedError."""
 
 from __future__ import annotations
 
+import math
 import operator
-import re
-from bisect import bisect_left, bisect_right
-from collections.abc import Mapping
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
+from functools import reduce
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.stores.memory.values import MISSING, is_null, is_number, or_null, order, type_name, value_at
+
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Sequence
+    from collections.abc import Callable, Mapping
 
-    from outbox_core.stores.memory.database import Document
+    from outbox_core.stores.memory.values import Document
 
-_MISSING = object()
-_COMPARABLE = ((5, datetime), (4, bool), (2, str), (1, int), (1, float))
-"""Ranks in MongoDB's order of types. Null is 0, and documents, arrays and bytes are 3."""
+    Variables = Mapping[str, Any]
 
-_COMPARISONS = {"$gt": operator.gt, "$gte": operator.ge, "$lt": operator.lt, "$lte": operator.le}
-
-
-def select(
-    table: Mapping[Hashable, Document], query: Mapping[str, Any], now: datetime, sort: Sequence[tuple[str, int]] = ()
-) -> list[Document]:
-    """Return the documents that match a filter. Ties keep creation order, in the direction of the sort."""
-    rest = dict(query)
-    if "_id" in rest:
-        candidates = _by_id(table, [rest.pop("_id")])
-    elif "$or" in rest and all(clause.keys() == {"_id"} for clause in rest["$or"]):
-        candidates = _by_id(table, [clause["_id"] for clause in rest.pop("$or")])
-    else:
-        candidates = list(table.values())
-    found = [document for document in candidates if matches(document, rest, now)]
-    if sort:
-        found.sort(key=lambda document: [_order(document.get(name)) for name, _ in sort])
-        if sort[0][1] < 0:
-            found.reverse()
-    return found
+_EPOCH = datetime.fromtimestamp(0, UTC)
+_MILLISECOND = timedelta(milliseconds=1)
 
 
-def _by_id(table: Mapping[Hashable, Document], conditions: Sequence[Mapping[str, Any]]) -> list[Document]:
-    """Look up lists and exclusive ranges of ids, in id order. Matching each document to each range is quadratic."""
-    ids = {key for condition in conditions for key in condition.get("$in", ()) if key in table}
-    ranges = [condition for condition in conditions if "$in" not in condition]
-    if ranges:
-        keys = sorted(key for key in table if isinstance(key, str))
-        for bounds in ranges:
-            ids.update(keys[bisect_right(keys, bounds["$gt"]) : bisect_left(keys, bounds["$lt"])])
-    return [table[key] for key in sorted(ids, key=_order)]
+def evaluate(expression: Any, document: Document, variables: Variables) -> Any:
+    """Return the value of an expression. Raises TypeError or ValueError where MongoDB would report an error."""
+    kind = type(expression)
+    if kind is str and expression.startswith("$"):
+        return _referenced(expression, document, variables)
+    if kind is list:
+        return [or_null(evaluate(item, document, variables)) for item in expression]
+    if kind is not dict:
+        return expression
+    name = next(iter(expression), "")
+    if not name.startswith("$"):
+        fields = ((field, evaluate(item, document, variables)) for field, item in expression.items())
+        return {field: value for field, value in fields if value is not MISSING}
+    operand = expression[name]
+    if name in _LAZY:
+        return _LAZY[name](operand, document, variables)
+    if name not in _EAGER:
+        raise NotImplementedError(f"the expression operator {name}")
+    operands = operand if type(operand) is list else [operand]
+    return _EAGER[name](*[evaluate(item, document, variables) for item in operands])
 
 
-def matches(document: Document, query: Mapping[str, Any], now: datetime) -> bool:
-    """Return whether a document matches a filter."""
-    for name, condition in query.items():
-        if name == "$expr":
-            holds = _is_true(_evaluate(condition, document, now))
-        elif name == "$or":
-            holds = any(matches(document, clause, now) for clause in condition)
-        elif name == "$nor":
-            holds = not any(matches(document, clause, now) for clause in condition)
-        elif isinstance(condition, dict):
-            holds = _satisfies(document.get(name), condition)
-        else:
-            holds = document.get(name) == condition
-        if not holds:
-            return False
-    return True
+def is_true(value: object) -> bool:
+    """Return whether a value counts as true. Unlike in Python, an empty text or array does."""
+    return not is_null(value) and value != 0
 
 
-def _satisfies(value: Any, condition: Mapping[str, Any]) -> bool:  # noqa: ANN401 - any stored value
-    for name, operand in condition.items():
-        match name:
-            case "$in":
-                holds = value in operand
-            case "$nin":
-                holds = value not in operand
-            case "$ne":
-                holds = value != operand
-            case "$not":
-                holds = not _satisfies(value, operand)
-            case "$regex":
-                holds = isinstance(value, str) and re.search(operand, value) is not None
-            case "$type" if operand == "date":
-                holds = isinstance(value, datetime)
-            case _:
-                # Unlike an expression, a filter compares only values of the same type.
-                holds = _order(value)[0] == _order(operand)[0] and _COMPARISONS[name](value, operand)
-        if not holds:
-            return False
-    return True
+def _referenced(reference: str, document: Document, variables: Variables) -> Any:
+    if not reference.startswith("$$"):
+        return value_at(document, reference[1:])
+    name, _, path = reference[2:].partition(".")
+    if name == "REMOVE":
+        return MISSING
+    value = document if name == "ROOT" else variables[name]
+    return value_at(value, path) if path else value
 
 
-def updated(document: Document, update: Mapping[str, Any] | Sequence[Mapping[str, Any]], now: datetime) -> Document:
-    """Return a copy of a document after a pipeline of `$set` stages, or after the operator `$set`."""
-    if isinstance(update, Mapping):
-        return _changed(document, update["$set"])
-    for stage in update:
-        changes = {name: _evaluate(expression, document, now) for name, expression in stage["$set"].items()}
-        document = _changed(document, changes)
-    return document
+# Operators that evaluate their own operands
 
 
-def _changed(document: Document, changes: Mapping[str, Any]) -> Document:
-    document = dict(document)
-    for path, value in changes.items():
-        name, _, inner = path.partition(".")
-        document[name] = _changed(document.get(name, {}), {inner: value}) if inner else value
-    return _without_missing(document)
+def _cond(operands: list[Any], document: Document, variables: Variables) -> Any:
+    condition, then, otherwise = operands
+    return evaluate(then if is_true(evaluate(condition, document, variables)) else otherwise, document, variables)
 
 
-def _evaluate(expression: object, document: Document, now: datetime) -> Any:  # noqa: ANN401, PLR0911 - one per form
-    match expression:
-        case "$$NOW":
-            return now
-        case "$$REMOVE":
-            return _MISSING
-        case str() if expression.startswith("$"):
-            return document.get(expression[1:], _MISSING)
-        case list():
-            return [_evaluate(item, document, now) for item in expression]
-        case {"$literal": value}:
-            return value
-        case dict():
-            values = {name: _evaluate(item, document, now) for name, item in expression.items()}
-            name = next(iter(values))
-            if not name.startswith("$"):
-                return _without_missing(values)
-            arguments = values[name] if isinstance(expression[name], list) else [values[name]]
-            return _OPERATORS[name](*arguments)
-        case _:
-            return expression
+def _switch(operand: Document, document: Document, variables: Variables) -> Any:
+    for branch in operand["branches"]:
+        if is_true(evaluate(branch["case"], document, variables)):
+            return evaluate(branch["then"], document, variables)
+    return evaluate(operand["default"], document, variables)
 
 
-def _without_missing(fields: Document) -> Document:
-    return {name: value for name, value in fields.items() if value is not _MISSING}
+def _map(operand: Document, document: Document, variables: Variables) -> Any:
+    items = evaluate(operand["input"], document, variables)
+    if is_null(items):
+        return None
+    return [or_null(evaluate(operand["in"], document, {**variables, "this": item})) for item in _array(items)]
 
 
-def _order(value: object) -> tuple[int, Any]:
-    """Return a key that sorts as MongoDB does: by type, then by value."""
-    for rank, kind in _COMPARABLE:
-        if isinstance(value, kind):
-            return rank, value
-    return (0, "") if _is_null(value) else (3, repr(value))
+def _filter(operand: Document, document: Document, variables: Variables) -> Any:
+    items = evaluate(operand["input"], document, variables)
+    if is_null(items):
+        return None
+    return [item for item in _array(items) if is_true(evaluate(operand["cond"], document, {**variables, "this": item}))]
 
 
-def _is_null(value: object) -> bool:
-    return value is None or value is _MISSING
+def _convert(operand: Document, document: Document, variables: Variables) -> Any:
+    value = evaluate(operand["input"], document, variables)
+    if is_null(value):
+        return operand["onNull"]
+    try:
+        return _CONVERSIONS[operand["to"]](value)
+    except (TypeError, ValueError, OverflowError):
+        return operand["onError"]
 
 
-def _is_true(value: object) -> bool:
-    return not _is_null(value) and value != 0
+def _date_diff(operand: Document, document: Document, variables: Variables) -> Any:
+    if operand["unit"] != "millisecond":
+        raise NotImplementedError(f"the unit {operand['unit']}")
+    start, end = evaluate([operand["startDate"], operand["endDate"]], document, variables)
+    return _subtract(end, start)
 
 
-def _add(value: datetime | float, amount: float) -> datetime | float:
-    return value + timedelta(milliseconds=amount) if isinstance(value, datetime) else value + amount
+_LAZY: dict[str, Callable[[Any, Document, Variables], Any]] = {
+    "$and": lambda operands, *scope: all(is_true(evaluate(item, *scope)) for item in operands),
+    "$cond": _cond,
+    "$convert": _convert,
+    "$dateDiff": _date_diff,
+    "$filter": _filter,
+    "$literal": lambda operand, *_scope: operand,
+    "$map": _map,
+    "$or": lambda operands, *scope: any(is_true(evaluate(item, *scope)) for item in operands),
+    "$switch": _switch,
+}
 
 
-_OPERATORS: dict[str, Callable[..., object]] = {
-    "$add": _add,
-    "$and": lambda *values: all(map(_is_true, values)),
-    "$concatArrays": operator.add,
-    "$setUnion": lambda first, second: sorted({*first, *second}),
-    "$cond": lambda condition, then, otherwise: then if _is_true(condition) else otherwise,
-    "$eq": operator.eq,
-    "$gt": lambda left, right: _order(left) > _order(right),
-    "$ifNull": lambda value, default: default if _is_null(value) else value,
-    "$in": lambda value, values: value in values,
-    "$isArray": lambda value: isinstance(value, list),
-    "$isNumber": lambda value: isinstance(value, int | float) and not isinstance(value, bool),
-    "$lt": lambda left, right: _order(left) < _order(right),
-    "$lte": lambda left, right: _order(left) <= _order(right),
-    "$max": lambda *values: max(values, key=_order),
-    "$min": lambda *values: min((value for value in values if not _is_null(value)), key=_order),
-    "$or": lambda *values: any(map(_is_true, values)),
-    "$not": lambda value: not _is_true(value),
-    "$slice": lambda values, count: values[count:] if count < 0 else values[:count],
+# Operators on values
+
+
+def _array(value: Any) -> list[Any]:
+    if type(value) is not list:
+        raise TypeError(f"expected an array, found {type_name(value)}")
+    return value
+
+
+def _number(value: Any) -> Any:
+    if not is_number(value):
+        raise TypeError(f"expected a number, found {type_name(value)}")
+    return value
+
+
+def _unless_null(function: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda *values: None if any(map(is_null, values)) else function(*values)
+
+
+def _compared(compare: Callable[[Any, Any], bool]) -> Callable[..., bool]:
+    return lambda left, right: compare(order(left), order(right))
+
+
+def _add(*values: Any) -> Any:
+    dates = [value for value in values if isinstance(value, datetime)]
+    total = sum(_number(value) for value in values if not isinstance(value, datetime))
+    return dates[0] + round(total) * _MILLISECOND if dates else total
+
+
+def _subtract(left: Any, right: Any) -> Any:
+    if isinstance(right, datetime):
+        return (left - right) // _MILLISECOND
+    return _add(left, -_number(right))
+
+
+def _to_long(value: Any) -> int:
+    return (value - _EPOCH) // _MILLISECOND if isinstance(value, datetime) else int(value)
+
+
+def _to_string(value: Any) -> str:
+    if isinstance(value, dict | list):
+        raise TypeError(f"cannot convert {type_name(value)} to a string")
+    return str(value)
+
+
+def _items(values: tuple[Any, ...]) -> list[Any]:
+    """Return the operands that are not null. A single array stands for its items."""
+    items = values[0] if len(values) == 1 and type(values[0]) is list else values
+    return [item for item in items if not is_null(item)]
+
+
+def _item_at(items: Any, index: int) -> Any:
+    return items[index] if -len(_array(items)) <= index < len(items) else MISSING
+
+
+def _slice(items: Any, count: Any) -> list[Any]:
+    return _array(items)[int(count) :] if count < 0 else _array(items)[: int(count)]
+
+
+def _union(*arrays: Any) -> list[Any]:
+    items = {order(item): item for array in arrays for item in _array(array)}
+    return [items[key] for key in sorted(items)]
+
+
+_CONVERSIONS: dict[str, Callable[[Any], Any]] = {"double": float, "int": int, "long": _to_long, "string": _to_string}
+
+_EAGER: dict[str, Callable[..., Any]] = {
+    "$add": _unless_null(_add),
+    "$arrayElemAt": _unless_null(_item_at),
+    "$concatArrays": _unless_null(lambda *arrays: [item for array in arrays for item in _array(array)]),
+    "$eq": _compared(operator.eq),
+    "$first": _unless_null(lambda items: _item_at(items, 0)),
+    "$floor": _unless_null(lambda value: math.floor(_number(value))),
+    "$gt": _compared(operator.gt),
+    "$gte": _compared(operator.ge),
+    "$ifNull": lambda value, default: default if is_null(value) else value,
+    "$in": lambda value, items: order(value) in map(order, _array(items)),
+    "$isArray": lambda value: type(value) is list,
+    "$isNumber": is_number,
+    "$lt": _compared(operator.lt),
+    "$lte": _compared(operator.le),
+    "$max": lambda *values: max(_items(values), key=order, default=None),
+    "$min": lambda *values: min(_items(values), key=order, default=None),
+    "$multiply": _unless_null(lambda *values: reduce(operator.mul, map(_number, values))),
+    "$ne": _compared(operator.ne),
+    "$not": lambda value: not is_true(value),
+    "$objectToArray": _unless_null(lambda fields: [{"k": name, "v": value} for name, value in fields.items()]),
+    "$rand": lambda _options: 0.5,  # Tests must be repeatable.
+    "$setUnion": _unless_null(_union),
+    "$size": lambda items: len(_array(items)),
+    "$slice": _unless_null(_slice),
+    "$strLenBytes": lambda text: len(text.encode()),
+    "$subtract": _unless_null(_subtract),
+    "$sum": lambda *values: sum(filter(is_number, _items(values))),
+    "$toLong": _unless_null(_to_long),
+    "$type": type_name,
 }

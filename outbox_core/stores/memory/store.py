@@ -1,46 +1,35 @@
-"""The in-memory store."""
+"""The MongoDB store on the in-memory stand-in."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from datetime import timedelta
+from functools import cache
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
-from outbox_core.common.ids import require_id
-from outbox_core.store import TenantStore
-from outbox_core.stores.memory.audit import MemoryAuditLog
-from outbox_core.stores.memory.boards import MemoryBoards, MemoryCards
-from outbox_core.stores.memory.database import MemoryDatabase, MemoryTransactions
-from outbox_core.stores.memory.effects import MemoryEffectStore
-from outbox_core.stores.memory.events import MemoryDrainProgress, MemoryEventLog, MemorySubscriptions
-from outbox_core.stores.memory.group import MemoryGroup
-from outbox_core.stores.memory.lifecycle.consumers import MemoryConsumers
-from outbox_core.stores.memory.lifecycle.stream import MemoryLifecycleStream
-from outbox_core.stores.memory.limiters import MemoryLimiters
-from outbox_core.stores.memory.maintenance import MemoryMaintenance
-from outbox_core.stores.memory.metrics import MemoryMetricsStore
-from outbox_core.stores.memory.pauses import MemoryPauses
-from outbox_core.stores.memory.results import MemoryResults
-from outbox_core.stores.memory.schedules import MemorySchedules
-from outbox_core.stores.memory.search import MemorySearch
-from outbox_core.stores.memory.workers import MemoryWorkers
-from outbox_core.stores.memory.workflows import MemoryWorkflows
+from outbox_core.errors import InvalidInputError
+from outbox_core.stores.memory.database import Index, MemoryDatabase
+from outbox_core.stores.memory.driver import Client, Database
+from outbox_core.stores.mongo.schema import STEPS, current_indexes
+from outbox_core.stores.mongo.sessions import CallersSessions
+from outbox_core.stores.mongo.store import MongoStore
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping
 
     from outbox_core.common.limits import Limits
     from outbox_core.common.system import Clock, Entropy
-    from outbox_core.stores.memory.database import MemoryClock
+    from outbox_core.stores.memory.clock import MemoryClock
 
 
-class MemoryStore:
-    """The Store within one process.
+class MemoryStore(MongoStore):
+    """The Store within one process. Its schema is applied already.
 
     Args:
         limits: the deployment's limits.
         clock: the server's clock, also used for the process if `local` is not given.
         entropy: the source of claim ids.
         local: the process's own clock.
-        database: another store's database, shared to simulate a second process.
+        storage: another store's storage, shared to simulate a second process.
     """
 
     def __init__(
@@ -50,37 +39,38 @@ class MemoryStore:
         clock: MemoryClock,
         entropy: Entropy,
         local: Clock | None = None,
-        database: MemoryDatabase | None = None,
+        storage: MemoryDatabase | None = None,
     ) -> None:
-        self.database = database or MemoryDatabase(clock)
-        self._limits = limits
-        self._clock = local or clock
-        self._entropy = entropy
-        self.search = MemorySearch(self.database)
-        self.results = MemoryResults(self.database)
-        self.workflows = MemoryWorkflows(self.database)
-        self.limiters = MemoryLimiters(self.database)
-        self.schedules = MemorySchedules(self.database)
-        self.workers = MemoryWorkers(self.database)
-        self.maintenance = MemoryMaintenance(self.database, limits, entropy)
-        self.metrics = MemoryMetricsStore(self.database)
-        self.pauses = MemoryPauses(self.database)
+        self.storage = storage or _with_schema(clock)
+        database = cast("Any", Database(Client(self.storage)))
+        super().__init__(database, limits, local or clock, entropy, _NoSessions(database, clock))
 
-    def tenant(self, tenant_id: str) -> TenantStore:
-        require_id(tenant_id, "tenant")
-        return TenantStore(
-            tenant_id=tenant_id,
-            log=MemoryEventLog(self.database, tenant_id),
-            progress=MemoryDrainProgress(self.database, tenant_id),
-            effects=MemoryEffectStore(self.database, tenant_id, self._limits, self._clock, self._entropy),
-            subscriptions=MemorySubscriptions(self.database, tenant_id),
-            boards=MemoryBoards(self.database, tenant_id),
-            cards=MemoryCards(self.database, tenant_id),
-            stream=MemoryLifecycleStream(self.database, tenant_id),
-            consumers=MemoryConsumers(self.database, tenant_id, self._limits),
-            audit=MemoryAuditLog(self.database, tenant_id),
-            transactions=MemoryTransactions(self.database),
+
+class _NoSessions(CallersSessions):
+    def validate(self, session: object) -> NoReturn:
+        raise InvalidInputError(
+            f"session: the in-memory store does not support sessions, got {type(session).__name__}; "
+            "append with run_in_transaction, or in a bot with run.transaction.append"
         )
 
-    def group(self, tenant_ids: Sequence[str]) -> MemoryGroup:
-        return MemoryGroup(self.database, map(self.tenant, tenant_ids))
+
+def _with_schema(clock: MemoryClock) -> MemoryDatabase:
+    storage = MemoryDatabase(clock, _indexes())
+    storage.tables["schema_versions"] = {step.number: {"_id": step.number} for step in STEPS}
+    return storage
+
+
+@cache
+def _indexes() -> dict[str, list[Index]]:
+    return {name: [_index(model.document) for model in models] for name, models in current_indexes().items()}
+
+
+def _index(options: Mapping[str, Any]) -> Index:
+    seconds = options.get("expireAfterSeconds")
+    return Index(
+        name=options["name"],
+        keys=list(options["key"].items()),
+        partial=options.get("partialFilterExpression", {}),
+        is_unique=options.get("unique", False),
+        time_to_live=None if seconds is None else timedelta(seconds=seconds),
+    )

@@ -192,8 +192,15 @@ def server_now(database: Database[dict[str, Any]]) -> datetime:
     return now
 
 
+def is_stand_in(database: Database[dict[str, Any]]) -> bool:
+    """Return whether a database is the in-memory stand-in."""
+    return not isinstance(database.client, MongoClient)
+
+
 def estimated_now(database: Database[dict[str, Any]]) -> datetime:
     """Extrapolate from a recent reading, because an insert cannot use $$NOW. Lags by at most one round trip."""
+    if is_stand_in(database):  # Its clock can jump.
+        return server_now(database)
     key = database.client.options  # Unlike the client, it is hashed by identity.
     reading = _readings.get(key)
     if reading is None or _clock.monotonic() - reading[1] > _MAX_READING_AGE_S:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.common.ids import dead_event_key, is_id, join_key, split_key
 from outbox_core.common.limits import MAX_COMMAND_ROWS
+from outbox_core.common.system import SystemClock
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import NOW
@@ -124,4 +125,4 @@ class EventRetention:
         ]
         if not times or not all(isinstance(at, datetime) for at in times):
             return False
-        return SubscriptionHistory(self._database).prune(tenant_id, min(times), self._batch)
+        return SubscriptionHistory(self._database, SystemClock()).prune(tenant_id, min(times), self._batch)

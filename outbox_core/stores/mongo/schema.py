@@ -587,6 +587,15 @@ def ensure_shard_indexes(database: Database[dict[str, Any]]) -> None:
         _ensure(database, Collection(name=name, indexes=(_index("shard_key", "tenant_id"),)))
 
 
+def current_indexes() -> dict[str, list[IndexModel]]:
+    """Return the indexes of each collection once all steps are applied."""
+    indexes: dict[str, list[IndexModel]] = {}
+    for step in STEPS:
+        for collection in step.collections:
+            indexes.setdefault(collection.name, []).extend(_indexes(collection))
+    return indexes
+
+
 def _indexes(collection: Collection) -> list[IndexModel]:
     """Return the indexes that no later step replaces."""
     replaced = {

@@ -42,13 +42,20 @@ _CACHED_HANDLES = 1_024
 class MongoStore:
     """The Store over a database handle from `client.connect`."""
 
-    def __init__(self, database: Database[dict[str, Any]], limits: Limits, clock: Clock, entropy: Entropy) -> None:
+    def __init__(
+        self,
+        database: Database[dict[str, Any]],
+        limits: Limits,
+        clock: Clock,
+        entropy: Entropy,
+        callers: CallersSessions | None = None,
+    ) -> None:
         self.database = database
         self._limits = limits
         self._clock = clock
         self._entropy = entropy
-        self._transactions = MongoTransactions(database, limits, CallersSessions(database, clock))
-        self._history = SubscriptionHistory(database)
+        self._transactions = MongoTransactions(database, limits, callers or CallersSessions(database, clock))
+        self._history = SubscriptionHistory(database, clock)
         self.search = MongoSearch(database)
         self.results = MongoResults(database)
         self.workflows = MongoWorkflows(database)

@@ -11,7 +11,6 @@ from bson.raw_bson import RawBSONDocument
 from pymongo import UpdateOne
 
 from outbox_core.common.ids import join_key, require_own
-from outbox_core.common.system import SystemClock
 from outbox_core.effects.pauses import BOT_MARKS
 from outbox_core.errors import InvalidInputError, SubscriptionNotFoundError
 from outbox_core.events.subscriptions import (
@@ -39,6 +38,7 @@ if TYPE_CHECKING:
     from pymongo.client_session import ClientSession
     from pymongo.database import Database
 
+    from outbox_core.common.system import Clock
     from outbox_core.effects.pauses import Scope
     from outbox_core.events.model import Horizon
     from outbox_core.events.subscriptions import Subscription
@@ -55,7 +55,6 @@ _RENEW_EVERY = timedelta(hours=12)
 """A process that uses a set renews its `used_at` this often."""
 
 _USED = {"$currentDate": {"used_at": True}}
-_clock = SystemClock()
 
 
 class MongoSubscriptions:
@@ -172,7 +171,8 @@ class SubscriptionHistory:
     A set lists its versions in one binary value, 12 bytes each. Changing one of 10,000 subscriptions costs 120 KB.
     """
 
-    def __init__(self, database: Database[dict[str, Any]]) -> None:
+    def __init__(self, database: Database[dict[str, Any]], clock: Clock) -> None:
+        self._clock = clock
         self._sets = database["rule_sets"]
         self._versions = database["rule_versions"]
         self._renew_at: dict[str, float] = {}
@@ -180,7 +180,7 @@ class SubscriptionHistory:
     def keep(self, tenant_id: str, name: str, subscriptions: Sequence[Subscription]) -> None:
         """Store the missing versions, then the set. Idempotent and safe to call concurrently."""
         key = join_key(tenant_id, name)
-        now = _clock.monotonic()
+        now = self._clock.monotonic()
         if now < self._renew_at.get(key, now):
             return
         with translated():

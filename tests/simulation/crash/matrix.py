@@ -182,9 +182,9 @@ class TwinStage:
         prepared = self._prepared[play.name]
         twin = TwinHarness(entropy=prepared.harness.entropy)
         twin.advance(prepared.harness.now() - twin.now())
-        kept = prepared.harness._twin.database._tables
+        kept = prepared.harness._twin.storage.tables
         # A stored document is never changed in place: a copy of the tables is a copy of all.
-        twin._twin.database._tables.update({name: dict(table) for name, table in kept.items()})
+        twin._twin.storage.tables.update({name: dict(table) for name, table in kept.items()})
         return prepared.again(twin, "t")
 
     def abort(self, transaction: Transaction) -> None:

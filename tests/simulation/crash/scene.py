@@ -94,7 +94,7 @@ class Scene:
     def raw(self, collection: str) -> list[Document]:
         if isinstance(self.harness, TwinHarness):
             # A stored document is never changed in place: here it needs no copy.
-            found = self.harness._twin.database.documents(collection).values()
+            found = self.harness._twin.storage.documents(collection).values()
             return [document for document in found if document.get("tenant_id") == self.tenant]
         return self.harness.raw(collection, tenant_id=self.tenant)
 

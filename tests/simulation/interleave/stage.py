@@ -12,7 +12,6 @@ from outbox_core.errors import EventConflictError, TransientError, UnclearCommit
 from outbox_core.events.drain import drain_tenant
 from outbox_core.lifecycle.store import StreamPage
 from outbox_core.runtime import Runtime
-from outbox_core.stores.memory.group import MemoryGroup
 from outbox_core.stores.memory.store import MemoryStore
 from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
     from outbox_core.events.bots import Bot, Run
     from outbox_core.events.model import Event
     from outbox_core.store import Store, TenantStore
-    from outbox_core.stores.memory.database import MemoryClock
+    from outbox_core.stores.memory.clock import MemoryClock
     from tests.harness.base import Document
     from tests.simulation.interleave.scheduler import Actor, Scheduler
 
@@ -99,10 +98,6 @@ class SteppedStore(FaultyStore):
         super().__init__(store)
         self._stage = stage
         self._scheduler = stage.scheduler
-
-    def group(self, tenant_ids):
-        """Return a group whose every call to a tenant is a step, because shared commands are not atomic."""
-        return MemoryGroup(self._stage.database, map(self.tenant, tenant_ids))
 
     def _proxy(self, name: str, protocol: type, port: object) -> Any:
         del protocol
@@ -183,8 +178,7 @@ def _materialize_each(call: Callable[..., Any], rows: Sequence[NewEffect], now: 
 
 def _record_run(effects: Any, claim: Claim, effect_id: str, settlement: Settlement) -> None:
     """Write the run alone, as the first of the commands of a settle."""
-    with effects._database.lock:
-        effects._record_run(claim, effect_id, settlement, None)
+    effects._write_runs([(claim, {effect_id: settlement})])
 
 
 def _settle_each(
@@ -345,7 +339,7 @@ class Stage:
     def __init__(self, limits: Limits, prefix: str = "rest") -> None:
         self.limits = limits
         self.harness = TwinHarness(limits, CountingEntropy(prefix))
-        self.database = self.harness._twin.database
+        self.database = self.harness._twin.storage
         self.clocks: dict[str, ActorClock] = {}
         self.stores: dict[str, Store] = {}
         self.messages: list[tuple[str, str, str | None]] = []
@@ -395,10 +389,10 @@ class Stage:
             for step in self._at_first:
                 step(scratch)
             moved = scratch.harness.server_clock.monotonic()
-            snapshots[cast] = Snapshot(scratch.database._tables, moved, scratch._hashes)
+            snapshots[cast] = Snapshot(scratch.database.tables, moved, scratch._hashes)
             scratch.digest()
         found = snapshots[cast]
-        self.database._tables.update({name: dict(table) for name, table in found.tables.items()})
+        self.database.tables.update({name: dict(table) for name, table in found.tables.items()})
         self.harness.advance(timedelta(seconds=found.moved))
         self._hashes = dict(found.hashes)
         self._seen = dict(self.database.documents("trigger_effects"))
@@ -420,7 +414,7 @@ class Stage:
             clock=self.harness.server_clock,
             entropy=entropy,
             local=clock,
-            database=self.database,
+            storage=self.database,
         )
         stepped = self.stores[name] = SteppedStore(own, self)
         store = change(stepped.tenant(ACME))
@@ -464,7 +458,7 @@ class Stage:
 
         def run_it(run: Run) -> object:
             me = self.scheduler.current
-            row = self.database.get("trigger_effects", run.effect_id) or {}
+            row = self.database.documents("trigger_effects").get(run.effect_id) or {}
             name = me.process if me else "rest"
             strict = me and run.transaction is None
             if strict and not run_is_owned(row, name, self.harness.now()):
@@ -486,7 +480,7 @@ class Stage:
 
     def digest(self) -> int:
         """Return a hash of all that is stored."""
-        tables = self.database._tables
+        tables = self.database.tables
         return hash(
             tuple((name, tuple(self._hash(one) for one in table.values())) for name, table in sorted(tables.items()))
         )
@@ -534,7 +528,7 @@ class Stage:
     def _look_at_tombstones(self) -> None:
         """Check that a drain fills no number that is missing for less than a grace (E03)."""
         now = self.harness.now()
-        given_out = (self.database.get("event_sequences", ACME) or {}).get("last_seq", 0)
+        given_out = (self.database.documents("event_sequences").get(ACME) or {}).get("last_seq", 0)
         for seq in range(len(self._numbered_at) + 1, given_out + 1):
             self._numbered_at[seq] = now
         me = self.scheduler.current
@@ -550,8 +544,8 @@ class Stage:
         if self.tells_of_events:
             stored = {f"stored {event['event_id']}" for event in self.read("board_events")}
             self.told += sorted(stored - set(self.told))
-        cursor = self.database.get("trigger_cursors", ACME) or {}
-        counter = self.database.get("event_sequences", ACME) or {}
+        cursor = self.database.documents("trigger_cursors").get(ACME) or {}
+        counter = self.database.documents("event_sequences").get(ACME) or {}
         if cursor is self._cursor and counter is self._counter:
             return
         old = self._cursor

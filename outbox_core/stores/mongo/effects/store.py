@@ -8,6 +8,7 @@ from pymongo import UpdateMany, UpdateOne
 
 from outbox_core.common.ids import require_own, task_key
 from outbox_core.common.payload import json_bytes
+from outbox_core.common.transactions import is_in_memory
 from outbox_core.effects.chords import without_needless_checks
 from outbox_core.effects.model import Enqueued
 from outbox_core.effects.outcomes import DropReason
@@ -17,7 +18,7 @@ from outbox_core.stores.codec.chords import CHORDS, chord_updates
 from outbox_core.stores.codec.effects import EFFECTS, effect_document, task_document
 from outbox_core.stores.codec.steps import WORKFLOW_FIELDS
 from outbox_core.stores.effects import BY_ID
-from outbox_core.stores.mongo.client import database_of, estimated_now
+from outbox_core.stores.mongo.client import database_of, estimated_now, is_stand_in
 from outbox_core.stores.mongo.effects.claiming import Claiming
 from outbox_core.stores.mongo.effects.operations import Operations
 from outbox_core.stores.mongo.effects.ordering import Ordering, task_positions
@@ -45,7 +46,7 @@ class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
     def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> Enqueued:
         for tenant_id in {task.tenant_id for task in tasks}.difference(self._others):
             require_own(self._tenant, tenant_id, "a task")
-        if transaction is not None and transaction.session is None:
+        if transaction is not None and is_in_memory(transaction) and not is_stand_in(self._database):
             raise InvalidInputError("a task on MongoDB cannot join an in-memory transaction; use OutboxTest(app=app)")
         self.store_chunks(chunk for task in tasks for chunk in task.chunks)
         now = estimated_now(self._database)

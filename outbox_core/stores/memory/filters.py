@@ -1,0 +1,134 @@
+"""MongoDB's query filters. An operator that is not listed here raises NotImplementedError."""
+
+from __future__ import annotations
+
+import operator
+from typing import TYPE_CHECKING, Any
+
+from bson import MinKey, Regex
+
+from outbox_core.stores.memory.expressions import evaluate, is_true
+from outbox_core.stores.memory.values import MISSING, is_number, or_null, order, type_name, value_at
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from outbox_core.stores.memory.expressions import Variables
+    from outbox_core.stores.memory.values import Document
+
+    Test = Callable[[Any], bool]
+
+_COMPARISONS = {"$gt": operator.gt, "$gte": operator.ge, "$lt": operator.lt, "$lte": operator.le}
+_NEGATIONS = {"$ne": "$eq", "$nin": "$in"}
+
+
+def matching(documents: Iterable[Document], query: Document, variables: Variables) -> list[Document]:
+    """Return the documents that match a filter, in their order."""
+    found = list(documents)
+    for name, condition in query.items():
+        texts = listed_texts(condition) if name[0] != "$" and "." not in name else None
+        if texts is not None:  # This is most of the work, and far faster than the general test.
+            found = [one for one in found if (value := one.get(name)) in texts or _has_any(value, texts)]
+    for name, condition in query.items():
+        if name[0] == "$" or "." in name or listed_texts(condition) is None:
+            found = list(filter(_clause(name, condition, variables), found))
+    return found
+
+
+def listed_texts(condition: Any) -> tuple[str, ...] | None:
+    """Return the texts of a condition that only lists a few, or None."""
+    if type(condition) is str:
+        return (condition,)
+    values = condition.get("$in") if type(condition) is dict and len(condition) == 1 else None
+    is_few = values is not None and len(values) < _MANY
+    return tuple(values or ()) if is_few and all(type(value) is str for value in values or ()) else None
+
+
+def _has_any(value: object, texts: tuple[str, ...]) -> bool:
+    return type(value) is list and any(text in value for text in texts)
+
+
+def equalities(query: Document) -> list[tuple[str, Any]]:
+    """Return the fields that a filter fixes, from which an upsert starts."""
+    fixed = []
+    for name, condition in query.items():
+        if not name.startswith("$") and not _has_operators(condition):
+            fixed.append((name, condition))
+    return fixed
+
+
+def _has_operators(condition: Any) -> bool:
+    return type(condition) is dict and next(iter(condition), "").startswith("$")
+
+
+def _all_of(query: Document, variables: Variables) -> Test:
+    tests = [_clause(name, condition, variables) for name, condition in query.items()]
+    return lambda document: all(test(document) for test in tests)
+
+
+def _clause(name: str, condition: Any, variables: Variables) -> Test:
+    if name == "$expr":
+        return lambda document: is_true(evaluate(condition, document, variables))
+    if name in _LOGICAL:
+        tests = [_all_of(query, variables) for query in condition]
+        return lambda document: _LOGICAL[name](test(document) for test in tests)
+    if name.startswith("$"):
+        raise NotImplementedError(f"the query operator {name}")
+    test = _condition(condition)
+    return lambda document: test(value_at(document, name))
+
+
+def _condition(condition: Any) -> Test:
+    if not _has_operators(condition):
+        return _operator("$eq", condition)
+    tests = [_operator(name, operand) for name, operand in condition.items() if name != "$options"]
+    return tests[0] if len(tests) == 1 else lambda value: all(test(value) for test in tests)
+
+
+def _operator(name: str, operand: Any) -> Test:
+    if name == "$exists":
+        return lambda value: (value is not MISSING) == bool(operand)
+    if name == "$not" or name in _NEGATIONS:
+        negated = _condition(operand) if name == "$not" else _operator(_NEGATIONS[name], operand)
+        return lambda value: not negated(value)
+    test = _scalar_test(name, operand)
+    return lambda value: test(value) or (type(value) is list and any(map(test, value)))
+
+
+def _scalar_test(name: str, operand: Any) -> Test:
+    if name in _COMPARISONS:
+        return _comparison(_COMPARISONS[name], operand)
+    if name == "$type":
+        return is_number if operand == "number" else lambda value: type_name(value) == operand
+    if name == "$regex":
+        return _one_of([operand if isinstance(operand, Regex) else Regex(operand)])
+    if name in {"$eq", "$in"}:
+        return _one_of(operand if name == "$in" else [operand])
+    raise NotImplementedError(f"the query operator {name}")
+
+
+def _one_of(operands: list[Any]) -> Test:
+    keys = {order(operand) for operand in operands}
+    patterns = [operand.try_compile() for operand in operands if isinstance(operand, Regex)]
+    if not patterns:
+        return lambda value: order(or_null(value)) in keys
+    return lambda value: order(or_null(value)) in keys or (type(value) is str and _is_found(patterns, value))
+
+
+def _is_found(patterns: list[Any], text: str) -> bool:
+    return any(pattern.search(text) for pattern in patterns)
+
+
+def _comparison(compare: Callable[[Any, Any], bool], operand: Any) -> Test:
+    """Unlike an expression, a filter compares only values of the same type."""
+    bound = order(operand)
+
+    def test(value: object) -> bool:
+        key = order(or_null(value))
+        return (key[0] == bound[0] or isinstance(operand, MinKey)) and compare(key, bound)
+
+    return test
+
+
+_MANY = 10
+_LOGICAL: dict[str, Callable[[Iterable[bool]], bool]] = {"$and": all, "$or": any, "$nor": lambda found: not any(found)}

@@ -1,1 +1,0 @@
-"""The lifecycle stream, its consumers and their dead letters in memory."""

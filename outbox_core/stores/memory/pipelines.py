@@ -1,0 +1,151 @@
+"""MongoDB's aggregation stages, projections and updates. One that is not listed here raises NotImplementedError."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.stores.memory.expressions import evaluate
+from outbox_core.stores.memory.filters import matching
+from outbox_core.stores.memory.values import MISSING, or_null, order, sorted_by, value_at, with_values
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+    from outbox_core.stores.memory.expressions import Variables
+    from outbox_core.stores.memory.values import Document
+
+
+class Pipeline:
+    """Runs stages. `read` returns the documents of another collection that match a filter."""
+
+    def __init__(self, variables: Variables, read: Callable[[str, Document], list[Document]]) -> None:
+        self._variables = variables
+        self._read = read
+
+    def run(self, documents: list[Document], stages: Iterable[Document]) -> list[Document]:
+        """Return the output of the last stage."""
+        for stage in stages:
+            ((name, operand),) = stage.items()
+            documents = self._stage(name, operand, documents)
+        return documents
+
+    def _stage(self, name: str, operand: Any, documents: list[Document]) -> list[Document]:  # noqa: C901, PLR0911, PLR0912 - one case per stage
+        variables = self._variables
+        match name:
+            case "$match":
+                return matching(documents, operand, variables)
+            case "$sort":
+                return sorted_by(documents, list(operand.items()))
+            case "$limit":
+                return documents[:operand]
+            case "$project":
+                return [projected(one, operand, variables) for one in documents]
+            case "$set":
+                return [with_values(one, _assignments(operand, one, variables)) for one in documents]
+            case "$unset":
+                return [projected(one, dict.fromkeys(_listed(operand), 0), variables) for one in documents]
+            case "$replaceWith":
+                return [evaluate(operand, one, variables) for one in documents]
+            case "$documents":
+                return list(evaluate(operand, {}, variables))
+            case "$group":
+                return self._group(operand, documents)
+            case "$sortByCount":
+                return sorted_by(self._group({"_id": operand, "count": {"$sum": 1}}, documents), [("count", -1)])
+            case "$count":
+                return [{operand: len(documents)}] if documents else []
+            case "$facet":
+                return [{field: self.run(documents, stages) for field, stages in operand.items()}]
+            case "$unionWith":
+                return documents + self.run(self._read(operand["coll"], {}), operand["pipeline"])
+            case "$lookup":
+                return [{**one, operand["as"]: self._lookup(operand, one)} for one in documents]
+            case _:
+                raise NotImplementedError(f"the stage {name}")
+
+    def _lookup(self, operand: Document, document: Document) -> list[Document]:
+        query = {}
+        if "localField" in operand:
+            query[operand["foreignField"]] = or_null(value_at(document, operand["localField"]))
+        own = {name: evaluate(value, document, self._variables) for name, value in operand.get("let", {}).items()}
+        inner = Pipeline({**self._variables, **own}, self._read)
+        return inner.run(self._read(operand["from"], query), operand.get("pipeline", ()))
+
+    def _group(self, operand: Document, documents: list[Document]) -> list[Document]:
+        groups: dict[object, tuple[object, list[Document]]] = {}
+        for document in documents:
+            key = or_null(evaluate(operand["_id"], document, self._variables))
+            groups.setdefault(order(key), (key, []))[1].append(document)
+        fields = {name: accumulator for name, accumulator in operand.items() if name != "_id"}
+        return [
+            {"_id": key, **{name: self._accumulated(accumulator, members) for name, accumulator in fields.items()}}
+            for key, members in groups.values()
+        ]
+
+    def _accumulated(self, accumulator: Document, members: list[Document]) -> Any:
+        ((name, operand),) = accumulator.items()
+        if name == "$topN":
+            members = sorted_by(members, list(operand["sortBy"].items()))[: operand["n"]]
+            return [evaluate(operand["output"], one, self._variables) for one in members]
+        values = [or_null(evaluate(operand, one, self._variables)) for one in members]
+        return evaluate({name: {"$literal": values}}, {}, self._variables)
+
+
+def _listed(names: str | list[str]) -> list[str]:
+    return [names] if isinstance(names, str) else names
+
+
+def projected(document: Document, fields: Document, variables: Variables) -> Document:
+    """Return the fields that a projection includes or computes, or all but those that it excludes."""
+    excluded = [path for path, value in fields.items() if value == 0]
+    if len(excluded) == len(fields):
+        return with_values(document, [(path, MISSING) for path in excluded])
+    wanted = {path: value for path, value in {"_id": 1, **fields}.items() if path not in excluded}
+    expressions = {path: f"${path}" if value == 1 else value for path, value in wanted.items()}
+    values = ((path, evaluate(expression, document, variables)) for path, expression in expressions.items())
+    return with_values({}, [(path, value) for path, value in values if value is not MISSING])
+
+
+def _assignments(fields: Document, document: Document, variables: Variables) -> Iterator[tuple[str, Any]]:
+    """Yield the paths and values of a `$set` stage, which merges an object into the one that is there."""
+    for path, expression in fields.items():
+        if type(expression) is dict and expression and not next(iter(expression)).startswith("$"):
+            inner = {f"{path}.{name}": item for name, item in expression.items()}
+            yield from _assignments(inner, document, variables)
+        else:
+            yield path, evaluate(expression, document, variables)
+
+
+def updated(document: Document, update: Any, variables: Variables, *, is_new: bool) -> Document:
+    """Return a copy of a document after a pipeline, update operators or a replacement."""
+    if type(update) is list:
+        (changed,) = Pipeline(variables, lambda _name, _query: []).run([document], update)
+    elif next(iter(update)).startswith("$"):
+        operators = [(name, fields) for name, fields in update.items() if is_new or name != "$setOnInsert"]
+        changes = [
+            (path, _operated(name, value_at(document, path), operand, variables))
+            for name, fields in operators
+            for path, operand in fields.items()
+        ]
+        changed = with_values(document, changes)
+    else:
+        changed = update
+    return {"_id": document["_id"], **changed} if "_id" in document else changed
+
+
+def _operated(name: str, current: Any, operand: Any, variables: Variables) -> Any:
+    match name:
+        case "$set" | "$setOnInsert":
+            return operand
+        case "$unset":
+            return MISSING
+        case "$currentDate":
+            return variables["NOW"]
+        case "$inc":
+            return operand if current is MISSING else current + operand
+        case "$push":
+            modifiers = operand if type(operand) is dict and "$each" in operand else {"$each": [operand]}
+            items = ([] if current is MISSING else current) + modifiers["$each"]
+            return evaluate({"$slice": [{"$literal": items}, modifiers.get("$slice", len(items))]}, {}, variables)
+        case _:
+            raise NotImplementedError(f"the update operator {name}")
