@@ -1,1 +1,1 @@
-"""The MongoDB, in-memory and PostgreSQL stores."""
+"""The MongoDB store, its in-memory stand-in for a server, and the PostgreSQL store."""

@@ -1,1 +1,1 @@
-"""The format of stored documents, shared by the MongoDB and in-memory stores."""
+"""The format of stored documents."""

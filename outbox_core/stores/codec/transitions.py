@@ -1,7 +1,4 @@
-"""The filter and update of each edge in the state machine of an effect.
-
-MongoDB runs them as they are, and the in-memory store evaluates them with `memory.expressions`.
-"""
+"""The filter and update of each edge in the state machine of an effect."""
 
 from __future__ import annotations
 

@@ -24,10 +24,10 @@ from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.audit import audit_document
 from outbox_core.stores.codec.lifecycle import LETTERS
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
-from outbox_core.stores.effects import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT, server_now
 from outbox_core.stores.mongo.errors import ATLAS_ERROR, UNAUTHORIZED, translated
+from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.schema import INDEX_BUILD_S, STEPS, ensure_shard_indexes, require_fit
 from outbox_core.telemetry.metrics import sequence_or_zero
 

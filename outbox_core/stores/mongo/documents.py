@@ -16,6 +16,8 @@ from bson.raw_bson import RawBSONDocument
 from outbox_core.stores.mongo.client import CODEC
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
     from pymongo.collection import Collection
 
 _LENIENT = CodecOptions[dict[str, Any]](
@@ -84,3 +86,8 @@ def whole_number(number: object) -> int | None:
     except (ValueError, OverflowError):  # NaN or infinity.
         return None
     return whole if whole == exact else None
+
+
+def ids_of(documents: Iterable[Mapping[str, Any]]) -> list[Any]:
+    """Return the stored ids, which are not strings in damaged documents."""
+    return [document["_id"] for document in documents]

@@ -8,10 +8,10 @@ from outbox_core.common.ids import split_key
 from outbox_core.effects.model import TASK
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.transitions import LAST_DATE
-from outbox_core.stores.effects import BY_ID
 from outbox_core.stores.mongo.announcing import Announcing
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.maintenance import distinct_values
 from outbox_core.stores.mongo.polling import Polling
 

@@ -12,9 +12,9 @@ from outbox_core.effects.limits import BURST_S, ROW_FIELDS, Limiter, Permit, Sur
 from outbox_core.effects.order import EPOCH
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.transitions import DUE, NOW
-from outbox_core.stores.effects import BY_ID, CLAIM_ORDER
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, server_now
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER
 from outbox_core.stores.mongo.locks import claimable
 
 if TYPE_CHECKING:

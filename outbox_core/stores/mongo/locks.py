@@ -13,8 +13,8 @@ from pymongo import WriteConcern
 
 from outbox_core.effects.states import State
 from outbox_core.errors import ContentionError
-from outbox_core.stores.effects import BY_ID, CLAIM_ORDER
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping

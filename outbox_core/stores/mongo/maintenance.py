@@ -15,15 +15,15 @@ from outbox_core.effects.order import EPOCH
 from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
-from outbox_core.stores.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.stores.codec.chords import CHORDS
 from outbox_core.stores.codec.effects import EFFECTS, revocation_times
 from outbox_core.stores.codec.lifecycle import LETTERS, SEQUENCES
 from outbox_core.stores.codec.transitions import LAST_DATE, NOW
-from outbox_core.stores.effects import BY_ID, STATE_INDEX
 from outbox_core.stores.mongo.audit import AUDIT
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
+from outbox_core.stores.mongo.effects.chunks import CHUNKS, KEPT_UNTIL
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID, STATE_INDEX
 from outbox_core.stores.mongo.leases import MongoLeases
 from outbox_core.stores.mongo.lifecycle.due import due_consumers
 from outbox_core.stores.mongo.schema import apply_steps, pending_steps

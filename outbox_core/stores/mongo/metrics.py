@@ -34,9 +34,9 @@ from outbox_core.stores.codec.metrics import (
 from outbox_core.stores.codec.pauses import PAUSES
 from outbox_core.stores.codec.task_runs import TOTALS, Period, activity_increments, total_increments, totals_of
 from outbox_core.stores.codec.transitions import FIRST_DATE, NOW
-from outbox_core.stores.effects import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now, server_now
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.stores.mongo.indexes import LIVE_STATES, STATE_INDEX
 from outbox_core.stores.mongo.lifecycle.documents import before_now
 from outbox_core.stores.mongo.schema import pending_steps
 from outbox_core.stores.mongo.task_counts import TaskCounter

@@ -8,9 +8,9 @@ from outbox_core.common.payload import stored_text
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.results import FORGET, RESULTS, TASK_FIELDS, forget_filter, tasks_filter, value_document
-from outbox_core.stores.effects import BY_ID
 from outbox_core.stores.mongo.client import TOLERANT, estimated_now
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

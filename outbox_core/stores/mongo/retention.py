@@ -16,9 +16,9 @@ from outbox_core.common.system import SystemClock
 from outbox_core.effects.states import State
 from outbox_core.stores.codec.base import prefix_range
 from outbox_core.stores.codec.transitions import NOW
-from outbox_core.stores.effects import BY_ID
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.subscriptions import SubscriptionHistory
 from outbox_core.telemetry.metrics import sequence_or_zero
 

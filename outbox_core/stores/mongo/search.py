@@ -10,10 +10,10 @@ from outbox_core.effects.states import State
 from outbox_core.store import FINISHED_AT, OWNED, FirstEffect
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.codec.tasks import scan_filter, scan_order, scan_range
-from outbox_core.stores.effects import STATE_INDEX
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.documents import raw, readable
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import STATE_INDEX
 from outbox_core.tasks.scan import Stretch
 
 if TYPE_CHECKING:

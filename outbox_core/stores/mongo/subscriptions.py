@@ -28,9 +28,9 @@ from outbox_core.stores.codec.events import (
     subscription_or_error,
 )
 from outbox_core.stores.codec.transitions import NOW
-from outbox_core.stores.effects import BY_ID
 from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.stores.mongo.indexes import BY_ID
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from outbox_core.effects.model import TASK
+from outbox_core.stores.codec.chords import CHORDS, chord_key
 from outbox_core.stores.codec.effects import EFFECTS
 from outbox_core.stores.mongo.client import TOLERANT
 from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.workflows import BaseWorkflowReads
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from pymongo.database import Database
 
+_MAX_MERGED_KEYS = 100
+"""For more keys, MongoDB would read every match before it sorts them."""
 
-class MongoWorkflows(BaseWorkflowReads):
+
+class MongoWorkflows:
     """`WorkflowReads` on MongoDB."""
 
     def __init__(self, database: Database[dict[str, Any]]) -> None:
@@ -32,6 +36,37 @@ class MongoWorkflows(BaseWorkflowReads):
             found = self._database[EFFECTS].find(query, _only(fields), hint="related", limit=limit)
             return list(found.sort("created_at", -1))
 
+    def tasks(
+        self, tenant_id: str | None, task_ids: Sequence[str], fields: Sequence[str]
+    ) -> Sequence[Mapping[str, Any]]:
+        query = {"event_id": {"$in": list(task_ids)}, "kind": TASK, **_of(tenant_id)}
+        return self._find(EFFECTS, query, fields, "by_task_id")
+
+    def related_tasks(
+        self, tenant_id: str | None, keys: Sequence[str], fields: Sequence[str], limit: int
+    ) -> Sequence[Mapping[str, Any]]:
+        query = {"related": {"$in": list(keys)}, **_of(tenant_id)}
+        if len(keys) <= _MAX_MERGED_KEYS:
+            return self._newest(query, fields, limit)
+        return self._find(EFFECTS, query, fields, "related", limit)
+
+    def chords(self, tenant_id: str, chord_ids: Sequence[str], fields: Sequence[str]) -> Sequence[Mapping[str, Any]]:
+        keys = [chord_key(tenant_id, chord_id) for chord_id in chord_ids]
+        return self._find(CHORDS, {"_id": {"$in": keys}, **_of(tenant_id)}, fields, "_id_")
+
+    def related_chords(
+        self, tenant_id: str | None, keys: Sequence[str], fields: Sequence[str], limit: int
+    ) -> Sequence[Mapping[str, Any]]:
+        return self._find(CHORDS, {"related": {"$in": list(keys)}, **_of(tenant_id)}, fields, "related", limit)
+
+    def open_members(self, tenant_id: str, chord_ids: Sequence[str], limit: int) -> Sequence[Mapping[str, Any]]:
+        query = {**_of(tenant_id), "chord_id": {"$in": list(chord_ids)}, "member": True, "succeeded": {"$ne": True}}
+        return self._find(CHORDS, query, ["task_id", "waiting"], "by_chord", limit)
+
 
 def _only(fields: Sequence[str]) -> dict[str, bool]:
     return {"_id": False, **dict.fromkeys(fields, True)}
+
+
+def _of(tenant_id: str | None) -> dict[str, str]:
+    return {} if tenant_id is None else {"tenant_id": tenant_id}

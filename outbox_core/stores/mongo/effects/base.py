@@ -6,16 +6,15 @@ from typing import TYPE_CHECKING, Any
 
 from pymongo import UpdateOne
 
-from outbox_core.errors import InvariantError
+from outbox_core.common.ids import task_key
 from outbox_core.stores.codec.effects import EFFECTS, RUNS
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
-from outbox_core.stores.effects import BY_ID, BaseEffectStore
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT, estimated_now
 from outbox_core.stores.mongo.documents import decode_leniently, raw
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.locks import locked_ids
 from outbox_core.stores.mongo.transactions import session_of
-from outbox_core.stores.steps import INBOX_FIELDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
     from outbox_core.effects.states import Edge
 
 
-class EffectCollections(BaseEffectStore):
+class EffectCollections:
     """Access to a tenant's documents in trigger_effects and runs."""
 
     def __init__(
@@ -43,7 +42,13 @@ class EffectCollections(BaseEffectStore):
         entropy: Entropy,
         others: Sequence[str] = (),
     ) -> None:
-        super().__init__(tenant_id, limits, clock, entropy, others)
+        """The methods of `EffectWriter` also cover the tenants in `others`."""
+        self._tenant = tenant_id
+        self._others = others
+        self._tenants: str | dict[str, Any] = {"$in": [tenant_id, *others]} if others else tenant_id
+        self._limits = limits
+        self._clock = clock
+        self._entropy = entropy
         self._database = database
         self._effects = database[EFFECTS]
         self._runs = database[RUNS]
@@ -56,8 +61,13 @@ class EffectCollections(BaseEffectStore):
         *,
         lenient: bool = False,
         latest: bool = False,
-        **options: Any,  # noqa: ANN401 - typed in the base class
+        **options: Any,  # noqa: ANN401 - the options of MongoDB's find command
     ) -> Sequence[dict[str, Any]]:
+        """Return the documents that match a filter. If `lenient`, damaged ones are decoded as far as possible.
+
+        Without `batch_size`, MongoDB needs a second command for more than 101 documents. `latest` includes writes that
+        are not on a majority yet.
+        """
         documents = self._effects if collection == EFFECTS else self._database[collection]
         if latest:
             documents = documents.with_options(read_concern=LOCAL)
@@ -67,6 +77,7 @@ class EffectCollections(BaseEffectStore):
             return list(documents.find(query, fields, **options))
 
     def _move(self, edge: Edge, effect_ids: Iterable[Any], values: TransitionValues, claim_id: str = "") -> int:
+        """Apply a transition to those of the effects that can take it, and return their number."""
         ids = list(effect_ids)
         if not ids:
             return 0
@@ -77,28 +88,15 @@ class EffectCollections(BaseEffectStore):
     def _read(
         self, query: Mapping[str, Any], fields: Sequence[str], transaction: Transaction | None = None
     ) -> Sequence[Mapping[str, Any]]:
+        """Return fields of the effects that match a filter on `_id`."""
         effects = self._in(transaction, EFFECTS).with_options(codec_options=TOLERANT)
         with translated():
             return list(effects.find(query, fields, hint=BY_ID, session=session_of(transaction)))
 
-    def _read_inbox(
-        self, query: Mapping[str, Any], signal_id: str, transaction: Transaction | None
-    ) -> Mapping[str, Any] | None:
-        signals = {"$objectToArray": {"$cond": [{"$eq": [{"$type": "$signals"}, "object"]}, "$signals", {}]}}
-        size = {"$strLenBytes": {"$convert": {"input": "$$this.v.value", "to": "string", "onError": "", "onNull": ""}}}
-        fields = {
-            **dict.fromkeys(INBOX_FIELDS, True),
-            "is_damaged": {"$not": {"$in": [{"$type": "$signals"}, ["object", "missing"]]}},
-            "signal_count": {"$size": signals},
-            "signal_bytes": {"$sum": {"$map": {"input": signals, "in": size}}},
-            "has_signal": {"$in": [{"$literal": signal_id}, {"$map": {"input": signals, "in": "$$this.v.signal_id"}}]},
-        }
-        with translated():
-            return self._in(transaction, EFFECTS).find_one(query, fields, hint=BY_ID, session=session_of(transaction))
-
     def _update_all(
         self, query: Mapping[str, Any], update: Sequence[Mapping[str, Any]], transaction: Transaction | None = None
     ) -> None:
+        """Update the effects that match a filter on `_id`."""
         with translated():
             self._effects.update_many(query, update, hint=BY_ID, session=session_of(transaction))
 
@@ -108,25 +106,14 @@ class EffectCollections(BaseEffectStore):
         update: Mapping[str, Any] | Sequence[Mapping[str, Any]],
         transaction: Transaction | None = None,
     ) -> bool:
+        """Update the effect that matches a filter on `_id`, and return whether there is one."""
         with translated():
             return (
                 self._effects.update_one(query, update, hint=BY_ID, session=session_of(transaction)).matched_count > 0
             )
 
-    def _find_in(
-        self,
-        transaction: Transaction | None,
-        collection: str,
-        query: Mapping[str, Any],
-        fields: Sequence[str],
-    ) -> Sequence[Mapping[str, Any]]:
-        hint = BY_ID if "_id" in query else None  # Other indexes are missing until the schema is applied.
-        if transaction is None:
-            raise InvariantError("a unique call needs a transaction")
-        with translated():
-            return list(self._in(transaction, collection).find(query, fields, hint=hint, session=transaction.session))
-
     def _set_in(self, transaction: Transaction | None, collection: str, changes: Sequence[Mapping[str, Any]]) -> None:
+        """Set the fields of the documents with these ids and tenants, and create those that are missing."""
         writes = [
             UpdateOne({"_id": one["_id"], "tenant_id": one["tenant_id"]}, {"$set": one}, upsert=True, hint=BY_ID)
             for one in changes
@@ -139,6 +126,7 @@ class EffectCollections(BaseEffectStore):
         return estimated_now(self._database)
 
     def _locked(self, effects: Iterable[Mapping[str, Any]]) -> Sequence[Any]:
+        """Return the ids of the unique tasks that an open transaction holds. A grouped write leaves them out."""
         return list(locked_ids(self._effects, self._tenants, effects))
 
     def _in(self, transaction: Transaction | None, collection: str) -> Collection[dict[str, Any]]:
@@ -146,3 +134,6 @@ class EffectCollections(BaseEffectStore):
             collection
         ]
         return documents
+
+    def _task(self, task_id: str) -> dict[str, Any]:
+        return {"_id": {"$in": [task_key(self._tenant, task_id)]}, "tenant_id": self._tenant}

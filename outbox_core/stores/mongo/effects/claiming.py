@@ -11,23 +11,23 @@ from pymongo.read_concern import ReadConcern
 
 from outbox_core.common.limits import CLAIM_ARRIVAL, CLAIM_WRITE_TIME
 from outbox_core.effects import states
-from outbox_core.effects.model import Claim, Effect
+from outbox_core.effects.model import MALFORMED_ROW, SUSPECT_ATTEMPTS, Claim, Effect
 from outbox_core.effects.order import EPOCH, batchable_ids, candidate_limit, in_run_order, select_candidates
-from outbox_core.effects.outcomes import TransitionValues
+from outbox_core.effects.outcomes import TransitionValues, bounded
 from outbox_core.effects.states import State
 from outbox_core.errors import AccessDeniedError, TransientError
 from outbox_core.stores.codec.base import why_invalid
-from outbox_core.stores.codec.effects import decode_effect
-from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update
-from outbox_core.stores.effects import BY_ID, CLAIM_ORDER
+from outbox_core.stores.codec.effects import EFFECTS, RUNS, decode_effect
+from outbox_core.stores.codec.transitions import DUE, MALFORMED, NOW, edge_filter, edge_update
 from outbox_core.stores.mongo.client import TOLERANT
-from outbox_core.stores.mongo.documents import decode, decode_leniently, raw
+from outbox_core.stores.mongo.documents import decode, decode_leniently, ids_of, raw
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID, CLAIM_ORDER, LIVE_STATES
 from outbox_core.stores.mongo.locks import claimable
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
     from datetime import datetime, timedelta
 
     from outbox_core.effects.model import Reservation
@@ -191,3 +191,32 @@ class Claiming(EffectCollections):
         for identity, reason in malformed:
             self._dead_letter_malformed([identity], reason, claim_id)
         return effects, len(malformed)
+
+    def release(self, claim: Claim, effect_ids: Iterable[str]) -> int:
+        return self._move(states.RELEASE, effect_ids, TransitionValues(), claim.claim_id)
+
+    def finished_runs(self, effect_ids: Iterable[str]) -> frozenset[str]:
+        ids = list(effect_ids)
+        query = {"_id": {"$in": ids}, "tenant_id": self._tenant, "finished_at": {"$type": "date"}, "error": None}
+        return frozenset(run["_id"] for run in self._find(RUNS, query, ["_id"], hint=BY_ID, batch_size=len(ids) + 1))
+
+    def next_in_queue(self, queue: str, limit: int) -> Sequence[str]:
+        query = self._due_filter(queue, suspects=True)
+        found = self._find(EFFECTS, query, ["_id"], hint="queued", sort=CLAIM_ORDER, limit=limit, batch_size=limit + 1)
+        return ids_of(found)
+
+    def _due_filter(self, queue: str, *, suspects: bool) -> dict[str, Any]:
+        query = {"queue": queue or None, "tenant_id": self._tenants, "state": State.PENDING.value, **DUE}
+        if not suspects:
+            return {**query, "$nor": [{"runs_alone": True, "attempts": {"$gte": SUSPECT_ATTEMPTS}}]}
+        return query
+
+    def _dead_letter_never_due(self) -> int:
+        """Dead-letter live effects whose due time is out of range or not a date."""
+        query = {"tenant_id": self._tenants, "state": {"$in": LIVE_STATES}, **MALFORMED}
+        found = self._find(EFFECTS, query, ["_id"], hint="live", limit=self._limits.claim_batch)
+        return self._dead_letter_malformed(ids_of(found), "not_before: not a date in the supported range")
+
+    def _dead_letter_malformed(self, effect_ids: Sequence[Any], reason: str, claim_id: str = "") -> int:
+        values = TransitionValues(error=bounded(f"malformed: {reason}"), error_class=MALFORMED_ROW)
+        return self._move(states.DEAD_LETTER_MALFORMED, effect_ids, values, claim_id)

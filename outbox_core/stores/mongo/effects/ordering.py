@@ -16,8 +16,8 @@ from outbox_core.effects.model import Unblocked
 from outbox_core.effects.outcomes import TransitionValues
 from outbox_core.effects.states import UNBLOCK, State
 from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update
-from outbox_core.stores.effects import ids_of
 from outbox_core.stores.mongo.client import LOCAL, TOLERANT
+from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import translated
 from outbox_core.stores.mongo.inserts import write_unless_duplicate

@@ -4,27 +4,34 @@ from __future__ import annotations
 
 import random
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pymongo
 
 from outbox_core.common.limits import MAX_STOPPED_WORKERS
+from outbox_core.common.payload import stored_count, stored_text
 from outbox_core.effects import states
-from outbox_core.effects.leases import Renewal
+from outbox_core.effects.leases import Held, Renewal
 from outbox_core.effects.outcomes import TransitionValues
+from outbox_core.effects.states import State
 from outbox_core.errors import AccessDeniedError, TransientError
-from outbox_core.stores.codec.transitions import edge_filter, edge_update, reclaim_update
-from outbox_core.stores.effects import BY_ID, ids_of
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.leases import ENDS, decode_ends
+from outbox_core.stores.codec.transitions import DUE, edge_filter, edge_update, reclaim_update
+from outbox_core.stores.codec.workers import WORKERS
 from outbox_core.stores.mongo.client import TOLERANT
+from outbox_core.stores.mongo.documents import ids_of
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID, OLDEST_DUE
 from outbox_core.stores.mongo.locks import can_update
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
     from datetime import timedelta
 
-    from outbox_core.effects.leases import Held
+    from outbox_core.effects.model import Claim
 
     _Update = list[dict[str, Any]]
 
@@ -115,3 +122,38 @@ class Reclaiming(EffectCollections):
         update = [{"$set": {"tenant_id": {"$literal": self._tenant}, "stopped_workers": workers}}]
         with translated():
             self._database["tenant_slots"].update_one({"_id": self._tenant}, update, upsert=True)
+
+    def renew(self, claim: Claim, effect_ids: Iterable[str], lease: timedelta) -> int:
+        return self._move(states.RENEW, effect_ids, TransitionValues(duration=lease), claim.claim_id)
+
+    def _expired(self, except_worker: str, only: Collection[str] | None) -> Sequence[Mapping[str, Any]]:
+        """Return the effects that `reclaim` takes."""
+        query = {"tenant_id": self._tenants, "state": State.CLAIMED.value, "claimed_by": {"$ne": except_worker}, **DUE}
+        find = partial(self._find, EFFECTS, fields=["claimed_by", "queue", "ordering_key", "spared"], lenient=True)
+        if only is not None:
+            return find({"_id": {"$in": list(only)}, **query}, hint=BY_ID, batch_size=len(only) + 1)
+        limit = self._limits.claim_batch
+        return find(query, hint="live", sort=OLDEST_DUE, limit=limit, batch_size=limit + 1)
+
+    def _spared(self, expired: Sequence[Mapping[str, Any]], stopped_workers: Collection[str]) -> Sequence[Any]:
+        """Return the ids of the effects whose workers end their runs; see `LeaseStore.record_ends`."""
+        workers = list({stored_text(effect, "claimed_by") for effect in expired}.difference(stopped_workers))
+        try:
+            ends = decode_ends(self._find(WORKERS, {"_id": {"$in": workers}}, [ENDS], hint=BY_ID, lenient=True))
+        except AccessDeniedError:  # A role of an earlier release lacks this collection.
+            return []
+        return [
+            effect["_id"]
+            for effect in expired
+            if (runs := ends.get(stored_text(effect, "claimed_by")))
+            and runs.covers(stored_text(effect, "queue"), stored_text(effect, "ordering_key"))
+            and stored_count(effect, "spared") < self._limits.max_effect_attempts
+        ]
+
+    def _lost(self, held: Collection[Held]) -> frozenset[Held]:
+        """Return the effects that their claims no longer hold."""
+        ids = [one.effect_id for one in held]
+        query = {"_id": {"$in": ids}, "tenant_id": self._tenants, "state": State.CLAIMED.value}
+        # A new primary's majority snapshot may be older than a claim.
+        found = self._find(EFFECTS, query, ["claim_id"], hint=BY_ID, batch_size=len(ids) + 1, latest=True)
+        return frozenset(held) - {Held(effect["_id"], stored_text(effect, "claim_id")) for effect in found}

@@ -15,9 +15,9 @@ from outbox_core.effects.store import Settled
 from outbox_core.errors import ClaimLostError, TransientError
 from outbox_core.stores.codec.effects import EFFECTS, run_document, run_fields, run_filter
 from outbox_core.stores.codec.transitions import edge_filter, edge_update
-from outbox_core.stores.effects import BY_ID
 from outbox_core.stores.mongo.effects.base import EffectCollections
 from outbox_core.stores.mongo.errors import DRIVER_ERRORS, as_outbox_error, is_contention, translated
+from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all, only_duplicates, write_unless_duplicate
 from outbox_core.stores.mongo.transactions import session_of
 

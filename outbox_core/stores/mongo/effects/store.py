@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from pymongo import UpdateMany, UpdateOne
-
 from outbox_core.common.ids import require_own, task_key
 from outbox_core.common.payload import json_bytes
 from outbox_core.common.transactions import is_in_memory
@@ -14,17 +12,22 @@ from outbox_core.effects.model import Enqueued
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.states import State
 from outbox_core.errors import InvalidInputError, RowsRefusedError, UnstorableRowError
-from outbox_core.stores.codec.chords import CHORDS, chord_updates
 from outbox_core.stores.codec.effects import EFFECTS, effect_document, task_document
 from outbox_core.stores.codec.steps import WORKFLOW_FIELDS
-from outbox_core.stores.effects import BY_ID
 from outbox_core.stores.mongo.client import database_of, estimated_now, is_stand_in
+from outbox_core.stores.mongo.effects.changes import Changes
+from outbox_core.stores.mongo.effects.chords import Chords, write_chords
 from outbox_core.stores.mongo.effects.claiming import Claiming
+from outbox_core.stores.mongo.effects.listing import Listing
 from outbox_core.stores.mongo.effects.operations import Operations
 from outbox_core.stores.mongo.effects.ordering import Ordering, task_positions
+from outbox_core.stores.mongo.effects.pausing import Pausing
 from outbox_core.stores.mongo.effects.reclaiming import Reclaiming
 from outbox_core.stores.mongo.effects.settling import Settling
+from outbox_core.stores.mongo.effects.steps import StepWrites
+from outbox_core.stores.mongo.effects.unique import UniqueWrites
 from outbox_core.stores.mongo.errors import DUPLICATE_KEY, translated
+from outbox_core.stores.mongo.indexes import BY_ID
 from outbox_core.stores.mongo.inserts import insert_all, insert_in_order, insert_missing
 from outbox_core.stores.mongo.transactions import session_of
 
@@ -32,7 +35,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import datetime
 
-    from pymongo.client_session import ClientSession
     from pymongo.collection import Collection
     from pymongo.database import Database
 
@@ -40,7 +42,9 @@ if TYPE_CHECKING:
     from outbox_core.effects.model import NewEffect, NewTask
 
 
-class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
+class MongoEffectStore(
+    Claiming, Reclaiming, Settling, Ordering, Pausing, UniqueWrites, StepWrites, Chords, Listing, Changes, Operations
+):
     """An `EffectStore` for one tenant, or an `EffectWriter` for several."""
 
     def enqueue(self, tasks: Sequence[NewTask], transaction: Transaction | None = None) -> Enqueued:
@@ -53,7 +57,7 @@ class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
         session = session_of(transaction)
         database = self._database if session is None else database_of(session.client, self._database.name)
         if any(task.chord_write for task in tasks):
-            _write_chords(database, tasks, now, session)
+            write_chords(database, tasks, now, session)
             tasks = without_needless_checks(tasks)
         tasks, merged = self._merge(tasks, now, transaction)
         duplicates: set[str] = set()
@@ -150,22 +154,3 @@ class MongoEffectStore(Claiming, Reclaiming, Settling, Ordering, Operations):
         if refused:
             raise RowsRefusedError(refused, frozenset(inserted))
         return frozenset(inserted)
-
-
-def _write_chords(
-    database: Database[dict[str, Any]], tasks: Sequence[NewTask], now: datetime, session: ClientSession | None
-) -> None:
-    writes: list[UpdateOne | UpdateMany] = []
-    for task in tasks:
-        if task.chord_write is None:
-            continue
-        for change in chord_updates(task.tenant_id, task.chord_write, now):
-            own = {"tenant_id": task.tenant_id, "chord_id": change.chord_id}
-            operators = {"$set": change.values, "$setOnInsert": change.on_insert}
-            update = {name: fields for name, fields in operators.items() if fields}
-            if change.key is None:
-                writes.append(UpdateMany(own, update, hint="by_chord"))
-            else:
-                writes.append(UpdateOne({"_id": change.key, **own}, update, upsert=True, hint=BY_ID))
-    with translated():
-        database[CHORDS].bulk_write(writes, session=session)

@@ -1,336 +1,477 @@
-"""The MongoDB commands for a tenant's consumers and their dead letters."""
+"""Registering, leasing and advancing a tenant's consumers, and settling their dead letters."""
 
 from __future__ import annotations
 
-from collections import Counter
-from datetime import UTC
-from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeVar
+from contextlib import suppress
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
 
-from bson.codec_options import CodecOptions
-from bson.raw_bson import RawBSONDocument
-from pymongo import ReturnDocument
-
-from outbox_core.effects.dead_letters import LetterKind
-from outbox_core.errors import InvariantError
-from outbox_core.lifecycle.consumers import ConsumerSnapshot, LetterState
-from outbox_core.stores.codec.lifecycle import CURSORS, LETTERS, OUTBOX, SEQUENCES
-from outbox_core.stores.codec.pauses import PAUSES
+from outbox_core.common.ids import is_id, join_key, require_id
+from outbox_core.effects.pauses import AUDIT_PAUSED, AUDIT_RESUMED
+from outbox_core.errors import ContentionError, DefinitiveError, InvariantError, LeaseLostError, LetterNotFoundError
+from outbox_core.lifecycle import states
+from outbox_core.lifecycle.consumers import Lease, LetterState, lag, require_active, require_registered, resume_after
+from outbox_core.lifecycle.events import LifecycleEvent
+from outbox_core.lifecycle.states import MAX_FAILURE_CLASS_CHARS, MAX_WHY_CHARS
+from outbox_core.stores.codec.base import why_invalid
+from outbox_core.stores.codec.lifecycle import damaged_letter, event_document, letter_detail, letter_of
 from outbox_core.stores.codec.transitions import NOW
-from outbox_core.stores.consumer_documents import DUE_NOW, OPEN_STATES, literal, setting
-from outbox_core.stores.consumers import BaseConsumers
-from outbox_core.stores.mongo.audit import audited, fresh_key, write_audit
-from outbox_core.stores.mongo.dead_pages import dead_groups, dead_page, group_of
-from outbox_core.stores.mongo.documents import decode, raw, readable, whole_number
-from outbox_core.stores.mongo.errors import translated
-from outbox_core.stores.mongo.lifecycle.documents import (
-    BY_ID,
-    POLLABLE,
-    before_now,
-    decode_consumer,
-    lease_expired,
-    written_at,
+from outbox_core.stores.mongo.documents import decode, readable
+from outbox_core.stores.mongo.lifecycle.commands import ConsumerAudit, ConsumerCommands
+from outbox_core.stores.mongo.lifecycle.updates import (
+    DUE_NOW,
+    OPEN_STATES,
+    edge_filter,
+    edge_update,
+    from_now,
+    literal,
+    plus_one,
+    setting,
 )
-from outbox_core.stores.mongo.lifecycle.stream import head_of, read_head
-from outbox_core.stores.mongo.pauses import write_pause, write_resumption
-from outbox_core.stores.mongo.transactions import session_of, transacted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
-    from datetime import datetime, timedelta
+    from datetime import timedelta
 
-    from pymongo.collection import Collection
-    from pymongo.database import Database
+    from bson.raw_bson import RawBSONDocument
 
-    from outbox_core.common.limits import Limits
-    from outbox_core.common.system import Clock, Entropy
     from outbox_core.common.transactions import Transaction
-    from outbox_core.effects.dead_letters import DeadFilter, LetterGroup, LetterPosition, OperatorRequest
-    from outbox_core.effects.pauses import Scope
-    from outbox_core.lifecycle.consumers import Consumer
-    from outbox_core.stores.consumer_documents import ConsumerAudit, Filter, Pipeline
-    from outbox_core.stores.mongo.transactions import MongoTransactions
-
-_T = TypeVar("_T")
-
-_RAW = CodecOptions(document_class=RawBSONDocument)
-_BATCH = 1_000
+    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.lifecycle.consumers import Consumer, DeliveryLetter, Start
+    from outbox_core.lifecycle.events import StreamEntry
+    from outbox_core.lifecycle.states import DeliveryEdge
+    from outbox_core.stores.mongo.lifecycle.updates import Filter, Pipeline
 
 
-class MongoConsumers(BaseConsumers[RawBSONDocument]):
+_UNRESOLVED = {"state": {"$in": [LetterState.UNRESOLVED.value]}}
+_REPLAYING = {"state": {"$in": [LetterState.REPLAYING.value]}}
+
+
+class _AlreadyCommittedError(Exception):
+    """Aborts a transaction because an earlier attempt of the same call has committed."""
+
+
+class MongoConsumers(ConsumerCommands):
     """Implements `ConsumerStore` over lifecycle_consumer_cursors and lifecycle_dead_letters."""
 
-    def __init__(
-        self,
-        database: Database[dict[str, Any]],
-        tenant_id: str,
-        limits: Limits,
-        clock: Clock,
-        entropy: Entropy,
-        transactions: MongoTransactions,
-    ) -> None:
-        super().__init__(tenant_id, limits)
-        self._database = database
-        self._clock = clock
-        self._entropy = entropy
-        self._transactions = transactions
-        self._cursors = database[CURSORS]
-        self._letters = database[LETTERS]
+    # Registration and operator actions.
 
-    def _transact(self, write: Callable[[Transaction], _T]) -> _T:
-        return transacted(self._transactions, self._clock, self._entropy, self._limits, write)
+    def register(self, consumer_id: str, start: Start, by: str) -> Consumer:
+        require_id(consumer_id, "consumer id")
 
-    def _collection(self, name: str, transaction: Transaction | None) -> Collection[dict[str, Any]]:
-        database: Database[dict[str, Any]] = self._database if transaction is None else transaction.database
-        return database[name]
-
-    def _decode(self, stored: RawBSONDocument) -> Mapping[str, Any]:
-        return decode(stored)
-
-    def _readable(self, stored: RawBSONDocument) -> Mapping[str, Any]:
-        return readable(stored)
-
-    # Reading consumers and their stream.
-
-    def look(self, consumer_id: str) -> ConsumerSnapshot:
-        """Reads the consumer before the head, so an advancing cursor never appears beyond the head."""
-        replaying = {"tenant_id": self._tenant_id, "state": LetterState.REPLAYING.value}
-        pipeline: list[dict[str, Any]] = [
-            {"$documents": [{"now": NOW}]},
-            _join_one(CURSORS, "rows", self._filter(consumer_id, {})),
-            _join_one(SEQUENCES, "heads", {"_id": self._tenant_id}),
-            _join_one(LETTERS, "replays", {**replaying, "_id": _keys_under(self._key(consumer_id))}),
-        ]
-        with translated():
-            (found,) = self._database.with_options(codec_options=_RAW).aggregate(pipeline)
-            consumers = [decode_consumer(document) for document in found["rows"]]
-            return ConsumerSnapshot(
-                consumer=consumers[0] if consumers else None,
-                head=head_of(next(iter(found["heads"]), None), self._tenant_id),
-                now=found["now"].replace(tzinfo=UTC),
-                replays=bool(list(found["replays"])),
+        def write(transaction: Transaction) -> Consumer:
+            before = self._find(consumer_id, transaction)
+            if before is not None and before.retired_at is None:
+                return before
+            update = edge_update(
+                states.REGISTER,
+                tenant_id=literal(self._tenant_id),
+                consumer_id=literal(consumer_id),
+                last_acked_sequence=None,
+                start=start.value,
+                registered_at=NOW,
+                retired_at=None,
+                paused_at=None,
+                must_reconcile=before is not None,
+                stopped_for="",
+                fence={"$ifNull": ["$fence", 0]},
+                heartbeat_at=None,
+                **DUE_NOW,
             )
+            consumer, at = self._upsert(transaction, consumer_id, update)
+            self._audit(transaction, ConsumerAudit(states.REGISTER.audit, consumer_id, at, {"start": start.value}, by))
+            return consumer
 
-    def all(self) -> Sequence[Consumer]:
-        with translated():
-            found = raw(self._cursors).find({"tenant_id": self._tenant_id}).sort("consumer_id", 1)
-            return [decode_consumer(document) for document in found.batch_size(_BATCH)]
+        return self._transact(write)
 
-    def _find(self, consumer_id: str, transaction: Transaction | None = None) -> Consumer | None:
-        cursors = raw(self._collection(CURSORS, transaction))
-        with translated():
-            found = cursors.find_one(self._filter(consumer_id, {}), session=session_of(transaction), hint=BY_ID)
-        return None if found is None else decode_consumer(found)
+    def require_reconcile(self, consumer_id: str, by: str, why: str) -> None:
+        """Revokes the lease, so a reconciliation already in progress cannot satisfy this request."""
+        edge = states.ASK_RECONCILE
 
-    def _head(self, transaction: Transaction | None = None) -> int:
-        with translated():
-            return read_head(self._collection(SEQUENCES, transaction), self._tenant_id, session_of(transaction))
+        def write(transaction: Transaction) -> None:
+            require_active(self._find(consumer_id, transaction), self._tenant_id, consumer_id)
+            at = self._take_as_operator(transaction, edge, consumer_id, must_reconcile=True, stopped_for="", **DUE_NOW)
+            self._audit(transaction, ConsumerAudit(edge.audit, consumer_id, at, {}, by, why))
 
-    def _event_times(self, sequences: list[int]) -> Mapping[int, object]:
-        outbox = self._database[OUTBOX]
-        wanted = {"_id": 0, "sequence": 1, "occurred_at": 1}
-        with translated():
-            events = outbox.find({"tenant_id": self._tenant_id, "sequence": {"$gt": 0}}, wanted)
-            oldest = events.sort("sequence", 1).limit(1)
-            exact = outbox.find({"tenant_id": self._tenant_id, "sequence": {"$in": sequences}}, wanted)
-            times = {whole_number(event["sequence"]): event.get("occurred_at") for event in chain(oldest, exact)}
-        return {sequence: at for sequence, at in times.items() if sequence is not None}
+        self._transact(write)
 
-    # Writing consumers.
+    def skip(self, consumer_id: str, by: str, why: str) -> int:
+        def write(transaction: Transaction) -> int:
+            require_active(self._find(consumer_id, transaction), self._tenant_id, consumer_id)
+            head = self._head(transaction)
+            at = self._take_as_operator(
+                transaction, states.SKIP, consumer_id, cursor=head, must_reconcile=False, stopped_for="", **DUE_NOW
+            )
+            self._audit(transaction, ConsumerAudit(states.SKIP.audit, consumer_id, at, {"head": head}, by, why))
+            return head
 
-    def wake(self, consumer_ids: Iterable[str]) -> Sequence[str]:
-        unleased = lease_expired(self._limits.longest_consumer_lease + self._limits.op_timeout)
-        no_cursor = {"$not": {"$isNumber": "$last_acked_sequence"}}
-        behind = {"$lt": ["$last_acked_sequence", self._head()]}
-        waiting = {
-            "_id": {"$in": [self._key(consumer_id) for consumer_id in consumer_ids]},
-            "tenant_id": self._tenant_id,
-            **POLLABLE,
-            "failing": None,
-            "$expr": {"$and": [unleased, {"$or": [no_cursor, behind]}]},
+        return self._transact(write)
+
+    def retire(self, consumer_id: str, by: str, why: str) -> bool:
+        def write(transaction: Transaction) -> bool:
+            before = require_registered(self._find(consumer_id, transaction), self._tenant_id, consumer_id)
+            if before.retired_at is not None:
+                return False
+            at = self._take_as_operator(transaction, states.RETIRE, consumer_id, retired_at=NOW)
+            resolved = {
+                "state": LetterState.RESOLVED.value,
+                "settled_at": at,
+                "settled_by": by[:MAX_WHY_CHARS],
+                "settled_why": "its consumer was retired",
+            }
+            self._update_open_letters(transaction, consumer_id, resolved)
+            # A consumer that is registered again starts unpaused.
+            self._delete_pause(transaction, self._scope(consumer_id))
+            detail = {"cursor": str(before.cursor)}
+            self._audit(transaction, ConsumerAudit(states.RETIRE.audit, consumer_id, at, detail, by, why))
+            return True
+
+        return self._transact(write)
+
+    def set_paused(self, consumer_ids: Iterable[str] | None, request: OperatorRequest, *, paused: bool) -> list[str]:
+        """All consumers are updated in one transaction."""
+        wanted = None if consumer_ids is None else list(consumer_ids)
+        code = AUDIT_PAUSED if paused else AUDIT_RESUMED
+
+        def write(transaction: Transaction) -> set[str]:
+            # Include changes from an earlier attempt of this operation whose response was lost.
+            changed = {
+                consumer_id
+                for consumer_id in filter(is_id, wanted or ())
+                if self._was_audited(transaction, self._scope(consumer_id).audit_key(code, request.operation))
+            }
+            for document in self._find_by_pause(transaction, wanted, paused=not paused):
+                if document["consumer_id"] not in changed:
+                    changed.add(document["consumer_id"])
+                    self._write_paused(transaction, document, request, paused=paused)
+            return changed
+
+        return sorted(self._transact(write))
+
+    # Progress. Consumers are read before the head, so that an advancing cursor never appears beyond it.
+
+    def lags(self) -> Mapping[str, int]:
+        cursors = self._active_cursors()
+        head = self._head()
+        return {consumer_id: lag(cursor, head) for consumer_id, cursor in cursors.items()}
+
+    def oldest_unacknowledged(self) -> Mapping[str, datetime]:
+        """If the event after a cursor was pruned, uses the oldest remaining event."""
+        cursors = self._active_cursors()
+        head = self._head()
+        lagging = {consumer_id: cursor for consumer_id, cursor in cursors.items() if cursor < head}
+        if not lagging:
+            return {}
+        times = self._event_times(sorted({cursor + 1 for cursor in lagging.values()}))
+        oldest: dict[str, datetime] = {}
+        for consumer_id, cursor in lagging.items():
+            later = [sequence for sequence in times if sequence > cursor]
+            occurred_at = times[min(later)] if later else None
+            if isinstance(occurred_at, datetime):
+                oldest[consumer_id] = occurred_at
+        return oldest
+
+    def _active_cursors(self) -> dict[str, int]:
+        return {one.consumer_id: resume_after(one.cursor) for one in self.all() if one.retired_at is None}
+
+    # Writes under a lease.
+
+    def lease(self, consumer_id: str, owner: str, duration: timedelta) -> Lease | None:
+        if not owner:
+            raise InvariantError("a lease requires an owner; an empty owner marks it as released")
+        query = {**edge_filter(states.LEASE), "paused_at": None}
+        update = edge_update(states.LEASE, lease_owner=literal(owner), lease_until=from_now(duration), heartbeat_at=NOW)
+        longest = max(duration, self._limits.longest_consumer_lease) + self._limits.op_timeout
+        written = self._update_if_free(consumer_id, owner, longest, query, update)
+        if written is None:
+            return None
+        consumer, at = written
+        if consumer.lease_owner != owner:
+            # A malformed registration needs an operator. No write could succeed under its lease.
+            return None
+        return Lease(consumer=consumer, fence=consumer.fence, taken_at=at)
+
+    def renew(self, lease: Lease, duration: timedelta) -> bool:
+        until = {"$max": ["$lease_until", from_now(duration)]}
+        return self._take(states.RENEW, lease, lease_until=until, heartbeat_at=NOW)
+
+    def begin(self, lease: Lease) -> bool:
+        return self._take(states.BEGIN, lease, cursor=0, done=lambda consumer: consumer.cursor == 0)
+
+    def acknowledge(self, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()) -> bool:
+        """Uses a transaction only if an audit record is needed."""
+
+        def done(consumer: Consumer) -> bool:
+            return consumer.cursor == sequence
+
+        def write(transaction: Transaction) -> None:
+            self.acknowledge_in(transaction, lease, read=read, sequence=sequence, superseded=superseded)
+
+        if not superseded:
+            return self._take(states.ACK, lease, read=read, cursor=sequence, done=done)
+        return self._under_lease(write) or self._was_done(states.SUPERSEDE, lease, done)
+
+    def acknowledge_in(
+        self, transaction: Transaction, lease: Lease, *, read: int | None, sequence: int, superseded: Sequence[str] = ()
+    ) -> None:
+        edge = states.SUPERSEDE if superseded else states.ACK
+        at = self._take_in(transaction, edge, lease, read=read, cursor=sequence)
+        if superseded:
+            detail: dict[str, str | int] = {"event_ids": ",".join(superseded), "count": len(superseded)}
+            self._audit(transaction, ConsumerAudit(edge.audit, lease.consumer_id, at, detail))
+
+    def fail(self, lease: Lease, *, event_id: str, attempts: int, delay: timedelta, failure_class: str) -> bool:
+        """Idempotent: the attempt count is set, not incremented."""
+        failing = {
+            "event_id": literal(event_id),
+            "attempts": attempts,
+            "next_attempt_at": from_now(delay),
+            "failure_class": literal(failure_class[:MAX_FAILURE_CLASS_CHARS]),
         }
-        with translated():
-            found = self._cursors.find(waiting, {"consumer_id": 1}, hint=BY_ID)
-            woken = {document["_id"]: document["consumer_id"] for document in found}
-            if woken:
-                still_waiting = {**waiting, "_id": {"$in": list(woken)}}
-                self._cursors.update_many(still_waiting, setting(**DUE_NOW), hint=BY_ID)
-        return sorted(woken.values())
+        return self._take(states.FAIL, lease, failing=failing)
 
-    def _upsert(self, transaction: Transaction, consumer_id: str, update: Pipeline) -> tuple[Consumer, datetime]:
-        found = self._modify(self._filter(consumer_id, {}), update, transaction, upsert=True)
-        if found is None:
-            raise InvariantError(f"the registration of {consumer_id} was not stored")
-        return decode_consumer(found), written_at(found)
+    def reconciled(self, lease: Lease, *, head: int, why: str) -> bool:
+        """Idempotent: a retry finds the audit record for this lease and head."""
+        edge = states.RECONCILE
+        # Include the time, because fences restart if a registration is lost and recreated.
+        key = f"{edge.name}|{lease.consumer_id}|{lease.fence}|{lease.taken_at:%Y%m%dT%H%M%S%f}|{head}"
 
-    def _update(self, consumer_id: str, query: Filter, update: Pipeline) -> bool:
-        with translated():
-            return bool(self._cursors.update_one(self._filter(consumer_id, query), update, hint=BY_ID).matched_count)
-
-    def _update_in(
-        self, transaction: Transaction, consumer_id: str, query: Filter, update: Pipeline
-    ) -> datetime | None:
-        found = self._modify(self._filter(consumer_id, query), update, transaction)
-        return None if found is None else written_at(found)
-
-    def _update_if_free(
-        self, consumer_id: str, owner: str, longest: timedelta, query: Filter, update: Pipeline
-    ) -> tuple[Consumer, datetime] | None:
-        free = {"$or": [{"$eq": ["$lease_owner", literal(owner)]}, lease_expired(longest)]}
-        found = self._modify({**self._filter(consumer_id, query), "$expr": free}, update)
-        return None if found is None else (decode_consumer(found), written_at(found))
-
-    def _modify(
-        self, query: Filter, update: Pipeline, transaction: Transaction | None = None, *, upsert: bool = False
-    ) -> RawBSONDocument | None:
-        with translated():
-            return raw(self._collection(CURSORS, transaction)).find_one_and_update(
-                query,
-                update,
-                upsert=upsert,
-                return_document=ReturnDocument.AFTER,
-                hint=BY_ID,
-                session=session_of(transaction),
+        def write(transaction: Transaction) -> None:
+            at = self._take_in(
+                transaction, edge, lease, cursor=head, must_reconcile=False, stopped_for="", idle_polls=0
             )
+            record = ConsumerAudit(edge.audit, lease.consumer_id, at, {"head": head}, why=why, key=key)
+            if not self._audit(transaction, record):
+                raise _AlreadyCommittedError
 
-    def _filter(self, consumer_id: str, query: Filter) -> Filter:
-        return {"_id": self._key(consumer_id), "tenant_id": self._tenant_id, **query}
+        try:
+            return self._under_lease(write)
+        except _AlreadyCommittedError:
+            return True
 
-    # Pauses.
+    def stop(self, lease: Lease, why: str) -> bool:
+        return self._take(states.STOP, lease, stopped_for=literal(why[:MAX_WHY_CHARS]))
 
-    def _find_by_pause(
-        self, transaction: Transaction, consumer_ids: list[str] | None, *, paused: bool
-    ) -> Sequence[Mapping[str, Any]]:
-        query: dict[str, Any] = {"tenant_id": self._tenant_id}
-        if consumer_ids is not None:
-            query["consumer_id"] = {"$in": consumer_ids}
-        query |= {"retired_at": None, "paused_at": {"$ne": None} if paused else None}
-        cursors = self._collection(CURSORS, transaction)
-        with translated():
-            return list(cursors.find(query, {"consumer_id": 1, "now": NOW}, session=session_of(transaction)))
-
-    def _write_paused(
-        self, transaction: Transaction, document: Mapping[str, Any], request: OperatorRequest, *, paused: bool
-    ) -> None:
-        update = setting(paused_at=NOW if paused else None, **DUE_NOW)
-        cursors = self._collection(CURSORS, transaction)
-        scope = self._scope(document["consumer_id"])
-        with translated():
-            cursors.update_one({"_id": document["_id"]}, update, hint=BY_ID, session=session_of(transaction))
-            if paused:
-                write_pause(transaction, scope, request)
-            else:
-                write_resumption(transaction, scope, request, document["now"])
-
-    def _delete_pause(self, transaction: Transaction, scope: Scope) -> None:
-        with translated():
-            transaction.database[PAUSES].delete_one({"_id": scope.key}, hint=BY_ID, session=session_of(transaction))
+    def release(self, lease: Lease, *, idle: bool, delay: timedelta) -> bool:
+        polls = plus_one("idle_polls") if idle else 0
+        return self._take(states.RELEASE, lease, idle_polls=polls, next_poll_at=from_now(delay), done=lambda _: True)
 
     # Dead letters.
 
-    def dead(
-        self, criteria: DeadFilter, *, after: LetterPosition | None = None, limit: int = 100
-    ) -> Sequence[Mapping[str, Any]]:
-        if not criteria.asks_for(LetterKind.DELIVERY):
-            return []
-        query = self._dead_filter(criteria)
-        return dead_page(self._letters, query, "parked_at", filters=criteria, after=after, limit=limit)
-
-    def dead_counts(self, criteria: DeadFilter) -> Mapping[LetterGroup, int]:
-        if not criteria.asks_for(LetterKind.DELIVERY):
-            return {}
-        group = {"name": "$consumer_id", "error_class": "$failure_class"}
-        counts: Counter[LetterGroup] = Counter()
-        for keys, letters in dead_groups(self._letters, self._dead_filter(criteria), "parked_at", criteria, group):
-            counts[group_of(LetterKind.DELIVERY, keys)] += letters
-        return counts
-
-    def _dead_filter(self, criteria: DeadFilter) -> dict[str, Any]:
-        query = {"tenant_id": self._tenant_id, "state": LetterState.UNRESOLVED.value}
-        if criteria.consumer_id:
-            query["consumer_id"] = criteria.consumer_id
-        if criteria.error_class:
-            query["failure_class"] = criteria.error_class
-        return query
-
-    def prune_letters(self, older_than: timedelta, limit: int) -> int:
-        resolved = {"tenant_id": self._tenant_id, "state": LetterState.RESOLVED.value}
-        old = {**resolved, "$expr": {"$lt": ["$settled_at", before_now(older_than)]}}
-        with translated():
-            found = self._letters.find(old, {"_id": 1}).limit(limit).batch_size(limit + 1)
-            keys = [document["_id"] for document in found]
-            if not keys:
-                return 0
-            return self._letters.delete_many({"_id": {"$in": keys}, **resolved}, hint=BY_ID).deleted_count
-
-    def _find_letter(self, key: str, transaction: Transaction | None) -> RawBSONDocument | None:
-        letters = raw(self._collection(LETTERS, transaction))
-        query = {"_id": key, "tenant_id": self._tenant_id}
-        with translated():
-            return letters.find_one(query, session=session_of(transaction), hint=BY_ID)
-
-    def _list_letters(
-        self, consumer_id: str | None, state: LetterState | None, after: str, limit: int
-    ) -> Sequence[RawBSONDocument]:
-        keys = _keys_under(self._tenant_id if consumer_id is None else self._key(consumer_id))
-        keys["$gt"] = max(keys["$gt"], self._key(after))
-        query: dict[str, Any] = {"tenant_id": self._tenant_id, "_id": keys}
-        if state is not None:
-            query["state"] = state.value
-        with translated():
-            return list(raw(self._letters).find(query).sort("_id", 1).limit(limit).batch_size(limit))
-
-    def _put_letter(self, transaction: Transaction, key: str, constants: Mapping[str, object]) -> None:
-        letters = self._collection(LETTERS, transaction)
-        with translated():
-            letters.update_one({"_id": key}, {"$set": constants}, upsert=True, session=session_of(transaction))
-
-    def _update_letter(self, transaction: Transaction, key: str, query: Filter, update: Pipeline) -> datetime | None:
-        with translated():
-            found = self._collection(LETTERS, transaction).find_one_and_update(
-                {"_id": key, "tenant_id": self._tenant_id, **query},
-                update,
-                return_document=ReturnDocument.AFTER,
-                hint=BY_ID,
-                session=session_of(transaction),
-            )
-        return None if found is None else found["updated_at"]
-
-    def _update_open_letters(self, transaction: Transaction, consumer_id: str, constants: Mapping[str, object]) -> None:
-        query = {
+    def dead_letter(
+        self,
+        lease: Lease,
+        entry: StreamEntry,
+        *,
+        read: int | None,
+        attempts: int,
+        failure_class: str,
+        traceback: str = "",
+    ) -> bool:
+        """Reopens an existing dead letter for the event, left from before the consumer started over."""
+        edge = states.DEAD_LETTER
+        document = {
             "tenant_id": self._tenant_id,
-            "consumer_id": consumer_id,
-            "state": {"$in": OPEN_STATES},
-            "_id": _keys_under(self._key(consumer_id)),
+            "consumer_id": lease.consumer_id,
+            "event_id": entry.event_id,
+            "sequence": entry.sequence,
+            "event": event_document(entry) if isinstance(entry, LifecycleEvent) else None,
+            "attempts": attempts,
+            "failure_class": failure_class[:MAX_FAILURE_CLASS_CHARS],
+            "traceback": traceback,
+            "state": LetterState.UNRESOLVED.value,
+            "replays": 0,
+            "settled_at": None,
+            "settled_by": "",
+            "settled_why": "",
         }
-        letters = self._collection(LETTERS, transaction)
-        with translated():
-            letters.update_many(query, {"$set": constants}, session=session_of(transaction))
+        detail: dict[str, str | int] = {"event_id": entry.event_id, "attempts": attempts}
 
-    # Audit records.
+        def write(transaction: Transaction) -> None:
+            at = self._take_in(transaction, edge, lease, read=read, cursor=entry.sequence)
+            self._put_letter(transaction, self._key(lease.consumer_id, entry.event_id), {**document, "parked_at": at})
+            self._audit(transaction, ConsumerAudit(edge.audit, lease.consumer_id, at, detail))
 
-    def _audit(self, transaction: Transaction, record: ConsumerAudit) -> bool:
-        return write_audit(
-            transaction,
-            self._tenant_id,
-            key=record.key or fresh_key(),
-            code=record.code,
-            subject=record.consumer_id,
-            at=record.at,
-            by=record.by,
-            why=record.why,
-            detail={"consumer_id": record.consumer_id, **record.detail},
+        if self._under_lease(write):
+            return True
+        return self._was_done(edge, lease, lambda consumer: consumer.cursor == entry.sequence)
+
+    def letters(
+        self, *, consumer_id: str | None = None, state: LetterState | None = None, after: str = "", limit: int = 100
+    ) -> Sequence[DeliveryLetter]:
+        """Malformed documents are skipped."""
+        letters = []
+        for stored in self._list_letters(consumer_id, state, after, limit):
+            with suppress(ValueError):
+                letters.append(letter_of(decode(stored)))
+        return letters
+
+    def letter(self, consumer_id: str, event_id: str) -> DeliveryLetter:
+        stored = self._require_letter(consumer_id, event_id)
+        try:
+            return letter_of(decode(stored))
+        except ValueError:
+            return damaged_letter(self._tenant_id, consumer_id, event_id, readable(stored))
+
+    def ask_replay(
+        self, consumer_id: str, event_id: str, by: str, why: str, operation: str = "", *, upto: datetime | None = None
+    ) -> bool:
+        """Makes the consumer due immediately."""
+        edge = states.ASK_REPLAY
+        key = join_key(edge.audit, consumer_id, event_id, operation) if operation else ""
+        detail = letter_detail(event_id, operation)
+
+        def write(transaction: Transaction) -> bool:
+            stored = self._require_letter(consumer_id, event_id, transaction)
+            if key and self._was_audited(transaction, key):
+                return True
+            require_active(self._find(consumer_id, transaction), self._tenant_id, consumer_id)
+            try:
+                letter = letter_of(decode(stored))
+            except ValueError as error:
+                raise DefinitiveError(f"the dead letter {event_id!r} is malformed: {why_invalid(error)}") from error
+            if letter.state is not LetterState.UNRESOLVED or (upto is not None and letter.parked_at > upto):
+                return False
+            # Also write the consumer document, so that a concurrent retirement conflicts.
+            at = self._update_in(transaction, consumer_id, edge_filter(edge), edge_update(edge, **DUE_NOW))
+            if at is None:
+                return False
+            replaying = setting(state=LetterState.REPLAYING.value, replays=plus_one("replays"))
+            self._update_letter(transaction, self._key(consumer_id, event_id), _UNRESOLVED, replaying)
+            record = ConsumerAudit(edge.audit, consumer_id, at, detail | {"replays": letter.replays + 1}, by, why, key)
+            if not self._audit(transaction, record):
+                raise ContentionError("the replay was requested concurrently")
+            return True
+
+        return self._transact(write)
+
+    def resolve(
+        self, consumer_id: str, event_id: str, by: str, why: str, operation: str = "", *, upto: datetime | None = None
+    ) -> bool:
+        query: Filter = {"state": {"$in": OPEN_STATES}}
+        if upto is not None:
+            query["parked_at"] = {"$not": {"$gt": upto}}
+        code = states.AUDIT_RESOLVED
+        key = join_key(code, consumer_id, event_id, operation) if operation else ""
+        detail = letter_detail(event_id, operation)
+
+        def write(transaction: Transaction) -> bool:
+            self._require_letter(consumer_id, event_id, transaction)
+            if key and self._was_audited(transaction, key):
+                return True
+            at = self._update_letter(transaction, self._key(consumer_id, event_id), query, _resolving(NOW, by, why))
+            if at is None:
+                return False
+            if not self._audit(transaction, ConsumerAudit(code, consumer_id, at, detail, by, why, key)):
+                raise ContentionError("the dead letter was resolved concurrently")
+            return True
+
+        return self._transact(write)
+
+    def replayed(self, lease: Lease, event_id: str, *, why: str) -> bool:
+        """A dead letter already resolved by an operator or an earlier attempt is unchanged."""
+        return self._under_lease(lambda transaction: self._resolve_replayed(transaction, lease, event_id, why))
+
+    def replayed_in(self, transaction: Transaction, lease: Lease, event_id: str, *, why: str) -> None:
+        """If the dead letter is already settled, the observer's writes must not commit."""
+        if not self._resolve_replayed(transaction, lease, event_id, why):
+            raise LeaseLostError(f"{lease.consumer_id}: dead letter {event_id} is no longer awaiting replay")
+
+    def replay_failed(self, lease: Lease, event_id: str, *, failure_class: str, traceback: str = "") -> bool:
+        unresolved = setting(
+            state=LetterState.UNRESOLVED.value,
+            failure_class=literal(failure_class[:MAX_FAILURE_CLASS_CHARS]),
+            traceback=literal(traceback),
+            parked_at=NOW,
         )
 
-    def _was_audited(self, transaction: Transaction, key: str) -> bool:
-        return bool(audited(transaction, self._tenant_id, [key]))
+        def write(transaction: Transaction) -> None:
+            self._take_in(transaction, states.RENEW, lease, heartbeat_at=NOW)
+            self._update_letter(transaction, self._key(lease.consumer_id, event_id), _REPLAYING, unresolved)
+
+        return self._under_lease(write)
+
+    def _resolve_replayed(self, transaction: Transaction, lease: Lease, event_id: str, why: str) -> bool:
+        """Return whether the dead letter still awaited its replay. Writing the consumer fences the transaction."""
+        at = self._take_in(transaction, states.RENEW, lease, heartbeat_at=NOW)
+        key = self._key(lease.consumer_id, event_id)
+        return self._update_letter(transaction, key, _REPLAYING, _resolving(at, lease.consumer_id, why)) is not None
+
+    def _require_letter(
+        self, consumer_id: str, event_id: str, transaction: Transaction | None = None
+    ) -> RawBSONDocument:
+        stored = self._find_letter(self._key(consumer_id, event_id), transaction)
+        if stored is None:
+            raise LetterNotFoundError(f"consumer {consumer_id!r} has no dead letter {event_id!r}")
+        return stored
+
+    # Taking an edge of the state table. `fields` are the arguments of `edge_update`.
+
+    def _take(
+        self,
+        edge: DeliveryEdge,
+        lease: Lease,
+        *,
+        read: int | None = None,
+        done: Callable[[Consumer], bool] = lambda _: False,
+        **fields: Any,  # noqa: ANN401
+    ) -> bool:
+        """Take an edge under a lease. If nothing matches, return whether an earlier attempt has `done` so."""
+        if self._update(lease.consumer_id, edge_filter(edge, lease, read), edge_update(edge, **fields)):
+            return True
+        return self._was_done(edge, lease, done)
+
+    def _was_done(self, edge: DeliveryEdge, lease: Lease, done: Callable[[Consumer], bool]) -> bool:
+        consumer = self._find(lease.consumer_id)
+        if consumer is None or consumer.retired_at is not None:
+            return False
+        owner = "" if edge.releases_lease else lease.consumer.lease_owner
+        return consumer.fence == lease.fence and consumer.lease_owner == owner and done(consumer)
+
+    def _take_in(
+        self,
+        transaction: Transaction,
+        edge: DeliveryEdge,
+        lease: Lease,
+        *,
+        read: int | None = None,
+        **fields: Any,  # noqa: ANN401
+    ) -> datetime:
+        """Take an edge under a lease and return the server time. Raises LeaseLostError."""
+        query = edge_filter(edge, lease, read)
+        at = self._update_in(transaction, lease.consumer_id, query, edge_update(edge, **fields))
+        if at is not None:
+            return at
+        if edge.cursor is states.CursorChange.EVENT:
+            raise LeaseLostError(f"{lease.consumer_id}: the lease was lost or the cursor has moved")
+        raise LeaseLostError(f"{lease.consumer_id}: the lease was lost")
+
+    def _take_as_operator(
+        self,
+        transaction: Transaction,
+        edge: DeliveryEdge,
+        consumer_id: str,
+        **fields: Any,  # noqa: ANN401
+    ) -> datetime:
+        """Take an edge of a consumer that the transaction has read, and return the server time."""
+        at = self._update_in(transaction, consumer_id, edge_filter(edge), edge_update(edge, **fields))
+        if at is None:
+            raise InvariantError("a consumer document disappeared during the transaction")
+        return at
+
+    def _under_lease(self, write: Callable[[Transaction], object]) -> bool:
+        """Run a short transaction. Return False if LeaseLostError aborted it."""
+        try:
+            self._transact(write)
+        except LeaseLostError:
+            return False
+        return True
 
 
-def _keys_under(parent: str) -> dict[str, str]:
-    """Return the range of keys that start with `parent|`. The character after `|` is `}`."""
-    return {"$gt": parent + "|", "$lt": parent + "}"}
-
-
-def _join_one(collection: str, name: str, query: dict[str, Any]) -> dict[str, Any]:
-    """Return a stage that joins at most one document from another collection."""
-    return {"$lookup": {"from": collection, "pipeline": [{"$match": query}, {"$limit": 1}], "as": name}}
+def _resolving(at: datetime | str, by: str, why: str) -> Pipeline:
+    return setting(
+        state=LetterState.RESOLVED.value,
+        settled_at=at,
+        settled_by=literal(by[:MAX_WHY_CHARS]),
+        settled_why=literal(why[:MAX_WHY_CHARS]),
+    )

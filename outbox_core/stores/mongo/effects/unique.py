@@ -1,4 +1,4 @@
-"""Merging unique and debounced calls into stored tasks, as MongoDB and the in-memory store share it.
+"""Merging unique and debounced calls into stored tasks.
 
 A transaction writes its key's document in `unique_keys`, so two with one key conflict and never both add a
 task. No index is unique, and only its state decides whether a task takes further calls: workers free nothing.
@@ -8,7 +8,6 @@ The sender of a relayed call knows only the call's own id. If it is merged, a re
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from collections import defaultdict
 from dataclasses import replace
 from datetime import timedelta
@@ -25,18 +24,19 @@ from outbox_core.effects.model import Enqueued
 from outbox_core.effects.outcomes import CANCELLED_OUTCOMES
 from outbox_core.effects.states import UNFINISHED, State
 from outbox_core.effects.unique import expires_of, merged_fields, receipt_key
-from outbox_core.errors import TransientError
+from outbox_core.errors import InvariantError, TransientError
 from outbox_core.store import StoredValue
 from outbox_core.stores.codec.effects import EFFECTS, REVOCATIONS, RUNS, revocation_times, task_document
 from outbox_core.stores.codec.results import RESULTS, value_document
-from outbox_core.stores.relatives import RelativeWrites
+from outbox_core.stores.mongo.effects.chunks import ChunkWrites
+from outbox_core.stores.mongo.effects.relatives import RelativeWrites
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
-    from outbox_core.common.limits import Limits
-    from outbox_core.common.system import Clock
     from outbox_core.common.transactions import Transaction
     from outbox_core.effects.model import NewTask, Unique
 
@@ -54,27 +54,13 @@ _FIELDS = [
     "tenant_id", "event_id", "unique_key", "state", "message", "not_before", "created_at", "merged_calls", "queue",
     "revoked", "claims", "outcome", "done_at", "replaced_by", *_STARTED,
 ]  # fmt: skip
-_BY_ID = [("_id", 1)]
 _AT_ONCE_TRIES = 3
 _STARTS_SOON = timedelta(minutes=1)
 """A newer task that is due within this time could finish before an older one's retry does."""
 
 
-class UniqueWrites(RelativeWrites):
-    """The part of `enqueue` that merges calls. On MongoDB it needs a transaction."""
-
-    _clock: Clock
-    _limits: Limits
-
-    @abstractmethod
-    def _find_in(
-        self, transaction: Transaction | None, collection: str, query: Document, fields: Sequence[str], /
-    ) -> Sequence[Document]:
-        """Return the documents that match a filter, as a transaction sees them."""
-
-    @abstractmethod
-    def _locked(self, effects: Iterable[Document]) -> Sequence[Any]:
-        """Return the ids of the unique tasks that an open transaction holds. A grouped write leaves them out."""
+class UniqueWrites(RelativeWrites, ChunkWrites):
+    """The part of `enqueue` that merges calls. It needs a transaction."""
 
     def _merge(
         self, tasks: Sequence[NewTask], now: datetime, transaction: Transaction | None
@@ -144,7 +130,7 @@ class UniqueWrites(RelativeWrites):
     def _revocations(self, tasks: Sequence[NewTask]) -> Mapping[str, datetime]:
         keys = [key for task in tasks for key in task.revocation_keys()]
         query = {"_id": {"$in": keys}}
-        return revocation_times(self._find(REVOCATIONS, query, hint=_BY_ID, batch_size=len(keys) + 1) if keys else ())
+        return revocation_times(self._find(REVOCATIONS, query, hint=BY_ID, batch_size=len(keys) + 1) if keys else ())
 
     def _existing(self, tasks: Sequence[NewTask], transaction: Transaction | None) -> set[str]:
         """Return the effect ids of the unique calls that are stored already. No call may be merged into those."""
@@ -204,7 +190,7 @@ class UniqueWrites(RelativeWrites):
         try:
             return self._update(query, update)
         except TransientError:
-            read = partial(self._find, EFFECTS, self._with_ids(query["_id"]["$in"]), ["merged_ids"], hint=_BY_ID)
+            read = partial(self._find, EFFECTS, self._with_ids(query["_id"]["$in"]), ["merged_ids"], hint=BY_ID)
             tasks = retry_transient(self._clock, self._clock.monotonic() + self._limits.gap_grace.total_seconds(), read)
             return any(call_id in task.get("merged_ids", ()) for task in tasks)
 
@@ -227,7 +213,21 @@ class UniqueWrites(RelativeWrites):
 
     def _key(self, key: str, field: str) -> Document:
         query = {"_id": {"$in": [join_key(self._tenant, key)]}, "tenant_id": self._tenant}
-        return next(iter(self._find(UNIQUE_KEYS, query, [field], hint=_BY_ID)), {})
+        return next(iter(self._find(UNIQUE_KEYS, query, [field], hint=BY_ID)), {})
+
+    def _find_in(
+        self,
+        transaction: Transaction | None,
+        collection: str,
+        query: Mapping[str, Any],
+        fields: Sequence[str],
+    ) -> Sequence[Mapping[str, Any]]:
+        """Return the documents that match a filter, as a transaction sees them."""
+        hint = BY_ID if "_id" in query else None  # Other indexes are missing until the schema is applied.
+        if transaction is None:
+            raise InvariantError("a unique call needs a transaction")
+        with translated():
+            return list(self._in(transaction, collection).find(query, fields, hint=hint, session=transaction.session))
 
 
 def _newest_task(key: Document) -> str:

@@ -1,8 +1,7 @@
-"""Revoking tasks and running them again, as MongoDB and the in-memory store share it."""
+"""Revoking tasks and running them again."""
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 
@@ -14,9 +13,9 @@ from outbox_core.effects.flow import broker_queue, unlimited_queue
 from outbox_core.effects.model import Revoked
 from outbox_core.effects.outcomes import UNSUCCESSFUL_OUTCOMES, DropReason, TransitionValues
 from outbox_core.effects.states import UNFINISHED, State
-from outbox_core.stores.chunks import ChunkWrites
 from outbox_core.stores.codec.steps import CONTINUED
 from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update, revoke_update
+from outbox_core.stores.mongo.effects.base import EffectCollections
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -45,14 +44,8 @@ _REVOKE_ROUNDS = 3
 """A task can be replaced, and that replacement take over its id, between a read and a write."""
 
 
-class RelativeWrites(ChunkWrites):
+class RelativeWrites(EffectCollections):
     """The methods of `EffectStore` for a task and the tasks that it waits for or was replaced by."""
-
-    @abstractmethod
-    def _update_all(
-        self, query: Mapping[str, Any], update: Sequence[Mapping[str, Any]], transaction: Transaction | None = None
-    ) -> None:
-        """Update the effects that match a filter on `_id`."""
 
     def relatives(self, task_ids: Sequence[str], transaction: Transaction | None = None) -> Sequence[Row]:
         keys = [task_key(tenant, task_id) for tenant in (self._tenant, *self._others) for task_id in task_ids]

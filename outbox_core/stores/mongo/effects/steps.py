@@ -1,8 +1,7 @@
-"""The writes of steps and signals that MongoDB and the in-memory store share."""
+"""The writes of steps and signals."""
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +27,10 @@ from outbox_core.stores.codec.steps import (
     step_update,
 )
 from outbox_core.stores.codec.transitions import edge_filter
+from outbox_core.stores.mongo.effects.base import EffectCollections
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.transactions import session_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -40,57 +43,8 @@ if TYPE_CHECKING:
 INBOX_FIELDS = ("state", "outcome", "done_at", "queue", "received", "replacement")
 
 
-class StepWrites(ABC):
+class StepWrites(EffectCollections):
     """The methods of `EffectStore` for steps and signals."""
-
-    _tenant: str
-    _tenants: str | dict[str, Any]
-
-    @abstractmethod
-    def _find(  # noqa: PLR0913 - the options of MongoDB's find command
-        self,
-        collection: str,
-        query: Mapping[str, Any],
-        fields: Sequence[str] | None = None,
-        *,
-        hint: str | Sequence[tuple[str, int]],
-        sort: Sequence[tuple[str, int]] = (),
-        skip: int = 0,
-        limit: int = 0,
-        batch_size: int = 0,
-        lenient: bool = False,
-        latest: bool = False,
-    ) -> Sequence[dict[str, Any]]:
-        """Return the documents that match a filter. If `lenient`, damaged ones are decoded as far as possible.
-
-        Without `batch_size`, MongoDB needs a second command for more than 101 documents. `latest` includes writes that
-        are not on a majority yet.
-        """
-
-    @abstractmethod
-    def _set_in(self, transaction: Transaction | None, collection: str, changes: Sequence[Mapping[str, Any]]) -> None:
-        """Set the fields of the documents with these ids and tenants, and create those that are missing."""
-
-    @abstractmethod
-    def _read_inbox(
-        self, query: Mapping[str, Any], signal_id: str, transaction: Transaction | None
-    ) -> Mapping[str, Any] | None:
-        """Return a task's INBOX_FIELDS, with `signal_count`, `signal_bytes` and `has_signal` instead of its signals."""
-
-    @abstractmethod
-    def _read(
-        self, query: Mapping[str, Any], fields: Sequence[str], transaction: Transaction | None = None
-    ) -> Sequence[Mapping[str, Any]]:
-        """Return fields of the effects that match a filter on `_id`."""
-
-    @abstractmethod
-    def _update(
-        self,
-        query: Mapping[str, Any],
-        update: Mapping[str, Any] | Sequence[Mapping[str, Any]],
-        transaction: Transaction | None = None,
-    ) -> bool:
-        """Update the effect that matches a filter on `_id`, and return whether there is one."""
 
     def record_step(
         self,
@@ -199,5 +153,18 @@ class StepWrites(ABC):
         self._set_in(transaction, RESULTS, [{**one, "tenant_id": replaced["tenant_id"]} for one in receipts])
         return {**successor, **fields}
 
-    def _task(self, task_id: str) -> dict[str, Any]:
-        return {"_id": {"$in": [task_key(self._tenant, task_id)]}, "tenant_id": self._tenant}
+    def _read_inbox(
+        self, query: Mapping[str, Any], signal_id: str, transaction: Transaction | None
+    ) -> Mapping[str, Any] | None:
+        """Return a task's INBOX_FIELDS, with `signal_count`, `signal_bytes` and `has_signal` instead of its signals."""
+        signals = {"$objectToArray": {"$cond": [{"$eq": [{"$type": "$signals"}, "object"]}, "$signals", {}]}}
+        size = {"$strLenBytes": {"$convert": {"input": "$$this.v.value", "to": "string", "onError": "", "onNull": ""}}}
+        fields = {
+            **dict.fromkeys(INBOX_FIELDS, True),
+            "is_damaged": {"$not": {"$in": [{"$type": "$signals"}, ["object", "missing"]]}},
+            "signal_count": {"$size": signals},
+            "signal_bytes": {"$sum": {"$map": {"input": signals, "in": size}}},
+            "has_signal": {"$in": [{"$literal": signal_id}, {"$map": {"input": signals, "in": "$$this.v.signal_id"}}]},
+        }
+        with translated():
+            return self._in(transaction, EFFECTS).find_one(query, fields, hint=BY_ID, session=session_of(transaction))

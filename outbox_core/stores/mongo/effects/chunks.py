@@ -1,18 +1,17 @@
-"""The chunks of large calls, as MongoDB and the in-memory store share them."""
+"""The chunks of large calls."""
 
 from __future__ import annotations
 
 import zlib
-from abc import abstractmethod
 from typing import TYPE_CHECKING
 
 from outbox_core.common.ids import require_own
 from outbox_core.effects.chunks import CHUNK_CHECK, distinct
-from outbox_core.stores.steps import StepWrites
+from outbox_core.stores.mongo.effects.base import EffectCollections
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
-    from datetime import datetime, timedelta
+    from datetime import timedelta
 
     from outbox_core.effects.chunks import Chunk
 
@@ -23,14 +22,8 @@ KEPT_UNTIL = "kept_until"
 _CHARS_PER_WRITE = 4_000_000
 
 
-class ChunkWrites(StepWrites):
+class ChunkWrites(EffectCollections):
     """The methods of `EffectStore` for chunks. They join no transaction, so calls that share one do not conflict."""
-
-    _others: Sequence[str]
-
-    @abstractmethod
-    def _now(self) -> datetime:
-        """Estimate the server time."""
 
     def store_chunks(self, chunks: Iterable[Chunk], keep: timedelta = CHUNK_CHECK) -> None:
         times = {"check_at": self._now() + keep}

@@ -1,0 +1,213 @@
+"""Operators' audited changes of effects."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.common.ids import join_key, require_own
+from outbox_core.common.payload import stored_text
+from outbox_core.effects import states
+from outbox_core.effects.dead_letters import (
+    AUDIT_CANCELLED,
+    AUDIT_DISCARDED,
+    AUDIT_MADE_DUE,
+    AUDIT_REMATCHED,
+    AUDIT_REPLAYED,
+    AUDIT_TERMINATED,
+    REPAIRED,
+    repaired_detail,
+    settled_detail,
+)
+from outbox_core.effects.model import DEAD_EVENT, TASK
+from outbox_core.effects.outcomes import CANCELLED, DISCARDED, REMATCHED, TransitionValues
+from outbox_core.effects.states import State
+from outbox_core.errors import ContentionError
+from outbox_core.stores.codec.audit import audit_document
+from outbox_core.stores.codec.base import document_id
+from outbox_core.stores.codec.effects import EFFECTS, restored_document
+from outbox_core.stores.codec.steps import CONTINUED
+from outbox_core.stores.codec.transitions import NOW, edge_filter, edge_update, revoke_update
+from outbox_core.stores.mongo.audit import audited, write_audits
+from outbox_core.stores.mongo.documents import ids_of, raw, readable
+from outbox_core.stores.mongo.effects.base import EffectCollections
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
+from outbox_core.stores.mongo.inserts import insert_all
+from outbox_core.stores.mongo.transactions import session_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+    from datetime import datetime
+
+    from outbox_core.common.transactions import Transaction
+    from outbox_core.effects.dead_letters import OperatorRequest
+    from outbox_core.effects.model import NewEffect
+    from outbox_core.effects.states import Edge
+
+NO_DEAD_EVENTS = {"kind": {"$ne": DEAD_EVENT}}
+DEAD_EVENTS = {"kind": DEAD_EVENT}
+
+_AUDIT_FIELDS = {**dict.fromkeys(("seq", "event_id", "kind", "error_class", "attempts"), 1), "now": NOW}
+
+
+@dataclass(frozen=True, slots=True)
+class AuditedChange:
+    """A transition that an operator requested. It applies to the effects that also match `only`."""
+
+    edge: Edge
+    code: str
+    request: OperatorRequest
+    outcome: str = ""
+    only: Mapping[str, Any] = field(default_factory=dict)
+    extra_detail: Mapping[str, str | int] = field(default_factory=dict)
+
+    def transition_values(self) -> TransitionValues:
+        """Return the values to write to each effect."""
+        request = self.request
+        return TransitionValues(
+            outcome=self.outcome,
+            by=request.by,
+            why=request.why,
+            operation=request.operation,
+            from_start=request.from_start,
+        )
+
+    def detail(self, effect: Mapping[str, Any]) -> dict[str, str | int]:
+        """Return the detail of an effect's audit record."""
+        restart = {"from_start": 1} if self.request.from_start else {}
+        return {**settled_detail(effect), **self.extra_detail, **restart, "operation": self.request.operation}
+
+
+def _dead_lettered_by(upto: datetime | None) -> dict[str, Any]:
+    """Return a filter for effects dead-lettered by `upto`. Malformed timestamps also match."""
+    return {} if upto is None else {"updated_at": {"$not": {"$gt": upto}}}
+
+
+class Changes(EffectCollections):
+    """Replays, discards, cancels and recreates effects."""
+
+    def replay(
+        self,
+        transaction: Transaction,
+        effect_ids: Iterable[Any],
+        request: OperatorRequest,
+        *,
+        upto: datetime | None = None,
+    ) -> frozenset[str]:
+        only = {**NO_DEAD_EVENTS, **_dead_lettered_by(upto)}
+        return self._audited(transaction, effect_ids, AuditedChange(states.REPLAY, AUDIT_REPLAYED, request, only=only))
+
+    def discard(
+        self,
+        transaction: Transaction,
+        effect_ids: Iterable[Any],
+        request: OperatorRequest,
+        *,
+        upto: datetime | None = None,
+    ) -> frozenset[str]:
+        change = AuditedChange(states.DISCARD, AUDIT_DISCARDED, request, DISCARDED, only=_dead_lettered_by(upto))
+        return self._audited(transaction, effect_ids, change)
+
+    def rematched(self, transaction: Transaction, effect_id: str, request: OperatorRequest, created: int) -> bool:
+        detail = {"rows": created}
+        change = AuditedChange(
+            states.REMATCH, AUDIT_REMATCHED, request, REMATCHED, only=DEAD_EVENTS, extra_detail=detail
+        )
+        return effect_id in self._audited(transaction, [effect_id], change)
+
+    def cancel(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
+        return bool(self.cancel_many(transaction, [effect_id], request))
+
+    def cancel_many(
+        self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        return self._audited(transaction, effect_ids, AuditedChange(states.CANCEL, AUDIT_CANCELLED, request, CANCELLED))
+
+    def cancel_replaced(
+        self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        change = AuditedChange(states.CANCEL_REPLACED, AUDIT_CANCELLED, request, CANCELLED, only=CONTINUED)
+        return self._audited(transaction, effect_ids, change)
+
+    def run_now(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
+        return bool(self.run_many_now(transaction, [effect_id], request))
+
+    def run_many_now(
+        self, transaction: Transaction, effect_ids: Iterable[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        change = AuditedChange(states.RUN_NOW, AUDIT_MADE_DUE, request, only={"$expr": {"$gt": ["$not_before", NOW]}})
+        return self._audited(transaction, effect_ids, change)
+
+    def terminate(self, transaction: Transaction, effect_id: str, request: OperatorRequest) -> bool:
+        only = {"kind": TASK, "$expr": {"$not": [{"$eq": ["$terminated_claim", "$claim_id"]}]}}
+        query = {"_id": {"$in": [effect_id]}, "tenant_id": self._tenant, "state": State.CLAIMED.value, **only}
+        change = AuditedChange(states.TERMINATE, AUDIT_TERMINATED, request, only=only)
+        changed = bool(self._audited(transaction, [effect_id], change))
+        for task in self._read(query, ["queue"], transaction) if changed else ():
+            self._update(query, revoke_update(stored_text(task, "queue"), terminate=True), transaction)
+        return changed
+
+    def restore(
+        self, transaction: Transaction, effects: Sequence[NewEffect], now: datetime, request: OperatorRequest
+    ) -> frozenset[str]:
+        for effect in effects:
+            require_own(self._tenant, effect.tenant_id, "an effect")
+        collection = transaction.database[EFFECTS]
+        session = session_of(transaction)
+        ids = [effect.effect_id for effect in effects]
+        with translated():
+            # No tenant filter: `_id` is unique across tenants.
+            found = collection.find({"_id": {"$in": ids}}, {"_id": 1}, session=session)
+            existing = set(ids_of(found.batch_size(len(ids) + 1)))
+        already_repaired = self._already_audited(transaction, REPAIRED, ids, request)
+        missing = [effect for effect in effects if effect.effect_id not in existing]
+        if missing and insert_all(collection, [restored_document(one, now, request) for one in missing], session):
+            raise ContentionError("an effect was created concurrently")
+        for effect in missing:
+            record = self._audit_record(REPAIRED, effect.effect_id, now, request, repaired_detail(effect, request))
+            if effect.effect_id not in already_repaired and not write_audits(transaction, [record]):
+                raise ContentionError("a concurrent repair wrote the effect's audit record")
+        return already_repaired | {effect.effect_id for effect in missing}
+
+    def _audited(self, transaction: Transaction, effect_ids: Iterable[Any], change: AuditedChange) -> frozenset[str]:
+        """Apply and audit a change. Return the ids that its operation has changed, now or in an earlier attempt."""
+        stored_ids = {document_id({"_id": key}): key for key in effect_ids}
+        if not stored_ids:
+            return frozenset()
+        already_settled = self._already_audited(transaction, change.code, stored_ids, change.request)
+        remaining = [key for effect_id, key in stored_ids.items() if effect_id not in already_settled]
+        collection = transaction.database[EFFECTS]
+        session = session_of(transaction)
+        query = {**edge_filter(change.edge, self._tenant, remaining), **change.only}
+        with translated():
+            found = raw(collection).find(query, _AUDIT_FIELDS, session=session).hint(BY_ID)
+            effects = [readable(document) for document in found.batch_size(len(stored_ids) + 1)]
+        if not effects:
+            return already_settled
+        query = {**edge_filter(change.edge, self._tenant, ids_of(effects)), **change.only}
+        update = edge_update(change.edge, change.transition_values())
+        with translated():
+            result = collection.update_many(query, update, hint=BY_ID, session=session)
+        records = [
+            self._audit_record(change.code, document_id(effect), effect["now"], change.request, change.detail(effect))
+            for effect in effects
+        ]
+        if result.matched_count != len(effects) or not write_audits(transaction, records):
+            raise ContentionError("a dead letter was settled concurrently")
+        return already_settled | {document_id(effect) for effect in effects}
+
+    def _already_audited(
+        self, transaction: Transaction, code: str, effect_ids: Iterable[str], request: OperatorRequest
+    ) -> frozenset[str]:
+        """Return the effects that an earlier attempt of this operation changed."""
+        by_key = {join_key(code, effect_id, request.operation): effect_id for effect_id in effect_ids}
+        return frozenset(by_key[key] for key in audited(transaction, self._tenant, list(by_key)))
+
+    def _audit_record(
+        self, code: str, effect_id: str, at: datetime, request: OperatorRequest, detail: Mapping[str, str | int]
+    ) -> dict[str, Any]:
+        key = join_key(code, effect_id, request.operation)
+        return audit_document(
+            self._tenant, key=key, code=code, subject=effect_id, at=at, by=request.by, why=request.why, detail=detail
+        )

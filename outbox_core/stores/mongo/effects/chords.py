@@ -1,0 +1,115 @@
+"""Reading chords, and failing those that wait for discarded calls."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from pymongo import UpdateMany, UpdateOne
+
+from outbox_core.common.ids import task_key
+from outbox_core.common.payload import stored_text
+from outbox_core.effects.chords import END, ChordHead, ChordState, failed_parts, stored_members
+from outbox_core.effects.ending import stored_ids
+from outbox_core.effects.model import id_taken
+from outbox_core.effects.states import State
+from outbox_core.stores.codec.chords import CHORDS, chord_key, chord_updates, decode_chord
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.mongo.effects.base import EffectCollections
+from outbox_core.stores.mongo.errors import translated
+from outbox_core.stores.mongo.indexes import BY_ID
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Sequence
+    from datetime import datetime
+
+    from pymongo.client_session import ClientSession
+    from pymongo.database import Database
+
+    from outbox_core.effects.chords import Chord
+    from outbox_core.effects.model import NewTask
+
+_MEMBERS_BATCH = 5_000
+
+
+class Chords(EffectCollections):
+    """The methods of `EffectStore` for chords."""
+
+    def chord_state(self, chord_id: str) -> ChordState:
+        # A new primary's majority snapshot may lack the last part, and no later check would then end the chord.
+        find = partial(self._find, CHORDS, limit=1, latest=True)
+        own = {"tenant_id": self._tenant, "chord_id": chord_id}
+        if find({**own, "waiting": True}, ["_id"], hint="waiting"):
+            return ChordState.WAITING
+        key = {"_id": {"$in": [chord_key(self._tenant, chord_id)]}}
+        found = find({**key, **own}, ["succeeded", "failed", "round", "ended_round"], hint=BY_ID)
+        ended = found[0] if found and found[0].get("round") == found[0].get("ended_round") else {}
+        if not found or ended.get("succeeded"):
+            return ChordState.ENDED
+        if not find({**own, "member": True, "succeeded": {"$ne": True}}, ["_id"], hint="by_chord"):
+            return ChordState.SUCCEEDED
+        return ChordState.ENDED if ended.get("failed") else ChordState.FAILED
+
+    def chord_head(self, chord_id: str) -> ChordHead | None:
+        query = {"_id": {"$in": [chord_key(self._tenant, chord_id)]}, "tenant_id": self._tenant, "chord_id": chord_id}
+        fields = ["succeeded", "failed", "round", "outer", "related"]
+        for own in self._find(CHORDS, query, fields, hint=BY_ID, latest=True):
+            return ChordHead(
+                round=stored_text(own, "round"),
+                succeeded=bool(own.get("succeeded")),
+                failed=bool(own.get("failed")),
+                outer=stored_members(own.get("outer")),
+                later=tuple(stored_ids(own.get("related"))),
+            )
+        return None
+
+    def _parts_of_duplicates(self, tasks: Sequence[NewTask], duplicates: Container[str]) -> list[NewTask]:
+        """Return the calls that fail what waits for discarded calls.
+
+        That is each chord to which the stored call does not report and the rest of a follow-on's canvas.
+        """
+        discarded = [task for task in tasks if task.task_id in duplicates and task.bot_id != END]
+        discarded = [task for task in discarded if task.members or task.follows]
+        keys = [task_key(task.tenant_id, task.task_id) for task in discarded]
+        if not keys:
+            return []
+        query = {"_id": {"$in": keys}, "tenant_id": self._tenants}
+        found = self._find(EFFECTS, query, ["members", "state", "last_error"], hint=BY_ID, latest=True)
+        by_id = {stored["_id"]: stored for stored in found}
+        parts = []
+        for key, task in zip(keys, discarded, strict=True):
+            stored = by_id.get(key)
+            if stored is None:
+                continue
+            members = [member for member in task.members if member not in stored_members(stored.get("members"))]
+            reason = id_taken(task.task_id)
+            parts += failed_parts(self._entropy, task.tenant_id, task.queue, members, reason)
+            if task.follows and stored.get("state") == State.FAILED:
+                parts.append(task.failing_canvas(self._entropy.token(), stored_text(stored, "last_error")))
+            elif task.follows and not task.revoked and (members or not task.members):
+                parts.append(task.failing_canvas(self._entropy.token(), reason))
+        return parts
+
+    def chord(self, chord_id: str) -> Chord | None:
+        query = {"tenant_id": self._tenant, "chord_id": chord_id}
+        return decode_chord(chord_id, self._find(CHORDS, query, hint="by_chord", batch_size=_MEMBERS_BATCH))
+
+
+def write_chords(
+    database: Database[dict[str, Any]], tasks: Sequence[NewTask], now: datetime, session: ClientSession | None
+) -> None:
+    """Apply the writes to chords that these calls carry."""
+    writes: list[UpdateOne | UpdateMany] = []
+    for task in tasks:
+        if task.chord_write is None:
+            continue
+        for change in chord_updates(task.tenant_id, task.chord_write, now):
+            own = {"tenant_id": task.tenant_id, "chord_id": change.chord_id}
+            operators = {"$set": change.values, "$setOnInsert": change.on_insert}
+            update = {name: fields for name, fields in operators.items() if fields}
+            if change.key is None:
+                writes.append(UpdateMany(own, update, hint="by_chord"))
+            else:
+                writes.append(UpdateOne({"_id": change.key, **own}, update, upsert=True, hint=BY_ID))
+    with translated():
+        database[CHORDS].bulk_write(writes, session=session)

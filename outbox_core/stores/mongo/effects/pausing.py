@@ -1,0 +1,43 @@
+"""Moving effects into and out of the paused state."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from outbox_core.effects import states
+from outbox_core.effects.outcomes import TransitionValues
+from outbox_core.effects.states import State
+from outbox_core.stores.codec.effects import EFFECTS
+from outbox_core.stores.codec.transitions import DUE
+from outbox_core.stores.mongo.documents import ids_of
+from outbox_core.stores.mongo.effects.base import EffectCollections
+from outbox_core.stores.mongo.indexes import OLDEST_DUE
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+
+class Pausing(EffectCollections):
+    """The methods of `EffectStore` for pauses."""
+
+    def pause_due(self, sub_ids: Collection[str], limit: int) -> int:
+        query = {"tenant_id": self._tenant, "state": State.PENDING.value, **DUE}
+        fields = ["sub_id", "unique_key"]
+        due = self._find(EFFECTS, query, fields, hint="live", sort=OLDEST_DUE, limit=limit, batch_size=limit + 1)
+        held = [one for one in due if isinstance(one.get("sub_id"), str) and one["sub_id"] in sub_ids]
+        locked = self._locked(held)
+        ids = [one["_id"] for one in held if one["_id"] not in locked]
+        return self._move(states.PAUSE_DUE, ids, TransitionValues())
+
+    def resume(self, sub_id: str, limit: int, but: Collection[str] = ()) -> int:
+        query: dict[str, Any] = {"tenant_id": self._tenant, "sub_id": sub_id, "state": State.PAUSED.value}
+        if but:
+            query["bot_id"] = {"$nin": list(but)}
+        while True:
+            paused = self._find(
+                EFFECTS, query, ["_id"], hint="paused", sort=OLDEST_DUE, limit=limit, batch_size=limit + 1
+            )
+            resumed = self._move(states.RESUME, ids_of(paused), TransitionValues())
+            # If another process resumed this batch, more paused effects may remain.
+            if resumed or not paused:
+                return resumed
