@@ -18,7 +18,7 @@ from outbox_core.common.user_code import is_async, require_synchronous
 from outbox_core.effects.hints import unblock
 from outbox_core.errors import ConfigurationError, InvariantError, OutboxError
 from outbox_core.events.bots import Bot
-from outbox_core.events.schedules import fire_schedules
+from outbox_core.events.scheduling import fire_schedules
 from outbox_core.handlers import Registry, observers, projectors, registry
 from outbox_core.outbox import Outbox
 from outbox_core.runtime import Runtime
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from outbox_core.common.ids import Id
     from outbox_core.common.system import Entropy
     from outbox_core.operations.tasks.summary import TaskSummary
-    from outbox_core.tasks.running import Tasks
+    from outbox_core.tasks.registry import Tasks
     from outbox_core.telemetry.metrics import Overview
 
 BotsGiven: TypeAlias = Mapping[str, Callable[..., Any] | Bot] | Iterable[Callable[..., Any] | Bot]
@@ -102,7 +102,7 @@ class LocalOutbox(Outbox):
         for _ in range(_MAX_ROUNDS):
             progressed = fire_schedules(self.store, self.runtime) > 0
             for tenant in maintenance.tenants_to_unblock():
-                unblock(self.tenant(tenant), self.runtime)
+                unblock(self.tenant(tenant), self.runtime.hints)
             for tenant in sorted({*maintenance.undrained_tenants("", _ALL_TENANTS), *maintenance.due_tenants()}):
                 drained = self.drain_tenant(tenant)
                 report = self.run_slice(tenant)
@@ -198,7 +198,7 @@ class Turns:
     def unblock(self, tenant_id: str) -> bool:
         """Pass on the tenant's free ordering keys."""
         outbox = self._outbox
-        return self._at_once and self._submit(lambda: unblock(outbox.tenant(tenant_id), outbox.runtime))
+        return self._at_once and self._submit(lambda: unblock(outbox.tenant(tenant_id), outbox.runtime.hints))
 
     def poll(self, tenant_id: str, consumer_id: str) -> bool:  # noqa: ARG002 - Hints defines the names
         """Decline the hint: a local consumer is polled by its own LifecycleConsumer."""

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from outbox_core.lifecycle.consumers import PollReport
     from outbox_core.lifecycle.events import LifecycleEvent
     from outbox_core.lifecycle.observers import Observer
-    from outbox_core.tasks.running import TaskHandler, Tasks
+    from outbox_core.tasks.registry import TaskHandler, Tasks
 
 
 class LifecycleListeners:

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from outbox_core.stores.mongo.finding import WorkFinder
     from outbox_core.stores.mongo.retention import EventRetention
     from outbox_core.stores.postgres.store import PostgresStore
-    from outbox_core.tasks.running import Tasks
+    from outbox_core.tasks.registry import Tasks
     from outbox_core.tasks.sql_rows import SqlCalls, TestCalls
     from outbox_core.telemetry.stored_meters import StoredMeters
 

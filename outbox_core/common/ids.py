@@ -26,6 +26,9 @@ DEAD_EVENT = "#event"
 TASKS = "#task"
 """The second part of a task's key, and its subscription id."""
 
+ALL_TENANTS = "*"
+"""The audit tenant for a bot paused across all tenants. It is not a valid tenant id."""
+
 
 class _ObjectId(Protocol):
     @property

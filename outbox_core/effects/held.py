@@ -267,7 +267,7 @@ class HeldJobs:
                     self._releasing.pop(job, None)
                 self.released += len(group)
             for tenant_id, queue in dict.fromkeys((job.effect.tenant_id, job.effect.queue) for job in group):
-                hint_queue(self._runtime, tenant_id, queue)
+                hint_queue(self._runtime.hints, tenant_id, queue)
 
     def renew(self) -> list[Job]:
         """Renew the leases that are due for it in one write, and return the running jobs whose claim was lost."""

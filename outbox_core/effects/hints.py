@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from outbox_core.effects.model import NewEffect, NewTask
-    from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
 
 
@@ -75,29 +74,29 @@ class NoHints:
         return False
 
 
-def hint_queue(runtime: Runtime, tenant_id: str, queue: str = "", delay_s: float = 0.0) -> bool:
+def hint_queue(hints: Hints, tenant_id: str, queue: str = "", delay_s: float = 0.0) -> bool:
     """Announce effects that are due in a queue after a delay, and return whether the hint was accepted."""
     if not queue and not delay_s:
-        return runtime.hints.slice(tenant_id, None)
-    send = getattr(runtime.hints, "tasks", None)
+        return hints.slice(tenant_id, None)
+    send = getattr(hints, "tasks", None)
     return send is not None and delay_s <= _MAX_HINT_DELAY_S and bool(send(tenant_id, queue, None, delay_s))
 
 
-def hint_permit(runtime: Runtime, tenant_id: str, queue: str) -> None:
+def hint_permit(hints: Hints, tenant_id: str, queue: str) -> None:
     """Announce that a permit of a stored queue is free again."""
-    if send := getattr(runtime.hints, "permit_freed", None):
+    if send := getattr(hints, "permit_freed", None):
         send(tenant_id, queue)
     else:
-        hint_queue(runtime, tenant_id, queue)
+        hint_queue(hints, tenant_id, queue)
 
 
-def hint_unblock(runtime: Runtime, tenant_id: str) -> None:
+def hint_unblock(hints: Hints, tenant_id: str) -> None:
     """Announce effects that wait for an ordering key."""
-    if send := getattr(runtime.hints, "unblock", None):
+    if send := getattr(hints, "unblock", None):
         send(tenant_id)
 
 
-def hint_tasks(runtime: Runtime, tasks: Iterable[NewTask], now: datetime) -> None:
+def hint_tasks(hints: Hints, tasks: Iterable[NewTask], now: datetime) -> None:
     """Announce committed tasks."""
     due: dict[tuple[str, str, float], None] = {}
     ordered: dict[str, None] = {}
@@ -108,12 +107,12 @@ def hint_tasks(runtime: Runtime, tasks: Iterable[NewTask], now: datetime) -> Non
         if delay_s or not task.key:
             due[task.tenant_id, task.queue, delay_s] = None
     for tenant_id in ordered:
-        hint_unblock(runtime, tenant_id)
+        hint_unblock(hints, tenant_id)
     for tenant_id, queue, delay_s in due:
-        hint_queue(runtime, tenant_id, queue, delay_s)
+        hint_queue(hints, tenant_id, queue, delay_s)
 
 
-def hint_effects(store: TenantStore, runtime: Runtime, effects: Collection[NewEffect], now: datetime) -> None:
+def hint_effects(store: TenantStore, hints: Hints, effects: Collection[NewEffect], now: datetime) -> None:
     """Announce a tenant's new effects, and unblock those with an ordering key."""
     due: dict[tuple[str, float], None] = {}
     for effect in effects:
@@ -122,13 +121,13 @@ def hint_effects(store: TenantStore, runtime: Runtime, effects: Collection[NewEf
             delay = (effect.not_before or now) - now
             due[queue, max(0.0, delay.total_seconds())] = None
     for queue, delay_s in due:
-        hint_queue(runtime, store.tenant_id, queue, delay_s)
+        hint_queue(hints, store.tenant_id, queue, delay_s)
     ordered = [effect.effect_id for effect in effects if effect.placement and effect.placement.key]
     if ordered:
-        unblock(store, runtime, ordered)
+        unblock(store, hints, ordered)
 
 
-def unblock(store: TenantStore, runtime: Runtime, effect_ids: Collection[str] = ()) -> frozenset[str]:
+def unblock(store: TenantStore, hints: Hints, effect_ids: Collection[str] = ()) -> frozenset[str]:
     """Pass a tenant's free ordering keys to their next effects. Announces their queues and returns them."""
     try:
         unblocked = store.effects.unblock(effect_ids)
@@ -136,13 +135,13 @@ def unblock(store: TenantStore, runtime: Runtime, effect_ids: Collection[str] = 
         _log.info("tenant %s: could not unblock ordered effects; the sweep tick will retry: %s", store.tenant_id, error)
         return frozenset()
     for queue in sorted(unblocked.queues):
-        hint_queue(runtime, store.tenant_id, queue)
+        hint_queue(hints, store.tenant_id, queue)
     if unblocked.more:
-        hint_unblock(runtime, store.tenant_id)
+        hint_unblock(hints, store.tenant_id)
     return unblocked.queues
 
 
-def hint_when(runtime: Runtime, ready: Callable[[], bool], send: Callable[[], object]) -> None:
+def hint_when(hints: Hints, ready: Callable[[], bool], send: Callable[[], object]) -> None:
     """Call `send` once `ready` returns True, if the hints support that."""
-    if when := getattr(runtime.hints, "when", None):
+    if when := getattr(hints, "when", None):
         when(ready, send)

@@ -11,13 +11,12 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from outbox_core.common.ids import dead_event_key, launch_key, projection_key, task_key
+from outbox_core.common.ids import ALL_TENANTS, dead_event_key, launch_key, projection_key, task_key
 from outbox_core.common.limits import MAX_ATTRIBUTES_BYTES
 from outbox_core.common.payload import require_json
 from outbox_core.effects import states
 from outbox_core.effects.chunks import is_large
 from outbox_core.effects.flow import broker_queue, large_queue
-from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.errors import InvariantError
 
 if TYPE_CHECKING:

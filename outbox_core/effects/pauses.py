@@ -11,7 +11,7 @@ from datetime import timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Protocol
 
-from outbox_core.common.ids import as_id, join_key, require_id, task_bot_id
+from outbox_core.common.ids import ALL_TENANTS, as_id, join_key, require_id, task_bot_id
 from outbox_core.errors import InvalidInputError
 
 if TYPE_CHECKING:
@@ -39,9 +39,6 @@ NOT_RECORDED = "(not recorded)"
 
 PAUSE_COPY_AGE = timedelta(milliseconds=1_250)
 """How long a worker may claim on the pauses that its last poll read."""
-
-ALL_TENANTS = "*"
-"""The audit tenant for a bot paused across all tenants. It is not a valid tenant id."""
 
 
 @dataclass(frozen=True, slots=True)

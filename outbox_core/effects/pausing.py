@@ -104,7 +104,7 @@ def resume_work(
         case PauseKind.TENANT:
             # If the process dies before this, a worker's next poll finds the work.
             runtime.hints.turn(scope.tenant_id)
-            hint_queue(runtime, scope.tenant_id)
+            hint_queue(runtime.hints, scope.tenant_id)
         case PauseKind.CONSUMER:
             runtime.hints.wake(scope.tenant_id)
         case PauseKind.SUBSCRIPTION:
@@ -148,11 +148,11 @@ def release_paused(
                 if tell is not None:
                     tell(total + resumed)
                 if runtime.stopping() or (deadline is not None and runtime.clock.monotonic() >= deadline):
-                    hint_queue(runtime, tenant_id)
+                    hint_queue(runtime.hints, tenant_id)
                     return Released(total + resumed, whole=False)
         if resumed:
             _log.info("tenant %s: resumed %d paused effects", tenant_id, resumed)
-            hint_queue(runtime, tenant_id)
+            hint_queue(runtime.hints, tenant_id)
         total += resumed
     return Released(total, whole=True)
 

@@ -187,22 +187,22 @@ class OutcomeWriter:
             if effect.ordering_key or (settled.placement and settled.placement.key):
                 with_keys[effect.tenant_id].append(effect.effect_id)
             if settled.placement and not settled.placement.key:
-                hint_queue(runtime, effect.tenant_id, settled.placement.queue)
+                hint_queue(runtime.hints, effect.tenant_id, settled.placement.queue)
             elif settled.edge in (RETRY, RETRY_LATER, RETRY_TASK, SUSPEND):
                 queue = settled.retry.queue if settled.retry else effect.queue
-                hint_queue(runtime, effect.tenant_id, queue, max(0.0, settled.delay.total_seconds()))
+                hint_queue(runtime.hints, effect.tenant_id, queue, max(0.0, settled.delay.total_seconds()))
             if settled.edge is SUSPEND:  # A signal may have arrived during the run.
-                hint_queue(runtime, effect.tenant_id, effect.queue)
+                hint_queue(runtime.hints, effect.tenant_id, effect.queue)
             if one.follow_ons:
-                hint_tasks(runtime, one.follow_ons, one.job.now())
+                hint_tasks(runtime.hints, one.follow_ons, one.job.now())
             if effect.ordering_key and settled.outcome == DropReason.REPLACED:
-                hint_unblock(runtime, effect.tenant_id)  # Another effect of its key may carry its flag now.
+                hint_unblock(runtime.hints, effect.tenant_id)  # Another effect of its key may carry its flag now.
             if frees_permit(runtime, one.job):
                 with_permits[effect.tenant_id, effect.queue] = None
         for tenant_id, queue in with_permits:
-            hint_permit(runtime, tenant_id, queue)
+            hint_permit(runtime.hints, tenant_id, queue)
         for tenant_id, effect_ids in with_keys.items():
-            self.unblocked_queues |= unblock(self._stores(tenant_id), runtime, effect_ids)
+            self.unblocked_queues |= unblock(self._stores(tenant_id), runtime.hints, effect_ids)
 
     def _report_unread(self, written: Sequence[Finished]) -> None:
         by_tenant: dict[str, list[str]] = defaultdict(list)

@@ -197,7 +197,8 @@ class EventMethods(OutboxBase):
         Occurrences more than SCHEDULE_GRACE late are skipped unless `catch_up` is set. An unchanged expression and zone
         keep their next occurrence, so this can be called on every start. Raises InvalidInputError.
         """
-        from outbox_core.events.schedules import Schedule, save_schedule  # noqa: PLC0415 - it loads cronsim
+        from outbox_core.events.schedules import Schedule  # noqa: PLC0415 - it loads cronsim
+        from outbox_core.events.scheduling import save_schedule  # noqa: PLC0415 - it loads cronsim
 
         wanted = Schedule(
             tenant_id=as_id(tenant),

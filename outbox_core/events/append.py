@@ -186,7 +186,7 @@ def _append_in_session(
                 tombstone_unused_sequences(store, [event.seq for event in numbered])
                 raise
             appended |= as_appended({event.event_id: event.seq for event in numbered})
-            hint_when(runtime, transaction.has_ended, lambda: runtime.hints.turn(store.tenant_id))
+            hint_when(runtime.hints, transaction.has_ended, lambda: runtime.hints.turn(store.tenant_id))
     warn_if_reused(store, events, appended)
     return [appended[event.event_id] for event in events]
 

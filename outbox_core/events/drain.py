@@ -259,7 +259,7 @@ def _refused(batch: Batch, error: RowsRefusedError) -> list[NewEffect]:
 
 
 def _hint_new(store: TenantStore, runtime: Runtime, batch: Batch, new_ids: frozenset[str], now: datetime) -> None:
-    hint_effects(store, runtime, [effect for effect in batch.effects if effect.effect_id in new_ids], now)
+    hint_effects(store, runtime.hints, [effect for effect in batch.effects if effect.effect_id in new_ids], now)
 
 
 class _Plan(NamedTuple):

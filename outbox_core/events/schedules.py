@@ -6,10 +6,8 @@ log discards the second append by its id.
 
 from __future__ import annotations
 
-import logging
-from contextlib import suppress
-from dataclasses import dataclass, fields, replace
-from datetime import UTC, datetime, timedelta
+from dataclasses import dataclass, fields
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Protocol
 from zoneinfo import ZoneInfo
 
@@ -17,16 +15,11 @@ from cronsim import CronSim, CronSimError
 
 from outbox_core.common.ids import join_key, require_id
 from outbox_core.effects.model import SCHEDULE, Attributes
-from outbox_core.errors import InvalidInputError, OutboxError, TransientError
-from outbox_core.events.append import append_events
+from outbox_core.errors import InvalidInputError
 from outbox_core.events.model import NewEvent
-from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-
-    from outbox_core.runtime import Runtime
-    from outbox_core.store import Store
 
 
 _FIELDS = 5
@@ -38,10 +31,6 @@ _ALIASES = {
     "@monthly": "0 0 1 * *",
     "@yearly": "0 0 1 1 *",
 }
-
-_PAGE = 100
-_RECHECK = timedelta(minutes=1)
-_log = logging.getLogger("outbox.schedules")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,83 +123,3 @@ class ScheduleStore(Protocol):
 
     def remove(self, tenant_id: str, schedule_id: str) -> bool:
         """Delete a schedule, and return whether it existed."""
-
-
-def save_schedule(store: Store, runtime: Runtime, wanted: Schedule) -> Schedule:
-    """Create or replace a schedule, and return it with its next occurrence. Retries after a concurrent write."""
-    while True:
-        stored = next(iter(store.schedules.find(wanted.tenant_id, wanted.schedule_id)), {})
-        schedule = replace(wanted, next_at=wanted.after(store.maintenance.now()))
-        with suppress(InvalidInputError):
-            old = Schedule.of(stored)
-            same = (old.cron, old.timezone) == (wanted.cron, wanted.timezone)
-            schedule = replace(schedule, last_at=old.last_at, next_at=old.next_at if same else schedule.next_at)
-        document = schedule.document(runtime.entropy.token())
-        saved = store.schedules.update(stored, document) if stored else store.schedules.add(document)
-        if saved:
-            return schedule
-
-
-def fire_schedules(store: Store, runtime: Runtime, *, strict: bool = False) -> int:
-    """Fire due schedules for up to half a sweep interval, and return how many advanced.
-
-    One that fails is postponed, or with `strict` raises OutboxError.
-    """
-    deadline = runtime.clock.monotonic() + runtime.limits.sweep_tick.total_seconds() / 2
-    advanced = 0
-    before = -1
-    while advanced > before:
-        before = advanced
-        for stored in store.schedules.due(_PAGE):
-            changes = _fire_or_postpone(store, runtime, stored)
-            if strict and "next_at" not in changes:
-                raise OutboxError(f"schedule {stored['_id']!r:.140} failed; try again, or set or remove it first")
-            advanced += store.schedules.update(stored, changes)
-            if runtime.stopping() or runtime.clock.monotonic() >= deadline:
-                return advanced
-    return advanced
-
-
-def _fire_or_postpone(store: Store, runtime: Runtime, stored: Mapping[str, Any]) -> dict[str, Any]:
-    now = stored["now"]
-    revision = runtime.entropy.token()
-    try:
-        fired = _fire(store, runtime, Schedule.of(stored), now)
-    except TransientError as error:
-        _log.warning("schedule %.140r will be retried after the others: %s", stored["_id"], error)
-        return {"check_at": now + _RECHECK, "revision": revision}
-    except OutboxError as error:
-        text = f"schedule {stored['_id']!r:.140} appends no events: {error}"
-        runtime.meters.alarm(Alarm.UNREADABLE_SCHEDULE, str(stored["_id"]), text)
-        if runtime.log_throttle.is_time(text, runtime.clock.monotonic()):
-            _log.error(text)
-        return {"check_at": now + _RECHECK, "revision": revision}
-    # A schedule with more to catch up goes behind the others that are due.
-    return {
-        "next_at": fired.next_at,
-        "last_at": fired.last_at,
-        "check_at": max(fired.next_at, now),
-        "revision": revision,
-    }
-
-
-def _fire(store: Store, runtime: Runtime, schedule: Schedule, now: datetime) -> Schedule:
-    at = schedule.next_at
-    earliest = now - runtime.limits.schedule_grace
-    if at < earliest and not schedule.catch_up:
-        at = schedule.after(earliest)
-        _log.warning(
-            "tenant %s: schedule %s skipped its occurrences from %s to %s, which are more than OUTBOX_SCHEDULE_GRACE "
-            "late; set catch_up to append such events",
-            schedule.tenant_id,
-            schedule.schedule_id,
-            schedule.next_at.isoformat(),
-            earliest.isoformat(timespec="seconds"),
-        )
-    due: list[datetime] = []
-    while at <= now and len(due) < _PAGE:
-        due.append(at)
-        at = schedule.after(at)
-    if due:
-        append_events(store.tenant(schedule.tenant_id), runtime, [schedule.event(one) for one in due])
-    return replace(schedule, next_at=at, last_at=due[-1] if due else schedule.last_at)

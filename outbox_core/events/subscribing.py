@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from outbox_core.events.subscriptions import Subscription
     from outbox_core.runtime import Runtime
     from outbox_core.store import Store, TenantStore
-    from outbox_core.tasks.running import Tasks
+    from outbox_core.tasks.registry import Tasks
 
 SECRET_PREFIX = "whsec_"  # noqa: S105 - a prefix, not a secret
 """The prefix of a Standard Webhooks signing secret."""

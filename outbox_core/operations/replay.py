@@ -84,7 +84,7 @@ class PageSettler:
             if letter.kind is LetterKind.DELIVERY:
                 deliveries += self._delivery(letter)
         if due:
-            hint_queue(self._runtime, self._store.tenant_id)
+            hint_queue(self._runtime.hints, self._store.tenant_id)
         if deliveries.settled and replays:
             self._runtime.hints.wake(self._store.tenant_id)
         return report + deliveries

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 from outbox_core.effects.hints import NoHints
 from outbox_core.errors import TransientError
 from outbox_core.events.drain import drain_step
-from outbox_core.events.schedules import fire_schedules
+from outbox_core.events.scheduling import fire_schedules
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

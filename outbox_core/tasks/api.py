@@ -144,12 +144,12 @@ def enqueue_tasks(
         return enqueue(tenant, effects, runtime, tasks)
     if isinstance(within, OutboxTransaction):
         stored = effects.enqueue(tasks, within.transaction)
-        within.on_commit(partial(hint_tasks, runtime, tasks, stored.at))
+        within.on_commit(partial(hint_tasks, runtime.hints, tasks, stored.at))
         note_uncommitted(tasks, partial(_is_current, ref(within)))
     else:
         with tenant.transactions.adopt(within) as transaction:
             stored = effects.enqueue(tasks, transaction)
-        hint_when(runtime, transaction.has_ended, partial(hint_tasks, runtime, tasks, stored.at))
+        hint_when(runtime.hints, transaction.has_ended, partial(hint_tasks, runtime.hints, tasks, stored.at))
         note_uncommitted(tasks, lambda: not transaction.has_ended())
     resolve_results(tasks, stored.merged)
     return stored.duplicates
@@ -187,7 +187,7 @@ def _enqueue_unique(
 
     stored = merge_at_once() or retry_transaction(tenant, runtime, write)
     resolve_results(tasks, stored.merged)
-    hint_tasks(runtime, tasks, stored.at)
+    hint_tasks(runtime.hints, tasks, stored.at)
     return None if tries > 1 and stored.duplicates else stored.duplicates
 
 
@@ -211,7 +211,7 @@ def _enqueue_with_retries(
 
     deadline = runtime.clock.monotonic() + runtime.limits.gap_grace.total_seconds()
     stored = retry_transient(runtime.clock, deadline, write)
-    hint_tasks(runtime, tasks, stored.at)
+    hint_tasks(runtime.hints, tasks, stored.at)
     if tries > 1 and stored.duplicates:
         return None
     return stored.duplicates

@@ -248,7 +248,7 @@ def _write(
 def _enqueue(store: Store, runtime: Runtime, calls: Sequence[NewTask], opened: OutboxTransaction) -> Enqueued:
     effects = store.group(list(dict.fromkeys(call.tenant_id for call in calls))).effects
     stored = effects.enqueue(calls, opened.transaction)
-    opened.on_commit(partial(hint_tasks, runtime, calls, stored.at))
+    opened.on_commit(partial(hint_tasks, runtime.hints, calls, stored.at))
     if copying := copying_results(calls, stored.merged):
         enqueue_tasks(store, runtime, copying, opened)
     return stored
@@ -261,4 +261,4 @@ def _revoke_late(store: Store, runtime: Runtime, added: Sequence[tuple[NewTask, 
     for call, task_id in added:
         if call.is_revoked(revocations):
             for task in store.tenant(call.tenant_id).effects.revoke([task_id]):
-                hint_queue(runtime, task.tenant_id, task.queue)
+                hint_queue(runtime.hints, task.tenant_id, task.queue)

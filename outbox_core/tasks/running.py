@@ -6,7 +6,7 @@ A task has no run record, so one write settles it and its id has one deduplicati
 from __future__ import annotations
 
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from outbox_core.effects.flow import Placement, limited_bot, limited_queue
 from outbox_core.effects.hints import hint_queue
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from datetime import datetime, timedelta
 
     from outbox_core.common.system import SoftLimit
-    from outbox_core.effects.flow import Flow
     from outbox_core.effects.job import Job, Stores
     from outbox_core.effects.model import Claim, Effect, NewTask, StoredCall
     from outbox_core.effects.outcomes import Outcome
@@ -32,36 +31,9 @@ if TYPE_CHECKING:
     from outbox_core.effects.steps import FailedSteps
     from outbox_core.runtime import Runtime
     from outbox_core.store import TenantStore
+    from outbox_core.tasks.registry import TaskHandler
 
 UNKNOWN = "outbox.unknown"
-
-
-class TaskHandler(Protocol):
-    """A durable task that this process can run. Only the implementation, `handler.Handler`, imports Celery."""
-
-    @property
-    def flow(self) -> Flow:
-        """The task's limits and ordering. Its queue and priority are chosen for each call."""
-
-    def run(self, run: ClaimedTask) -> Outcome:
-        """Run the task and return its outcome."""
-
-    @property
-    def transactional(self) -> bool:
-        """Whether the task runs in a transaction."""
-
-    def check(self, kwargs: Mapping[str, Any]) -> None:
-        """Raise InvalidInputError if the task does not accept these keyword arguments."""
-
-    def call(self, tenant_id: str, task_id: str, kwargs: Mapping[str, Any]) -> NewTask:
-        """Build the call for a subscription. Raises InvalidInputError if it cannot be stored."""
-
-
-class Tasks(Protocol):
-    """The durable tasks of this process."""
-
-    def get(self, bot_id: str, /) -> TaskHandler | None:
-        """Return the task with this bot id, or None."""
 
 
 def check_task(runtime: Runtime, job: Job, pauses: frozenset[Scope]) -> Outcome | None:
@@ -174,7 +146,7 @@ class ClaimedTask:
 
     def announce(self, queue: str) -> None:
         """Tell this process that a task of the tenant may be due in a stored queue."""
-        hint_queue(self.runtime, self.effect.tenant_id, queue)
+        hint_queue(self.runtime.hints, self.effect.tenant_id, queue)
 
     def now(self) -> datetime:
         """Estimate the server time."""

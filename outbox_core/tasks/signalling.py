@@ -127,7 +127,7 @@ def send_signal(
             raise
         if within is None and not earlier:
             _write(tenant, recipient, signal)
-            hint_queue(runtime, recipient.tenant_id, recipient.queue)
+            hint_queue(runtime.hints, recipient.tenant_id, recipient.queue)
         else:
             enqueue_tasks(store, runtime, [_delivery(recipient, signal)], within)
 

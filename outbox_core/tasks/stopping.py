@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import task_key
+from outbox_core.common.ids import ALL_TENANTS, task_key
 from outbox_core.effects.ending import storing_revoked
 from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.settling import report_unread_signals
 from outbox_core.tasks.merged import merged_into
 
@@ -59,5 +58,5 @@ def _revoke(
             result = storing_revoked(runtime.entropy, task.tenant_id, task.queue, [[task.task_id, "", ""]])
             tenant.effects.enqueue([result])
             report_unread_signals(tenant, [task.task_id])
-        hint_queue(runtime, task.tenant_id, task.queue)
+        hint_queue(runtime.hints, task.tenant_id, task.queue)
     return revoked

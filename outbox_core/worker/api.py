@@ -7,9 +7,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
-from outbox_core.common.ids import is_id, require_id
+from outbox_core.common.ids import ALL_TENANTS, is_id, require_id
 from outbox_core.effects.hints import NoHints
-from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.retention import MAX_QUEUED, Pass, prune_tenants
 from outbox_core.errors import InvalidInputError, OutboxError
 from outbox_core.handlers import observers
@@ -67,7 +66,7 @@ class WorkerMethods(Wiring):
 
     def run_slice(self, tenant: object, token: object = None, queue: str = "") -> SliceReport | None:
         """Claim, run and settle one tenant's due effects for about SLICE_TIME. Returns None as `drain_tenant` does."""
-        from outbox_core.effects.limits import Admission
+        from outbox_core.effects.admission import Admission
         from outbox_core.worker.slice import run_slice
 
         def work(store: TenantStore, runtime: Runtime) -> SliceReport | None:

@@ -18,8 +18,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from outbox_core.common.limits import MAX_SHARED_TENANTS
+from outbox_core.effects.admission import Admission
 from outbox_core.effects.flow import broker_queue
-from outbox_core.effects.limits import Admission
 from outbox_core.effects.model import Reservation
 from outbox_core.effects.pauses import holds_tenant
 from outbox_core.worker.capacity import Capacity

@@ -6,7 +6,7 @@ import logging
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from outbox_core.boards.projectors import check_projection, project_move
+from outbox_core.boards.projecting import check_projection, project_move
 from outbox_core.effects import model as effects
 from outbox_core.effects.flow import limited_bot
 from outbox_core.effects.job import Job, Result

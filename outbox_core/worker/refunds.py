@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from outbox_core.effects.admission import Admission
 from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue
-from outbox_core.effects.limits import Admission
 from outbox_core.effects.outcomes import DropReason
 from outbox_core.effects.settling import by_claim
 from outbox_core.errors import TransientError
@@ -48,6 +48,6 @@ def _exempt_expired(admission: Admission, runtime: Runtime, queue: str, tenant_i
         expired = [effect_id for effect_id, row in waiting.items() if is_stored_call_expired(row, limiter.now)]
         if expired:
             limiters.exempt(queue, tenant_id, expired)
-            hint_queue(runtime, tenant_id, broker_queue(queue))
+            hint_queue(runtime.hints, tenant_id, broker_queue(queue))
         if 2 * len(expired) <= size:
             return

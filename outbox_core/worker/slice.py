@@ -18,8 +18,8 @@ from outbox_core.worker.refunds import refund
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from outbox_core.effects.admission import Admission
     from outbox_core.effects.job import Job, Stores
-    from outbox_core.effects.limits import Admission
     from outbox_core.effects.model import Claim
     from outbox_core.effects.pauses import Scope
     from outbox_core.runtime import Runtime
@@ -76,7 +76,7 @@ def run_slice(
                 pauses = store.subscriptions.pauses()
                 report.more = not holds_tenant(pauses)
     if report.more:
-        hint_queue(runtime, store.tenant_id, queue)
+        hint_queue(runtime.hints, store.tenant_id, queue)
     report.settled = held.writer.settled
     report.fenced_out = held.writer.fenced_out
     return report
@@ -92,7 +92,7 @@ def _claim(
         )
     claim = admission.claim(store.tenant_id, 1)  # Permits are taken only for effects that start at once.
     if claim is None and admission.wait_s:
-        hint_queue(runtime, store.tenant_id, queue, admission.wait_s)
+        hint_queue(runtime.hints, store.tenant_id, queue, admission.wait_s)
     return claim
 
 

@@ -11,7 +11,7 @@ from outbox_core.effects.flow import broker_queue
 from outbox_core.effects.hints import hint_queue, hint_unblock, unblock
 from outbox_core.effects.pausing import release_paused, resumable_subscriptions, sweep_lifted
 from outbox_core.errors import AccessDeniedError
-from outbox_core.events.schedules import fire_schedules
+from outbox_core.events.scheduling import fire_schedules
 from outbox_core.telemetry.meters import Alarm
 
 if TYPE_CHECKING:
@@ -67,15 +67,15 @@ def _unblock_tenants(store: Store, runtime: Runtime) -> None:
     deadline = runtime.clock.monotonic() + runtime.limits.slice_time.total_seconds()
     for tenant_id in store.maintenance.tenants_to_unblock():
         if runtime.clock.monotonic() < deadline:
-            unblock(store.tenant(tenant_id), runtime)
+            unblock(store.tenant(tenant_id), runtime.hints)
         else:
-            hint_unblock(runtime, tenant_id)
+            hint_unblock(runtime.hints, tenant_id)
 
 
 def _dispatch_due(store: Store, runtime: Runtime) -> int:
     due_tenants = store.maintenance.due_tenants()
     queues = {"": due_tenants, **store.maintenance.due_queues()} if due_tenants else {}
-    dispatched = sum(hint_queue(runtime, tenant_id, queue) for queue, due in queues.items() for tenant_id in due)
+    dispatched = sum(hint_queue(runtime.hints, tenant_id, queue) for queue, due in queues.items() for tenant_id in due)
     if any(map(broker_queue, queues)):
         _check_consumers(store, runtime)
     return dispatched

@@ -41,5 +41,5 @@ class Unblocker:
     def _step(self) -> float:
         if self._pool.is_stopping() or not self._pool.duties().queues:
             return POLL_S
-        self._tenants.serve(lambda tenant_id: unblock(self._store.tenant(tenant_id), self._runtime))
+        self._tenants.serve(lambda tenant_id: unblock(self._store.tenant(tenant_id), self._runtime.hints))
         return 0.0 if self._tenants else POLL_S

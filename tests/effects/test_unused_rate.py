@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
+from outbox_core.effects.admission import Admission
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.held import HeldJobs
-from outbox_core.effects.limits import Admission
 from outbox_core.effects.pauses import PauseKind, Scope
 from outbox_core.errors import TransientError
 from outbox_core.worker.jobs import accept_claim

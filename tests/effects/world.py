@@ -1,9 +1,10 @@
 """One bot with flow options on either store, and workers that are driven step by step."""
 
+from outbox_core.effects.admission import Admission
 from outbox_core.effects.dead_letters import operator_request
 from outbox_core.effects.flow import Flow
 from outbox_core.effects.hints import unblock
-from outbox_core.effects.limits import Admission, Permit, PermitRequest
+from outbox_core.effects.limits import Permit, PermitRequest
 from outbox_core.events.append import append_events, new_event
 from outbox_core.events.bots import Bot
 from outbox_core.events.drain import drain_tenant
@@ -23,7 +24,7 @@ def first_letter(event):
 def run_queues(store, runtime, tenant):
     """Do one sweep's work for a tenant."""
     if tenant in store.maintenance.tenants_to_unblock():
-        unblock(store.tenant(tenant), runtime)
+        unblock(store.tenant(tenant), runtime.hints)
     for queue in ("", *(queue for queue, tenants in store.maintenance.due_queues().items() if tenant in tenants)):
         run_slice(store.tenant(tenant), runtime, queue, Admission.of(store, runtime, queue))
 

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 from outbox_core import InvalidInputError
 from outbox_core.cli import outbox as command
-from outbox_core.events.schedules import fire_schedules
+from outbox_core.events.scheduling import fire_schedules
 from outbox_core.testing import OutboxTest
 from tests.harness.faults import Fault, FaultyStore, When
 

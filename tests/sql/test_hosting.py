@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from outbox_core import Outbox
-from outbox_core.effects.pauses import ALL_TENANTS
+from outbox_core.common.ids import ALL_TENANTS
 from outbox_core.settings import Settings
 from outbox_core.stores.postgres.database import Queries
 

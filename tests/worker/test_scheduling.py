@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from outbox_core.effects.limits import Admission
+from outbox_core.effects.admission import Admission
 from outbox_core.events.subscribing import add_subscription
 from outbox_core.worker.slice import run_slice
 from tests.harness.base import ACME

@@ -272,7 +272,7 @@ def repair_tenant(
 
     report = audit_tenant(store, runtime, first_seq=first_seq, last_seq=last_seq, repair=repair_page, tell=tell)
     if made_due:
-        hint_queue(runtime, store.tenant_id)
+        hint_queue(runtime.hints, store.tenant_id)
     return report
 
 

@@ -126,7 +126,7 @@ class TaskChanger:
 
         changed = retry_transaction(tenant, self._runtime, write)
         for queue in {stored_text(row, "queue") for row in rows if row["_id"] in changed}:
-            hint_queue(self._runtime, tenant.tenant_id, queue)
+            hint_queue(self._runtime.hints, tenant.tenant_id, queue)
         return len(changed)
 
     def _cancel(self, tenant: TenantStore, rows: Sequence[Row]) -> int:
@@ -168,7 +168,7 @@ class TaskChanger:
             self._revoke(tenant, [task_id for row in ended for task_id in replacing_tasks(row)], terminate=True)
         self._revoke(tenant, stopped.dependents, terminate=False)
         for name in {call.queue for call in stopped.calls}:
-            hint_queue(self._runtime, tenant.tenant_id, name)
+            hint_queue(self._runtime.hints, tenant.tenant_id, name)
         signalled = [row for row in rows if row["_id"] in stopped.cancelled and row.get("received")]
         if signalled:
             report_unread_signals(tenant, [stored_text(row, "event_id") for row in signalled])

@@ -9,10 +9,9 @@ from bson.datetime_ms import DatetimeMS
 from pymongo import UpdateOne
 from pymongo.errors import DuplicateKeyError
 
-from outbox_core.common.ids import is_id
+from outbox_core.common.ids import ALL_TENANTS, is_id
 from outbox_core.effects.chunks import CHUNK_CHECK
 from outbox_core.effects.order import EPOCH
-from outbox_core.effects.pauses import ALL_TENANTS
 from outbox_core.effects.states import LIVE, UNFINISHED, State
 from outbox_core.lifecycle.consumers import LetterState
 from outbox_core.stores.codec.chords import CHORDS

@@ -8,8 +8,8 @@ from dataclasses import asdict, dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from outbox_core.common.ids import is_id, require_id
-from outbox_core.effects.pauses import ALL_TENANTS, Pause, PauseKind, Scope
+from outbox_core.common.ids import ALL_TENANTS, is_id, require_id
+from outbox_core.effects.pauses import Pause, PauseKind, Scope
 from outbox_core.errors import AccessDeniedError
 from outbox_core.stores.codec.metrics import active_alarm_of
 from outbox_core.stores.postgres.calls import PostgresCalls

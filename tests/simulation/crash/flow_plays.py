@@ -6,7 +6,8 @@ from celery import Celery
 
 from outbox_core import DurableTask, Outbox
 from outbox_core.effects.flow import Flow
-from outbox_core.events.schedules import Schedule, fire_schedules
+from outbox_core.events.schedules import Schedule
+from outbox_core.events.scheduling import fire_schedules
 from outbox_core.tasks.calls import build_call
 from outbox_core.tasks.handler import AppTasks
 from tests.effects.world import first_letter, run_queues

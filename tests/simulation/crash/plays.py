@@ -17,9 +17,9 @@ from pymongo.errors import PyMongoError
 from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Binding, Board, Card, CardChange
 from outbox_core.common.ids import join_key
+from outbox_core.effects.admission import Admission
 from outbox_core.effects.dead_letters import OperatorRequest
 from outbox_core.effects.held import HeldJobs
-from outbox_core.effects.limits import Admission
 from outbox_core.errors import (
     BoardNotFoundError,
     CardNotFoundError,

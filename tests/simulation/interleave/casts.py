@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from outbox_core.boards.api import Boards
 from outbox_core.boards.model import Card
-from outbox_core.effects.limits import Admission
+from outbox_core.effects.admission import Admission
 from outbox_core.events.append import append_events
 from outbox_core.events.bots import Bot
 from outbox_core.events.drain import Step, drain_group, drain_tenant

@@ -1,0 +1,40 @@
+"""What the engine knows of the durable tasks of a process."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from outbox_core.effects.flow import Flow
+    from outbox_core.effects.model import NewTask
+    from outbox_core.effects.outcomes import Outcome
+
+
+class TaskHandler(Protocol):
+    """A durable task that this process can run. Only the implementation, `handler.Handler`, imports Celery."""
+
+    @property
+    def flow(self) -> Flow:
+        """The task's limits and ordering. Its queue and priority are chosen for each call."""
+
+    def run(self, run: Any) -> Outcome:
+        """Run a `ClaimedTask` and return its outcome."""
+
+    @property
+    def transactional(self) -> bool:
+        """Whether the task runs in a transaction."""
+
+    def check(self, kwargs: Mapping[str, Any]) -> None:
+        """Raise InvalidInputError if the task does not accept these keyword arguments."""
+
+    def call(self, tenant_id: str, task_id: str, kwargs: Mapping[str, Any]) -> NewTask:
+        """Build the call for a subscription. Raises InvalidInputError if it cannot be stored."""
+
+
+class Tasks(Protocol):
+    """The durable tasks of this process."""
+
+    def get(self, bot_id: str, /) -> TaskHandler | None:
+        """Return the task with this bot id, or None."""
