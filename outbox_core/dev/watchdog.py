@@ -37,7 +37,7 @@ class _Child:
     @classmethod
     def open(cls, pid: int, grace_s: float) -> _Child | None:
         """Start tracking a process. Return None if it has already exited."""
-        if sys.platform != "linux":
+        if sys.platform != "linux" or not hasattr(os, "pidfd_open"):  # Portable builds of Python lack it.
             return cls(pid, grace_s, None)
         try:
             return cls(pid, grace_s, os.pidfd_open(pid))

@@ -26,6 +26,9 @@ LARGE = "outbox_large"
 OUTLINED_ARGS = "outbox_args"
 """Holds an outline's `args`, so that an earlier release cannot take the placeholders for arguments."""
 
+KEPT = "outbox_kept"
+"""Lists the chunks of the calls that an outline's value contains."""
+
 CHUNK_CHECK = timedelta(days=1)
 """A chunk is kept for this long after each write, and after each check that found it in use."""
 
@@ -69,7 +72,10 @@ def is_large(text: str) -> bool:
 
 def chunk_ids(text: str) -> list[str]:
     """Return the chunks that a stored text lists."""
-    return listed_chunks(json.loads(text)) if is_large(text) else []
+    if not is_large(text):
+        return []
+    outline = json.loads(text)
+    return [*listed_chunks(outline), *outline.get(KEPT, ())]
 
 
 def listed_chunks(outline: Mapping[str, Any]) -> list[str]:
@@ -124,7 +130,8 @@ def joined(outline: Mapping[str, Any], texts: Mapping[str, str], from_json: Call
 
 def without_moved(outline: Mapping[str, Any]) -> dict[str, Any]:
     """Return an outline's fields with placeholders for the large arguments, and without any other large field."""
-    fields = {"args" if name == OUTLINED_ARGS else name: value for name, value in outline.items() if name != LARGE}
+    own = {name: value for name, value in outline.items() if name not in {LARGE, KEPT}}
+    fields = {"args" if name == OUTLINED_ARGS else name: value for name, value in own.items()}
     for field, key, _ids in outline[LARGE]:
         if key is not None:
             continue

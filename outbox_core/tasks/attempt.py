@@ -40,6 +40,7 @@ from outbox_core.errors import (
 )
 from outbox_core.tasks import framework
 from outbox_core.tasks.backend import extend_backend
+from outbox_core.tasks.batches import in_batches
 from outbox_core.tasks.builtins import load_results
 from outbox_core.tasks.calls import ChordResults
 from outbox_core.tasks.canvas import collected
@@ -269,7 +270,15 @@ class Attempt:
             outcome = Retried(self._retry, outcome if isinstance(outcome, Failed) else Failed(""))
         if not committed:
             self._keep_chord_results(outcome)
+        if not committed and not self._replacing:  # A replaced task lists its replacement's calls.
+            self._divide_follow_ons()
         return self._with_result(outcome)
+
+    def _divide_follow_ons(self) -> None:
+        run = self.run
+        calls = in_batches(run.entropy, run.effect.queue, run.follow_ons)
+        self.store_chunks(*(chunk for call in calls for chunk in call.chunks))
+        run.follow_ons[:] = [replace(call, chunks=()) if call.chunks else call for call in calls]
 
     def _keep_chord_results(self, outcome: Outcome) -> None:
         """Keep the results that this task reads from its chord for as long as it waits."""

@@ -12,6 +12,7 @@ Operators see them in listings under these names:
 - `outbox.store_result`, `outbox.store_revoked` and `outbox.copy_result` store the results of a task that will not run,
   of cancelled tasks, and of relayed calls that were merged.
 - `outbox.relay` holds a row of a SQL transaction that the relay could not store, or that was too large for a row.
+- `outbox.store_calls` stores further members of a very wide group.
 - `outbox.store_chunk` stores a part of a large call that a worker of an earlier release has relayed.
 - `outbox.unknown` stands in for a task that the worker lacks, to drop its revoked and expired calls.
 - `outbox.map`, `outbox.starmap` and `outbox.accumulate` are durable versions of Celery's tasks of those names.
@@ -53,6 +54,7 @@ from outbox_core.effects.settling import report_unread_signals
 from outbox_core.effects.steps import DELIVER, Signal
 from outbox_core.errors import DefinitiveError, RetryLater, TransientError
 from outbox_core.tasks.backend import EXACT_ERROR
+from outbox_core.tasks.batches import STORE_CALLS, held_calls
 from outbox_core.tasks.calls import ChordResults, inherited_headers
 from outbox_core.tasks.canvas import PUBLISH
 from outbox_core.tasks.merged import COPY_RESULT
@@ -122,6 +124,7 @@ def register_builtins(app: Any) -> None:
     app.task(name=STORE_REVOKED, autoretry_for=(Exception,), **plain)(_store_revoked)
     app.task(name=CLOSE_REPLACED, autoretry_for=(TransientError,), **plain)(_close_replaced)
     app.task(name=RELAY, **plain)(_relay)
+    app.task(name=STORE_CALLS, **plain)(_store_calls)
     app.task(name=STORE_CHUNK, autoretry_for=(TransientError,), **plain)(_store_chunk)
     app.task(name=COPY_RESULT, autoretry_for=(Exception,), retry_backoff_max=30, **plain)(_copy_result)
     app.task(name=UNKNOWN, serializer="json", **shared)(_unknown)
@@ -331,6 +334,12 @@ def _end_replaced(self: _OwnTask, *task_ids: str) -> None:
 def _close_replaced(self: _OwnTask, *task_ids: str) -> None:
     """End replaced tasks, whose results are the exception that ended their chain."""
     close_replaced(self.attempt.run.store, task_ids)
+
+
+def _store_calls(self: _OwnTask, text: str) -> None:
+    """Store a batch of calls with this task's outcome."""
+    run = self.attempt.run
+    run.follow_ons += held_calls(text, run.now() - run.effect.created_at)
 
 
 def _store_chunk(self: _OwnTask, chunk_id: str, text: str) -> None:

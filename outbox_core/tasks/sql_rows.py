@@ -103,15 +103,20 @@ def encode_calls(tasks: Sequence[NewTask]) -> Iterator[str]:
     """
     carriers = _chunk_calls(tasks)
     if not any(task.chord_write for task in tasks):
-        yield from (_payload(calls=[_call_fields(task)]) for task in (*carriers, *tasks))
+        yield from (encode_row([task]) for task in (*carriers, *tasks))
         return
-    payload = _payload(calls=[_call_fields(task) for task in (*carriers, *tasks)])
+    payload = encode_row([*carriers, *tasks])
     if len(payload) <= MAX_ROW_BYTES:
         yield payload
         return
     holding = _holding(payload, tasks)
-    yield from (_payload(calls=[_call_fields(carrier)]) for carrier in _chunk_calls([holding]))
+    yield from (encode_row([carrier]) for carrier in _chunk_calls([holding]))
     yield _payload(calls=[_call_fields(holding)], holds=list(_marks(tasks)))
+
+
+def encode_row(tasks: Sequence[NewTask]) -> str:
+    """Return one row with these calls, without their chunks."""
+    return _payload(calls=[_call_fields(task) for task in tasks])
 
 
 def _marks(tasks: Sequence[NewTask]) -> Iterator[dict[str, Any]]:

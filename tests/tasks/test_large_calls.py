@@ -4,21 +4,24 @@ import json
 from contextlib import closing
 from datetime import timedelta
 from secrets import token_hex
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery, chain, chord, group
 from pymongo import MongoClient
 
-from outbox_core import InvalidInputError, install
+from outbox_core import InvalidInputError, RetryLater, install
 from outbox_core.common.limits import Limits
 from outbox_core.effects.chunks import Chunk
 from outbox_core.effects.flow import broker_queue, large_queue, limited_queue
 from outbox_core.settings import Settings
 from outbox_core.stores.memory.store import MemoryStore
-from outbox_core.tasks import calls
+from outbox_core.tasks import batches, calls
+from outbox_core.tasks.batches import STORE_CALLS
 from outbox_core.tasks.display import for_display
 from outbox_core.worker.ticks import repair_undrained
 from tests.tasks.flows import Flows
+from tests.tasks.test_canvas import OPERATOR
 from tests.waiting import wait_until
 from tests.workflows.test_retries import change, state
 
@@ -109,6 +112,27 @@ def test_a_wide_group_shares_a_result_that_would_fit_in_a_row(flows, mongo_harne
     group(flows.value.si(number, page) for number in range(5)).delay()
     flows.work()
     assert (flows.ran("value"), len(chunks(flows.app, mongo_harness))) == ([page] * 5, 1)
+
+
+def test_a_very_wide_group_is_stored_in_batches(flows, monkeypatch):
+    monkeypatch.setattr(batches, "BATCH", 3)
+    members = group(flows.value.si(BIG if number == 7 else number) for number in range(8))
+    (flows.value.si("first") | members | flows.total.s()).delay()
+    flows.work()
+    assert flows.ran("total") == [[*range(7), BIG]]
+    holders = [flows.row(flows.app.AsyncResult(one.task_id)) for one in flows.app.outbox.find_tasks(name=STORE_CALLS)]
+    assert sorted(len(row.get("chunks", ())) for row in holders) == [0, 1]
+
+
+def test_a_chord_fails_if_a_batch_of_its_members_is_cancelled(timed, kit, monkeypatch):
+    monkeypatch.setattr(batches, "BATCH", 3)
+    outbox = timed.app.outbox
+    monkeypatch.setattr("outbox_core.tasks.builtins.held_calls", Mock(side_effect=RetryLater(timedelta(hours=1))))
+    result = (timed.value.si("first") | group(map(timed.value.si, range(4))) | timed.total.s()).delay()
+    kit.run_for("1m")
+    assert outbox.find_tasks(name=STORE_CALLS).change("cancel", **OPERATOR).settled == 1
+    kit.run_for("1m")
+    assert (result.state, timed.unfinished()) == ("FAILURE", {})
 
 
 def test_a_chord_takes_large_results_and_a_large_body(flows):

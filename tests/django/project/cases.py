@@ -53,11 +53,11 @@ class WithKit:
 
     def test_waiting_for_an_uncommitted_call_raises(self):
         with transaction.atomic():
-            result = echo.delay(1)
+            result = note.delay(1)
             with pytest.raises(InvalidInputError, match="before the transaction that called it commits"):
                 result.get(5)
             with rolled_back():
-                echo.delay(2)
+                note.delay(2)
             with pytest.raises(InvalidInputError, match="before the transaction that called it commits"):
                 result.get(5)
         self.kit.run_to_the_end()

@@ -63,8 +63,7 @@ def waiting(self):
 
 @shared_task(name="orders.parent", bind=True)
 def parent(self):
-    with transaction.atomic():
-        self.step.call("child", note.s("child"))
+    self.step.call("child", note.s("child"))
     seen.append("parent")
 
 
@@ -89,7 +88,7 @@ def elsewhere():
     return ["moved"]
 
 
-@shared_task(bind=True)
+@shared_task(name="orders.booking", bind=True)
 def booking(self, inside):
     with transaction.atomic() if inside else nullcontext():
         self.step.run("record", transaction.atomic(lambda: seen.append(inside)))
